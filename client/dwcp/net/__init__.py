@@ -1,1 +1,4 @@
-"""Connections to the members. DWCP's own programs share them; applications don't need them."""
+"""The networking code for connecting to a cluster's members: DNS, TLS, HTTP and WebSockets.
+
+DWCP's own programs share this package. Applications don't need it.
+"""

@@ -1,4 +1,4 @@
-"""Asks several members at once, so that one that hangs does not delay the others' answers."""
+"""Asks several cluster members at once, so that a hanging member does not delay other answers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 async def as_answered(
     calls: Iterable[Coroutine[Any, Any, T]],
 ) -> AsyncIterator[Iterator[Awaitable[T]]]:
-    """Run all at once, and give their results in the order in which they arrive.
+    """Run the calls concurrently, and provide their results in the order of arrival.
 
     Leave the block as soon as you have enough answers. The remaining calls are cancelled.
 

@@ -1,10 +1,12 @@
 """A WebSocket to one replica, with handshake, keep-alive and reconnection.
 
-The replica speaks first (a nonce); the client signs the nonce and the replica's public key with
-its own. After that, signed requests go out and replies come in, as binary MessagePack frames.
-Large replies arrive in parts, and the client confirms each part with an empty frame (a receipt).
-This module only decodes frames and passes them on. After an invalid frame, it closes the connection
-and counts the reason.
+The replica first sends a greeting, which contains a nonce and the replica's public key. The client
+logs in by signing both. After that, the client sends signed requests and receives replies, as
+binary MessagePack frames. Large replies arrive in parts, and the client confirms each part with an
+empty frame (a *receipt*).
+
+This module decodes the replies, but does not verify them. After an invalid frame, it closes the
+connection and counts the fault in `faults`.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from dwcp.wire.watch import Page
 RECONNECT: Final = Backoff(50, 5000)
 CONNECT_S_MAX: Final = 10.0
 HANDSHAKE_ROUND_TRIPS: Final = 3
-"""One each for TCP, TLS and WebSocket."""
+"""TCP, TLS and WebSocket each need one round trip."""
 UNKNOWN_CLIENT: Final = "hello-unknown-client"
 REFUSALS: Final = (UNKNOWN_CLIENT, "revoked")
 """The close reasons that a replica sends to an unknown or revoked client."""
@@ -53,8 +55,9 @@ MessageT = TypeVar("MessageT")
 class Connection(Generic[MessageT]):
     """Keeps a connection to one replica open. While it is down, `problem` says why.
 
-    `on_refusal` is called if the replica does not know this client's key, or if its own key differs
-    from the expected `identity`. One side has then probably missed a change of the membership.
+    `on_refusal` is called if the replica does not know this client's public key. It is also called
+    if the replica's public key differs from `identity`. In both cases, either the client or the
+    replica has probably missed a change of the cluster's configuration.
 
     The replica's TLS certificate must be signed by `authority`. If there is no authority, the
     certificate's SHA-256 must equal `certificate`.
@@ -80,15 +83,15 @@ class Connection(Generic[MessageT]):
         self.up = False
         self.traces = False
         self.round_trip_ms = 0.0
-        """An estimate, from the time that the connection took to open."""
+        """Estimated from how long it took to open the connection."""
         self.epoch = 0
         self.stamp_ms = 0
-        """The epoch and the agreed time that the replica named when it greeted this client."""
+        """The cluster's time. Like `epoch`, it comes from the replica's greeting."""
         self._problem = "not tried yet"
         self.faults: Counter[str] = Counter()
         self._identity = identity
         self.url = url
-        """The member's base URL. A new one is used for the next attempt."""
+        """The member's base URL. A change takes effect at the next attempt to connect."""
         self._path = path
         self._trust = authority or certificate
         self._answer = answer
@@ -104,7 +107,7 @@ class Connection(Generic[MessageT]):
 
     @property
     def problem(self) -> str:
-        """Why the connection is down. A DNS problem shows even before an attempt times out."""
+        """Why the connection is down. DNS problems are reported before the attempt times out."""
         return "" if self.up else explained(self.url, self._problem)
 
     @property
@@ -136,7 +139,7 @@ class Connection(Generic[MessageT]):
             self._set_state(up=False)
 
     async def _run_once(self) -> bool:
-        """Serve one connection. True if the next attempt would probably end in the same way."""
+        """Run one connection until it fails. Returns True if a quick retry is unlikely to help."""
         socket = WebSocket()
         self._is_key_unknown = False
         began_s = time.monotonic()
@@ -159,7 +162,8 @@ class Connection(Generic[MessageT]):
         except FrameError as fault:
             self._problem = f"the member did not speak the protocol ({fault.reason})"
             self.faults[fault.reason] += 1
-            # The client can learn of a member's new key a moment before the member uses it.
+            # Retry soon if the member had an unexpected key. During a key rotation, the client can
+            # learn the member's new key a moment before the member starts to use it.
             return fault.reason != "another-member"
         except OSError as error:  # also TimeoutError and ssl.SSLError
             if socket.close_reason == "too-many-connections":
@@ -173,7 +177,7 @@ class Connection(Generic[MessageT]):
                 return False
             self._problem = "it does not know this client's key"
             self._on_refusal()
-            # The client can have its new key a moment before this member knows it.
+            # Retry soon if our key is unknown. It may be so new that this member has not seen it.
             self._is_key_unknown = socket.close_reason == UNKNOWN_CLIENT
             return not self._is_key_unknown
         finally:
@@ -188,10 +192,10 @@ class Connection(Generic[MessageT]):
             hello = _decode_hello(frame)
         except msgspec.DecodeError:
             raise FrameError("bad-hello") from None
-        # The client signs the nonce together with this key. If it signed for any key, a liar could
-        # pass on another member's greeting, and log in there with our answer.
+        # Our answer is a valid login at the member whose key is in the greeting. Without this
+        # check, a malicious member could relay another member's greeting, and log in there as us.
         if hello.identity != self._identity:
-            self._on_refusal()  # it may have changed its key
+            self._on_refusal()  # the member may have changed its key
             raise FrameError("another-member")
         self.traces = hello.traces
         self.epoch = hello.epoch
@@ -200,7 +204,8 @@ class Connection(Generic[MessageT]):
 
     def _confirm(self) -> None:
         self._receipts += 1
-        # A liar that sends tiny parts and reads nothing would make millions of receipts pile up.
+        # A malicious member could send millions of tiny parts and never read our receipts, which
+        # would pile up in memory.
         if self._socket and self._receipts * PART_BYTES > 2 * self._socket.received_bytes:
             raise FrameError("malformed-frame")
         self.send(b"")

@@ -1,12 +1,14 @@
-"""Sends an answer as its difference from the one that the caller got before.
+"""Saves traffic on polled HTTP endpoints by sending only the changes since the previous answer.
 
-Operators and consoles ask each member for its status all day, and little of it changes. So the
-caller names its last answer by a hash, in the query parameter `since`. The member compresses the
-new answer with that one as the dictionary (RFC 1950), and sends it with the HTTP status 226. If the
-member no longer has that answer, it uses no dictionary. So either side may forget its answers.
+Operators and consoles poll each member's status all day, and the status hardly changes. So the
+caller sends the *tag* (a hash) of the previous answer in the query parameter `since`. The member
+compresses the new answer, using the previous answer as zlib's dictionary (RFC 1950). The result is
+called a *delta*, and is sent with the HTTP status 226.
 
-Trust does not depend on this. A signature covers the whole answer, and the caller checks it after
-it has restored the answer.
+Either side may forget the previous answer. The member then compresses without a dictionary.
+
+Deltas do not affect security. The caller first restores the whole answer, and then checks the
+answer's signature.
 """
 
 from __future__ import annotations
@@ -20,17 +22,17 @@ SINCE: Final = "since"
 DELTA_STATUS: Final = HTTPStatus.IM_USED
 ANSWERS_MAX: Final = 256
 DICTIONARY_BYTES_MAX: Final = 32 * 1024
-"""The size of zlib's window, and so of the largest useful dictionary."""
+"""The size of zlib's window. A larger dictionary would not help."""
 
 
 class RecentAnswers:
-    """The newest answers. A member keeps them by their tags, and a caller by their URLs."""
+    """A cache of the newest answers. A member indexes it by tag. A caller indexes it by URL."""
 
     def __init__(self) -> None:
         self._answers: dict[str, bytes] = {}
 
     def get(self, key: str) -> bytes:
-        """The answer under this key. Empty if it is not kept."""
+        """The answer for this tag or URL, or empty bytes if it is not cached."""
         return self._answers.get(key, b"")
 
     def keep(self, key: str, answer: bytes) -> None:
@@ -49,7 +51,7 @@ def tag_of(answer: bytes) -> str:
 
 
 def make_delta(earlier: bytes, answer: bytes) -> bytes:
-    """What a caller that has `earlier` needs to restore `answer`."""
+    """Compress `answer` for a caller that already has `earlier`."""
     compressor = zlib.compressobj(zdict=earlier)
     return compressor.compress(answer) + compressor.flush()
 
@@ -57,7 +59,7 @@ def make_delta(earlier: bytes, answer: bytes) -> bytes:
 def apply_delta(earlier: bytes, delta: bytes, bytes_max: int) -> bytes:
     """Restore an answer of at most `bytes_max`. Raises ValueError or zlib.error."""
     decompressor = zlib.decompressobj(zdict=earlier)
-    # A liar's delta could otherwise grow to a thousand times its size.
+    # Limit the output, because a malicious delta can expand to a thousand times its size.
     answer = decompressor.decompress(delta, bytes_max + 1)
     if len(answer) > bytes_max:
         raise ValueError(f"it is longer than {bytes_max} bytes")

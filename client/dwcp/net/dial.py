@@ -1,18 +1,20 @@
-"""The one way to open a TCP connection, for clients, members, gateways and the operator.
+"""Opens all TCP connections of DWCP's clients, members, gateways and operator.
 
-Name servers fail, addresses change, and some addresses drop every packet. So:
+Name servers fail, addresses change, and some addresses drop every packet. These steps handle that:
 
-1. Each connection asks DNS. If the answer comes within `HEAD_START_S`, only that answer is used.
-   A replaced Pod is then never dialed at its old address.
-2. Otherwise the addresses of the last answer are dialed. The lookup goes on in the background,
-   and new addresses join the race when they arrive.
-3. The addresses race as in RFC 8305 (Happy Eyeballs): the IP families take turns, the next attempt
-   starts after `ATTEMPT_DELAY_S`, and the first to connect wins.
-4. The winner may belong to somebody else by now. If its TLS handshake fails or its certificate is
-   wrong, it gets no data, and the race is repeated without it.
+1. Each connection starts with a DNS lookup. If the answer comes within `HEAD_START_S`, only that
+   answer is used. A replaced Pod is then never dialed at its old address.
+2. If DNS is slower, we dial the addresses from the previous answer. The lookup continues in the
+   background, and any new addresses are dialed when they arrive.
+3. The connection attempts race each other, as in RFC 8305 (Happy Eyeballs). They alternate between
+   IPv6 and IPv4, and start `ATTEMPT_DELAY_S` apart. The first attempt that connects is the winner.
+4. An old address may belong to another server by now. If the TLS handshake fails or the certificate
+   is wrong, we send no data, and repeat the race without that address.
 
-Without TLS, step 4 cannot detect a wrong server, so step 2 then uses only a recent answer.
-Callers limit the time, and pass their failure to `explained`, which says whether DNS is the cause.
+Without TLS, step 4 cannot detect a wrong server. Step 2 then uses the previous answer only if that
+answer is recent.
+
+Callers must set their own timeout. After a failure, `explained` tells them if DNS is the cause.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ async def connect(
     """Open a connection, like asyncio's `create_connection`. Raises OSError.
 
     `new_protocol` is called at most once. `certificate` is the expected certificate's SHA-256.
-    If the event loop has a method `forwarded(host, port)`, it says where to connect instead.
+    The event loop may have a method `forwarded(host, port)`, which returns a substitute address.
     """
     assert tls is not None or certificate is None, "only TLS has certificates"
     loop = asyncio.get_running_loop()
@@ -89,7 +91,7 @@ async def connect(
 def connect_blocking(
     host: str, port: int, timeout_s: float, tls: ssl.SSLContext | None = None
 ) -> socket.socket:
-    """Open a blocking socket with this timeout. Raises OSError, which names any DNS problem.
+    """Open a blocking socket with this timeout. Raises OSError, which describes any DNS problem.
 
     Call it outside of an event loop. A failed TLS handshake is not repeated at another address.
     """
@@ -111,7 +113,7 @@ def connect_blocking(
 async def wait_for_first_lookup(address: str) -> None:
     """Wait for a name's first lookup, so that slow DNS does not use up a short timeout.
 
-    It waits only once for each name, so a liar's name server cannot delay every request.
+    Later lookups are not awaited, so a malicious name server cannot delay every request.
     """
     host = host_of(address)
     if host and is_new(host) and not hasattr(asyncio.get_running_loop(), "forwarded"):
@@ -130,7 +132,11 @@ def host_of(address: str) -> str:
 
 
 def explained(address: str, problem: str) -> str:
-    """Why a URL or HOST:PORT was not reached: `problem`, unless DNS is or may be the cause."""
+    """Explain why `address` (a URL or HOST:PORT) could not be reached.
+
+    `problem` describes the caller's error. If DNS gave no address, the DNS problem is returned
+    instead. If an old address had to be used, the result mentions both problems.
+    """
     host = host_of(address)
     return _explained(host, problem) if host else problem
 
@@ -145,10 +151,11 @@ def _explained(host: str, problem: str) -> str:
 
 
 class _Socket(socket.socket):
-    """A socket that only we or the event loop close, and never the garbage collector.
+    """A socket that is never closed by the garbage collector.
 
-    After a reset before the TLS handshake, uvloop 0.23 closes the descriptor but leaves it here.
-    Its number may belong to one of the application's files by now.
+    If the connection is reset before the TLS handshake, uvloop 0.23 closes the file descriptor
+    without telling this object. The system may then reuse the descriptor for one of the
+    application's files, and the garbage collector would close that file.
     """
 
     def __init__(self, target: AddrInfoType) -> None:
@@ -161,7 +168,7 @@ class _Socket(socket.socket):
 
 
 class _Race:
-    """Finds an address of one host that accepts a TCP connection. Its owner must `close` it."""
+    """Tries the addresses of one host until a TCP connection succeeds. Call `close` afterwards."""
 
     def __init__(
         self, host: str, port: int, *, has_tls: bool, local_addr: tuple[str, int] | None = None
@@ -177,10 +184,10 @@ class _Race:
 
     def close(self) -> None:
         self._answer.cancel()  # the lookup may outlive the event loop
-        self._rejected.clear()  # the tracebacks refer to this object
+        self._rejected.clear()  # break the reference cycle through the errors' tracebacks
 
     def reject(self, winner: _Socket, error: OSError) -> None:
-        """Leave this address out from now on. If no other one connects, `run` raises `error`."""
+        """Stop using the winner's address. If no other address connects, `run` raises `error`."""
         self._rejected[winner.address] = error
 
     async def run(self) -> _Socket:
@@ -197,7 +204,7 @@ class _Race:
             self._sockets.remove(winner)
             return winner
         finally:
-            while self._sockets:  # also those that connected a moment too late
+            while self._sockets:  # close the losers, even if they have connected by now
                 self._sockets.pop().close()
 
     async def _first_connected(self, attempts: list[asyncio.Task[socket.socket]]) -> _Socket:
@@ -206,7 +213,8 @@ class _Race:
             for attempt in attempts:
                 if attempt.done() and attempt.exception() is None:
                     return cast("_Socket", attempt.result())
-            # Read this first: another thread writes the addresses, and then finishes the lookup.
+            # Read this flag before the addresses. The DNS thread writes them in the opposite order,
+            # so a true flag guarantees that the addresses are up to date.
             is_answered = self._lookup.finished.done()
             addresses = self._addresses()
             if is_answered and not addresses:
@@ -222,7 +230,8 @@ class _Race:
             elif not addresses:
                 await self._answer
             elif not is_answered and self._lookup.age_s < OVERDUE_S:
-                # Wait only briefly for new addresses. A restarting server returns at its old one.
+                # Wait only briefly for new addresses. The server may just be restarting, and then
+                # the caller should soon retry the old address.
                 await self._wait_for_answer(OVERDUE_S)
             elif self._rejected:
                 # Raise the last error directly. In a variable, it would form a reference cycle.
@@ -290,7 +299,8 @@ class _Handshake(asyncio.Protocol):
             self._shown = hashlib.sha256(shown).digest()
             if self._shown != self._certificate:
                 return
-        # Switch here and not in `run`: the server's first bytes can arrive with its handshake.
+        # Switch to the caller's protocol now. Doing it in `run` would be too late, because the
+        # server's first data can arrive together with the handshake.
         self.protocol = self._new_protocol()
         transport.set_protocol(self.protocol)
         self.protocol.connection_made(transport)

@@ -1,4 +1,4 @@
-"""The limits and errors that the WebSockets of clients and members share.
+"""Limits and errors for WebSockets, shared by clients and cluster members.
 
 The other end of a connection may be malicious. These limits keep it from holding a dead connection
 open, or from occupying the event loop with a flood of frames.
@@ -18,9 +18,10 @@ HEADER_BYTES_MAX: Final = 14
 
 
 class FrameError(Exception):
-    """The other side sent a frame that ends the connection; `reason` is a reason code.
+    """The other side sent an unacceptable frame, so the connection must end.
 
-    `code` is the close code (RFC 6455), by default "policy violation".
+    `reason` is a short label, such as "ping-flood". `code` is the WebSocket close code (RFC 6455).
+    The default code means "policy violation".
     """
 
     def __init__(self, reason: str, code: int = 1008) -> None:
@@ -36,9 +37,9 @@ def ping_allowance() -> Allowance[None]:
 
 @contextmanager
 def connecting(expected: type[Exception] = OSError) -> Iterator[None]:
-    """Turn unexpected errors while connecting into an OSError.
+    """Wrap an attempt to connect, and turn any unexpected exception into an OSError.
 
-    Another party chooses the address and the answer, so it could provoke almost any exception.
+    A malicious member controls its own address and responses, and can provoke almost any exception.
     """
     try:
         yield

@@ -1,9 +1,10 @@
 """Creates aiohttp sessions that are safe to use with a cluster member that may be malicious.
 
-The sessions follow no redirects, keep no cookies and decompress nothing. They also drop a
-connection that sends a response without a request. aiohttp would parse and keep all such responses,
-and its public API cannot limit them. `Connector` and `_Handler` therefore use private parts of
-aiohttp. A test in test_http.py fails once aiohttp no longer needs this workaround.
+The sessions follow no redirects, keep no cookies and decompress nothing. They also drop the
+connection if the member sends an unrequested response. By default, aiohttp would keep all such
+responses in memory, and its public API has no way to limit them. `Connector` and `_Handler`
+therefore use private parts of aiohttp. A test in test_http.py will fail when a new version of
+aiohttp makes this workaround unnecessary.
 """
 
 from __future__ import annotations
@@ -27,12 +28,13 @@ _HOOKS: Final = ("set_response_params", "feed_data", "force_close", "exception")
 
 
 class Connector(aiohttp.BaseConnector):
-    """Connects with `dial.connect`, and leaves no socket open when it closes.
+    """A connector that uses `dial.connect`, and reliably closes all its sockets.
 
-    `ssl` and `local_addr` are as for `aiohttp.TCPConnector`, and `options` as for its base class.
+    `ssl` and `local_addr` work as in `aiohttp.TCPConnector`. `options` go to `BaseConnector`.
 
-    aiohttp forgets a connection as soon as it starts to close it, as after a timeout. But TLS then
-    waits up to 30 s for the other side, and the socket leaks if the event loop ends first.
+    aiohttp stops tracking a connection when closing begins, for example after a timeout. But TLS
+    then waits up to 30 s for the other side, and the socket leaks if the event loop ends first.
+    So this class tracks the connections itself.
     """
 
     allowed_protocol_schema_set = frozenset({"http", "https", "ws", "wss"})
@@ -48,15 +50,15 @@ class Connector(aiohttp.BaseConnector):
         self._trust = ssl
         self._source = local_addr
         self.connected: WeakSet[_Handler] = WeakSet()
-        """Weak, because uvloop does not call `connection_lost` if connecting is cancelled."""
-        # If aiohttp renamed one of these, the limit would be gone without any sign.
+        """The set is weak because uvloop skips `connection_lost` if connecting is cancelled."""
+        # If aiohttp renamed one of these methods, `_Handler` would silently stop protecting us.
         if not all(hasattr(ResponseHandler, hook) for hook in _HOOKS):
             raise RuntimeError(f"aiohttp {aiohttp.__version__} is not supported: install 3.14")
 
     async def _create_connection(
         self, req: aiohttp.ClientRequest, *_: Any, **_options: Any
     ) -> ResponseHandler:
-        """The method that aiohttp's documentation tells a connector to override."""
+        """Open a connection. aiohttp documents this method as the one to override."""
         host = req.url.raw_host or ""
         port = req.url.port or 0
         trust = self._trust if req.ssl is True else req.ssl
@@ -98,7 +100,7 @@ def _context_for(trust: SSLContext | aiohttp.Fingerprint | bool) -> SSLContext:
 
 
 class _Handler(ResponseHandler):
-    """Ends a connection at the second answer to a request."""
+    """Drops the connection if the server sends an unrequested response."""
 
     _is_asked = False
     _is_ended = False
@@ -120,13 +122,14 @@ class _Handler(ResponseHandler):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        # In slices, so that little of a flood is parsed. A call without data resumes the parser.
+        # Parse in slices, so that we can stop early in a flood of responses. Pass on empty data
+        # too, because aiohttp uses such a call to resume its parser.
         for start in range(0, len(data) or 1, SLICE_BYTES):
             part = data[start : start + SLICE_BYTES]
             if not self._is_ended:
                 super().data_received(part)
-                # aiohttp has closed the transport if it could not parse this, and would close it
-                # again. After that, asyncio can no longer abort TLS.
+                # Stop after a parse error. aiohttp has closed the transport, and would do so again
+                # for the next slice. asyncio cannot abort a TLS transport that was closed twice.
                 if isinstance(self.exception(), HttpProcessingError):
                     self._end()
 
@@ -153,14 +156,16 @@ def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.
 
     `options` are those of `aiohttp.ClientSession`. A redirect raises `aiohttp.ClientError`.
     """
-    # aiohttp has `allow_redirects` only for single requests, and middlewares only since 3.12.
+    # Use a trace hook: `allow_redirects` cannot be set for a whole session, and middlewares need
+    # aiohttp 3.12.
     hooks = aiohttp.TraceConfig()
     hooks.on_request_redirect.append(_refuse_redirect)
-    # With a shared limit, members that hang would delay the requests to all others.
+    # Do not limit the number of connections. Hanging members could otherwise use them all up.
     connector = connector or Connector(limit=0)
     # A member could set cookies for a whole domain, and so change the requests to other members.
     cookies = aiohttp.DummyCookieJar()
-    # MemberClient has its own timeouts. Compression would let few bytes cost much memory and time.
+    # Set no timeout, because MemberClient has its own. Do not decompress, because a tiny response
+    # could expand to a huge size.
     options = {"timeout": aiohttp.ClientTimeout(), "auto_decompress": False, **options}
     options.setdefault("headers", {"Accept-Encoding": "identity"})
     options.setdefault("skip_auto_headers", ("Accept", "User-Agent"))  # no member reads them

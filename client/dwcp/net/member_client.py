@@ -1,10 +1,10 @@
-"""The one client for asking members over HTTP (docs/design/limits.md, Asking members).
+"""The client for all HTTP requests to cluster members (docs/design/limits.md, Asking members).
 
-It fetches a member's status, its evidence against liars, and the *epoch records*: the signed lists
-of the cluster's members, of which the first is the genesis.
+It fetches a member's status, the member's proofs that others have lied, and the *epoch records*.
+An epoch record is a signed list of the cluster's members. The first record is called the *genesis*.
 
-A member may lie, and whoever runs it also controls its DNS name and its TLS. Whatever the member
-does can only fail that one exchange: callers see a MemberError, and no other exception.
+A member may be malicious, and so may its name server and its TLS endpoint. The worst that they can
+do is make one request fail. Callers then get a MemberError, and never any other exception.
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ from dwcp.wire.status import EvidenceView, HistoryQuery, StatusView, plain
 
 ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
 BRIEF_BYTES_MAX: Final = 64 * 1024
-"""The limit for a status, a confirmation or an error. It is low because bytes extend a timeout."""
+"""The size limit for a status, a confirmation or an error.
+
+Every received byte extends the timeout, so a low limit also keeps these requests short.
+"""
 PROOFS_MAX: Final = 256
 """An honest member keeps at most this many proofs. A liar could send thousands to slow us down."""
 
@@ -85,9 +88,9 @@ class HttpResponse(NamedTuple):
 class MemberClient:
     """One member's API at `url`. All methods raise MemberError.
 
-    `http` comes from `open_session`. Without `tls`, any certificate is accepted, so use only
-    answers that are signed. `timeout_s` grows with the bytes that are sent and that arrive.
-    A caller that asks again and again passes the same `recent` each time: see `poll`.
+    `http` comes from `open_session`. If `tls` is None, any certificate is accepted, and you must
+    trust only signed answers. The timeout starts at `timeout_s`, and is extended as data is
+    transferred. To save traffic in repeated calls of `poll`, pass the same `recent` each time.
     """
 
     http: aiohttp.ClientSession
@@ -105,7 +108,7 @@ class MemberClient:
     async def status(
         self, genesis: EpochRecord, key: bytes, query: HistoryQuery | None = None
     ) -> StatusView:
-        """The member's status, if it is signed with this key."""
+        """Fetch the member's status, and verify its signature with the public key `key`."""
         # Without a nonce, a replayed status could make a stopped member look ready, and a rolling
         # restart would then take away the quorum.
         nonce = secrets.token_bytes(32)
@@ -122,7 +125,7 @@ class MemberClient:
         with contained(f"the status of {self.name} is malformed"):
             status = _decode_status(body)
             msgspec.msgpack.encode(status)  # JSON lets a liar send numbers beyond 64 bits
-        # Reports are counted by name, so a member must not speak as another one.
+        # Callers identify a status by this name, so a member must not use another member's name.
         if status.name != self.name:
             raise MemberError(f"{self.name} signed the status of {plain(status.name, 63)}")
         return status
@@ -141,11 +144,14 @@ class MemberClient:
             raise
 
     async def evidence(self) -> list[EvidenceView]:
-        """The proofs that the member holds against others. `proven_liar` verifies them."""
+        """The member's proofs that other members have lied. Verify them with `proven_liar`."""
         return (await self.fetch("/dwcp/v1/evidence", _decode_evidence))[:PROOFS_MAX]
 
     async def why_not_ready(self) -> str:
-        """Empty if the member says that it votes. This is not signed, so only display it."""
+        """The member's reason for not being ready, or an empty string if it is ready.
+
+        The answer is not signed. Display it, but do not base decisions on it.
+        """
         answer = await self.request("GET", "/readyz", accepted=range(200, 600))
         try:
             return plain(_decode_readiness(answer.body).get("reason", ""))
@@ -153,7 +159,7 @@ class MemberClient:
             return "nothing that can be read"
 
     async def poll(self, path: str, bytes_max: int, **parameters: object) -> HttpResponse:
-        """Get a path. With `recent`, only the changes since its last answer cross the network."""
+        """GET a path. If `recent` is set, the member sends only what has changed (deltas.py)."""
         if self.recent is None:
             return await self.request("GET", f"{path}?{urlencode(parameters)}", bytes_max=bytes_max)
         earlier = self.recent.get(self.url + path)
@@ -185,10 +191,10 @@ class MemberClient:
         bytes_max: float = BRIEF_BYTES_MAX,
         sink: Callable[[bytes], object] | None = None,
     ) -> HttpResponse:
-        """Send a request, and read the answer. A status that is not `accepted` is a refusal.
+        """Send a request, and read the answer. The HTTP status must be in `accepted`.
 
-        `sink` gets the body piece by piece instead. Its errors, such as a full disk, are not the
-        member's, and are raised unchanged.
+        If `sink` is given, it receives the body piece by piece, and the returned body is empty.
+        Errors from `sink`, such as a full disk, are not turned into MemberError.
         """
         await wait_for_first_lookup(self.url)
         now_s = asyncio.get_running_loop().time
@@ -219,7 +225,8 @@ class MemberClient:
                 if size > bytes_max:
                     raise MemberError(f"the answer of {self.name} is longer than {bytes_max} bytes")
                 write(piece)
-                # Time cannot be saved up: a member that stops after a gigabyte would have hours.
+                # Each piece extends the timeout, but only up to a cap. Without the cap, a member
+                # could send a gigabyte quickly and then keep us waiting for hours.
                 ends_s = min(ends_s + transfer_ms(len(piece)) / 1000, now_s() + pause_s_max)
         if is_refusal:
             text = body.decode(errors="replace")
@@ -229,9 +236,10 @@ class MemberClient:
 
 @contextmanager
 def contained(what: str, address: str = "") -> Iterator[None]:
-    """Turn any exception into a MemberError, around code whose input another party controls.
+    """Turn any exception in the block into a MemberError.
 
-    No list of exceptions would be complete. `address` is the one that the code connects to.
+    Use this around code that handles untrusted input, because such input can provoke almost any
+    exception. If the code connects to an address, pass `address` to have DNS problems explained.
     """
     try:
         yield
@@ -263,7 +271,7 @@ def checked_genesis(name: str, body: bytes) -> SignedGenesis:
 def clients_of(
     http: aiohttp.ClientSession, members: Iterable[Member], trust: Trust | None = None
 ) -> list[MemberClient]:
-    """A client for each name. The last member with that name counts."""
+    """Create a client for each member. If a name occurs twice, the later member is used."""
     by_name = {member.name: member for member in members}
     return [MemberClient.of(http, member, trust) for member in by_name.values()]
 
@@ -274,9 +282,9 @@ async def ask_all(
     is_enough: Callable[[dict[str, T]], object] = lambda _: False,
     patience_s: float = 0.0,
 ) -> tuple[dict[str, T], dict[str, str]]:
-    """Ask all at once. Returns the answers, and the messages of MemberErrors, each by name.
+    """Ask all members at once. Returns (answers, error messages), both indexed by member name.
 
-    Once the answers are enough, the remaining members get `patience_s`.
+    When `is_enough` returns true, the remaining members have `patience_s` more seconds to answer.
     """
     answers: dict[str, T] = {}
     problems: dict[str, str] = {}
@@ -319,10 +327,11 @@ async def follow_chain(
     connect: Callable[[tuple[Member, ...]], Iterable[MemberClient]],
     on_fault: Callable[[str, str], object] = lambda _name, _message: None,
 ) -> bool:
-    """Fetch, verify and add the records up to the newest. False if nobody answers in the end.
+    """Bring `chain` up to date by fetching and verifying newer epoch records.
 
-    Each round asks the clients that `connect` returns for the members of genesis and of the newest
-    record so far. The first round that brings no new record is the last.
+    This works in rounds. Each round asks the founding members and the newest known members, using
+    clients from `connect`. The function stops when a round brings no new record. It returns False
+    if no member has answered in that last round.
     """
 
     async def ask(client: MemberClient) -> None:
@@ -331,8 +340,8 @@ async def follow_chain(
 
     while True:
         known = chain.current
-        # With fewer answers than a quorum, a quick liar could hide a later epoch. Waiting for all
-        # of them would let one hung member delay every command.
+        # Wait for a new record or for a quorum of answers. With fewer answers, a fast liar could
+        # hide a newer record. If we waited for all members, one hung member would delay us.
         answers, _ = await ask_all(
             connect((*chain.genesis.members, *known.members)),
             ask,

@@ -1,10 +1,10 @@
-"""Keeps one connection running to each current member of the cluster, for `Driver`.
+"""Keeps a client connected to each current member of the cluster.
 
-Members come and go, and `ReplyChecker` numbers all those that the client has ever known. A former
-member keeps its number and its closed `Connection`, so that the other numbers stay valid.
+Members come and go. `ReplyChecker` assigns a number to each member that the client learns of. A
+former member keeps its number and its closed `Connection`, so that the other numbers stay valid.
 
-The client also *claims* its session on each connection. A member needs the claim to reply to a
-request that the client has sent only to the leader.
+The client may send a request only to the leader, but it needs replies from the other members too.
+So it sends a *claim* on each connection, which means: "send the replies for my session here".
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class MemberConnections:
         self._start_task = start_task
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._claimed: tuple[int, int] | None = None
-        """The session and the source of the last claim."""
+        """The arguments (session, source) of the last call of `claim`."""
 
     def __iter__(self) -> Iterator[Connection[Incoming]]:
         return iter(self.by_number)
@@ -68,7 +68,10 @@ class MemberConnections:
         self.follow_members()
 
     def claim(self, session: int, source: int) -> None:
-        """Ask for a session's replies. Members other than `source` send large ones as hashes."""
+        """Ask all members to send this session's replies.
+
+        Only the member `source` sends large replies in full. The other members send a hash.
+        """
         if (session, source) == self._claimed:
             return
         self._claimed = (session, source)
@@ -77,7 +80,7 @@ class MemberConnections:
             connection.send(msgspec.msgpack.encode(claim))
 
     def forget_claim(self) -> None:
-        """Send the next claim even if it is unchanged, because a member may have missed it."""
+        """Make the next `claim` send again. Use this if a member may have missed the last claim."""
         self._claimed = None
 
     def _disconnect(self, number: int, why: str) -> None:

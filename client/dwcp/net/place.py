@@ -1,7 +1,8 @@
-"""Keeps a client's objects in the process and the event loop that they belong to.
+"""Detects when a client's object is used from the wrong process or event loop.
 
-Connections and tasks cannot move to another loop, and a forked child must not use its parent's. So
-such an object remembers its *place*, and calls `check` when it is used.
+Connections and tasks cannot move to another event loop, and a forked child must not use its
+parent's connections. So an object that depends on them remembers its *place*: its process and its
+event loop. The object calls `check` when it is used.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ ELSEWHERE: Final = (
 
 
 def here() -> Place:
-    """The caller's place. This needs no fork hook, which some servers don't call."""
+    """The caller's place. We detect forks by process ID, because some servers skip fork hooks."""
     try:
         return os.getpid(), asyncio.get_running_loop()
     except RuntimeError:
@@ -42,8 +43,9 @@ def check(place: Place) -> None:
 async def until_cancelled(on_cancel: Callable[[], None]) -> None:
     """Call a function at the moment when this task is cancelled, before any other task runs.
 
-    At its end, `asyncio.run` cancels all tasks in no particular order. A `finally` block could
-    find the connections already closed, and could no longer end the session.
+    The client uses this to end its session when `asyncio.run` finishes. A `finally` block could
+    run too late for that: `asyncio.run` cancels all tasks in no particular order, so the
+    connections might already be closed.
     """
 
     class Notifying(asyncio.Future[None]):

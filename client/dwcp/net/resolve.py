@@ -1,4 +1,4 @@
-"""Looks up host names in the background for dial.py, and remembers the last addresses of each.
+"""Looks up host names in the background for dial.py, and remembers each name's last addresses.
 
 A DNS lookup cannot be cancelled, and event loops have only a few threads for lookups. A malicious
 member could block them all with a name server that never answers. So each name gets its own thread.
@@ -19,11 +19,11 @@ from typing import Final
 from dwcp import system
 
 NAMES_MAX: Final = 4096
-"""Beyond this, the name that was unused for longest is forgotten."""
+"""Beyond this number of names, the least recently used name is forgotten."""
 ADDRESSES_PER_FAMILY_MAX: Final = 8
-"""Each address costs a socket, and a liar chooses how many its name has."""
+"""Dialing takes one socket per address, and a malicious name server could return very many."""
 OVERDUE_S: Final = 2.0
-"""A lookup that takes longer has probably met a name server that does not answer."""
+"""If a lookup takes longer than this, a name server is probably not answering."""
 _NO_SUCH_NAME: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 
 
@@ -39,18 +39,18 @@ class Name:
 
 
 class Lookup:
-    """One question to DNS. When it is `finished`, `name` has the result."""
+    """One DNS lookup. When the future `finished` is done, `name` holds the result."""
 
     def __init__(self, name: Name) -> None:
         self.name = name
         self.began_s = time.monotonic()
         self.finished: Future[None] = Future()
-        # A caller that gives up must not cancel it for the others.
+        # Several callers share this future. Mark it as running, so that no caller can cancel it.
         self.finished.set_running_or_notify_cancel()
 
     @property
     def age_s(self) -> float:
-        """The time since the question was asked."""
+        """The time since the lookup began."""
         return time.monotonic() - self.began_s
 
 
@@ -64,7 +64,7 @@ def _remembered(_host: str) -> Name:
 
 
 def look_up(host: str) -> Lookup:
-    """Start a lookup, or join the one that is running. For an IP address it is finished at once."""
+    """Start a lookup, or return the host's running lookup. An IP address resolves immediately."""
     if _is_ip_address(host):
         literal = Lookup(Name((host,), time.monotonic()))
         literal.finished.set_result(None)
@@ -80,18 +80,21 @@ def look_up(host: str) -> Lookup:
 
 
 def is_new(host: str) -> bool:
-    """True for a name until its first lookup has ended."""
+    """True if the first lookup of this host name has not ended yet. False for an IP address."""
     name = _remembered(host)
     return not name.addresses and name.failure is None and not _is_ip_address(host)
 
 
 def dns_problem(host: str) -> str | None:
-    """Why DNS has given no address for this host. None if it has, or was never asked."""
+    """Describe the DNS problem for a host that has no known address.
+
+    Returns None if an address is known, or if the host was never looked up.
+    """
     return None if _remembered(host).addresses else lookup_problem(host)
 
 
 def lookup_problem(host: str) -> str | None:
-    """Like `dns_problem`, but also if an earlier address is remembered."""
+    """Describe a failed or unanswered lookup, even if an earlier address is still known."""
     name = _remembered(host)
     if name.failure is not None:
         return f"DNS cannot resolve {host} ({name.failure})"
@@ -113,12 +116,13 @@ def _ask(host: str, lookup: Lookup) -> None:
     try:
         lookup.name.addresses = _addresses_of(host)
     except socket.gaierror as error:
-        # A deleted Pod has no name, and waiting at its old address would only cost time. But some
-        # systems also say "no such name" after they have waited for a name server in vain.
+        # Forget the addresses if the name no longer exists, for example because its Pod was
+        # deleted. Dialing them would only waste time. But believe only a quick answer, because
+        # some systems also report "no such name" when the name server has timed out.
         if error.errno in _NO_SUCH_NAME and lookup.age_s < OVERDUE_S:
             lookup.name.addresses = ()
         _finish(host, error.strerror or str(error))
-    except Exception as error:  # noqa: BLE001 - a liar may have chosen the name
+    except Exception as error:  # noqa: BLE001 - a malicious member may have chosen the name
         _finish(host, str(error))
     else:
         lookup.name.answered_s = time.monotonic()
@@ -126,7 +130,8 @@ def _ask(host: str, lookup: Lookup) -> None:
 
 
 def _addresses_of(host: str) -> tuple[str, ...]:
-    # The flag saves the query for a family that this machine lacks. It can hide the loopback.
+    # AI_ADDRCONFIG skips the IPv4 or IPv6 query if this machine has no address of that family.
+    # Do not use it for localhost, because it can filter out the loopback addresses.
     flags = 0 if host == "localhost" else socket.AI_ADDRCONFIG
     by_family: dict[int, list[str]] = {}
     for family, *_, address in socket.getaddrinfo(host, None, 0, socket.SOCK_STREAM, 0, flags):

@@ -23,11 +23,11 @@ _log = logging.getLogger(__name__)
 FileStamp = tuple[int, int, int]
 """A file's inode, size and modification time."""
 Trust = Callable[[Member], "aiohttp.Fingerprint | ssl.SSLContext"]
-"""What a member's TLS certificate is checked against."""
+"""A function that returns the fingerprint or TLS context for checking a member's certificate."""
 
 
 def pinned(member: Member) -> aiohttp.Fingerprint:
-    """The certificate that the member's record names."""
+    """Accept only the certificate whose hash is in the member's record."""
     return fingerprint(member.certificate)
 
 
@@ -50,10 +50,10 @@ def file_stamp(path: Path) -> FileStamp:
 
 
 class ReloadingAuthority(ssl.SSLContext):
-    """A client's TLS context that reloads its file of authorities when it connects.
+    """A client's TLS context that reloads its CA file before a handshake, if the file has changed.
 
-    Old authorities stay trusted until the process ends, so their certificates work until they
-    expire. Create one with `from_file`.
+    An authority stays trusted until the process ends, even if it is removed from the file. So old
+    certificates keep working until they expire. Create the context with `from_file`.
     """
 
     _file: Path
@@ -85,8 +85,8 @@ class ReloadingAuthority(ssl.SSLContext):
 def client_context() -> ssl.SSLContext:
     """A context for TLS 1.3 without checks. The caller must pin the server's fingerprint.
 
-    No authority is trusted: a member's self-signed certificate as a trust anchor would let
-    that member mint certificates in other members' names.
+    We do not load the members' self-signed certificates as trusted authorities. If we did, one
+    member could issue certificates in the names of other members.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3

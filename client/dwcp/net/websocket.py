@@ -1,7 +1,7 @@
-"""A client's WebSocket: the protocol core of `websockets` on a transport of asyncio.
+"""A client's WebSocket, built from asyncio and the I/O-free core of the `websockets` library.
 
-Members use aiohttp's WebSocket. A client does not, because importing aiohttp would make a command
-such as `dwcp get` take about 50% longer. connection.py adds the login and reconnection.
+Replicas use aiohttp's WebSocket. The client avoids aiohttp, because importing it would make a
+command such as `dwcp get` take about 50% longer. Login and reconnection are in connection.py.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ HEARTBEAT_S: Final = 5.0
 SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024
 """The limit for unsent data. Further frames are dropped, and the session resends them.
 
-asyncio reports only the buffer of its TLS layer. That layer passes all of its buffer to the TCP
-transport at once, so a connection can hold twice this amount.
+A connection can actually hold twice this amount. asyncio reports only the size of the TLS layer's
+buffer, and the TCP layer below it can buffer just as much.
 """
 UNREAD_BYTES_MAX: Final = 256 * 1024
 SLICE_BYTES: Final = 16 * 1024
@@ -45,7 +45,7 @@ class WebSocket(asyncio.Protocol):
         self.held_bytes = 0
         """The bytes that have arrived, but that `receive` has not returned yet."""
         self.close_reason = ""
-        """What the replica said when it closed the connection."""
+        """The reason in the replica's close frame."""
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         """Reset to None on close, because uvloop raises RuntimeError for any later call."""
@@ -61,9 +61,10 @@ class WebSocket(asyncio.Protocol):
     async def connect(self, url: str, trust: bytes | ssl.SSLContext) -> None:
         """Open the connection, always with TLS. Raises OSError.
 
-        `trust` has the authorities to accept, or is the SHA-256 of the certificate.
+        `trust` is either a TLS context with trusted authorities, or the certificate's SHA-256.
         """
-        # We rely on the undocumented `parser_exc`. If it were gone, that would look like an outage.
+        # We rely on the undocumented attribute `parser_exc`. Fail clearly if a new version removes
+        # it, because the AttributeError would otherwise be reported as a connection failure.
         if not hasattr(Protocol(Side.CLIENT), "parser_exc"):
             raise RuntimeError("this version of websockets is not supported: install 16")
         with frame_rules.connecting():
@@ -91,7 +92,7 @@ class WebSocket(asyncio.Protocol):
         return transport
 
     async def receive(self) -> bytes:
-        """The next binary frame. Raises FrameError, and ConnectionError at the end."""
+        """The next binary frame. Raises FrameError, or ConnectionError if the connection ends."""
         self._frame_count += 1
         if not self._frame_count % frame_rules.FRAMES_PER_TURN:
             await asyncio.sleep(0)
@@ -129,7 +130,7 @@ class WebSocket(asyncio.Protocol):
         self._frames.extend(
             event for event in self._core.events_received() if isinstance(event, Frame)
         )
-        self._flush()  # the answers to pings
+        self._flush()  # send the answers to any pings
 
     def send(self, frame: bytes) -> bool:
         """Send a frame, unless the connection is closing. False if the send buffer is full."""
