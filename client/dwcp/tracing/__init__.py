@@ -1,6 +1,7 @@
-"""OpenTelemetry traces (docs/how-to/tracing.md).
+"""Optional OpenTelemetry tracing, which shows where a request spends its time.
 
 The modules of this package load OpenTelemetry. Import them only if `is_enabled` returns True.
+See docs/how-to/tracing.md.
 """
 
 from __future__ import annotations

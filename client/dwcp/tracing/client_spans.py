@@ -1,8 +1,8 @@
 """Records an OpenTelemetry span for each call of a client.
 
-`Driver` identifies each call by a ticket, and sends calls in signed requests called envelopes. An
-envelope has no trace context. So the client first sends the members a `TraceNote`, which lets them
-add their own spans to the call's trace.
+The client gives each call a number, its *ticket*. Calls are sent to the cluster's members in signed
+requests, known as *envelopes*. An envelope has no field for a trace context. So the client first
+sends a separate `TraceNote`, which lets the members add their own spans to the call's trace.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class ClientSpans:
     def start(
         self, ticket: int, operations: Sequence[Operation], answer: asyncio.Future[Answered]
     ) -> None:
-        """Start a span under the caller's current one. It ends when `answer` is done."""
+        """Start a child of the caller's current span. The new span ends when `answer` is done."""
         if len(operations) == 1:
             name = type(operations[0]).__name__.removesuffix("Request")
         else:
@@ -46,9 +46,10 @@ class ClientSpans:
             answer.add_done_callback(partial(self._end, ticket, span))
 
     def announce(self, request: bytes) -> None:
-        """Tell the members which trace an envelope belongs to, before it is sent.
+        """Tell the members which trace an envelope belongs to. Call this before sending it.
 
-        Several calls can share an envelope. The first gets the members' spans, the others a link.
+        Several calls can share an envelope. The members' spans then go into the trace of the first
+        call. The spans of the other calls get a link to the first call's span.
         """
         tickets = [ticket for ticket in self._core.tickets_of(request) if ticket in self._sampled]
         if not tickets:

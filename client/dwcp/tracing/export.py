@@ -1,7 +1,7 @@
 """Sends OpenTelemetry spans to the application's tracer provider, or to an OTLP/HTTP collector.
 
-The SDK reads its usual OTEL_* variables. It exports on a thread of its own, from a bounded queue
-that drops the oldest spans, so no caller ever waits for the collector.
+The SDK reads its usual OTEL_* variables, and exports spans in a background thread. If its queue is
+full, it drops the oldest spans. So no caller ever waits for the collector.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 FLUSH_S_MAX: Final = 1.0
 W3C: Final = TraceContextTextMapPropagator()
-"""Reads and writes `traceparent`."""
+"""Reads and writes the `traceparent` header."""
 
 _log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ def _flush_at_exit(provider: TracerProvider) -> None:
         provider.shutdown()
 
     thread = threading.Thread(target=flush, name="dwcp-traces", daemon=True)
-    thread.start()  # now, because Python 3.12 starts no threads while it exits
+    thread.start()  # start it now, because Python 3.12 cannot start a thread during exit
 
     @atexit.register
     def wait() -> None:
