@@ -1,11 +1,12 @@
 """Keeps the signed headers and election certificates of deleted log files, as evidence.
 
-If a leader signs two different entries for one position, their two headers prove that it has lied.
-So the log compactor (node/engine/log_compactor.py) saves the headers here before it deletes log
-files. A header needs about 140 bytes, however large its entry was.
+The leader signs the header of each log entry. Two different headers for the same position prove
+that the leader has lied. So the log compactor (node/engine/log_compactor.py) saves the headers here
+before it deletes log files (*segments*). A header needs about 140 bytes, even for a large entry.
 
-The evidence of an epoch is kept until a quorum has started a later epoch (epochs.md, Checkpoints).
-Each compaction writes one file for each epoch. Several files may contain the same header.
+Evidence is grouped by *epoch*, a period with fixed members and settings. It is kept until a quorum
+has started a later epoch (epochs.md, Checkpoints). Each compaction writes one file for each epoch.
+Several files may contain the same header.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class Archive:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.limit_bytes = sys.maxsize
-        """If the epoch does not end in time, the oldest evidence beyond this size is deleted."""
+        """The archive's size limit. Above it, the oldest files are deleted even if still needed."""
         self.first_epoch = 0
         """The evidence of earlier epochs is no longer needed."""
         self._lock = threading.Lock()
@@ -82,8 +83,8 @@ class Archive:
                 replace_file(self.path / name, data)
                 self._sizes[name] = len(data)
         except OSError as error:
-            # On a full disk, drop the evidence. Keeping the log files instead would leave the disk
-            # full, and the member unable to vote.
+            # On a full disk, drop the evidence. If we kept the log files instead, the disk would
+            # stay full and the member could not vote.
             if error.errno not in NO_SPACE:
                 raise DiskFailure(f"cannot write to {self.path}: {error}") from error
             _log.warning("evidence-dropped", extra={"detail": str(error)})

@@ -1,9 +1,9 @@
-"""A member's data directory: its keys, its genesis and its log.
+"""Creates, locks and checks a member's data directory, which holds its private keys and its log.
 
-A member is identified by the key on its volume. The key is created at the first start and never
-leaves the volume. The log on the volume records the member's votes. With its key but without its
-log, a member could contradict its own votes. So a directory with missing parts is refused, never
-repaired, and the member has to be replaced under a new name.
+A member is identified by its signing key. The key is created at the first start and never leaves
+the volume. The log contains the member's votes. If a member kept its key but lost its log, it could
+contradict its own votes. So a directory with missing parts is refused, never repaired, and the
+member has to be replaced under a new name.
 
 - `LOCK`: locked while a process runs. It contains the process id.
 - `refusals`: one line for each other process that has found the directory locked
@@ -11,11 +11,13 @@ repaired, and the member has to be replaced under a new name.
 - `member.json`: written last, so it shows that the first start was completed
 - `wal/`: the write-ahead log
 - `genesis.msgpack`: the cluster's first record, which lists its founding members
-- `log-opened`: shows that `wal/` must not be empty any more
-- `cluster-version-N`: stops older versions of DWCP, which would consider newer files damaged
+- `log-opened`: shows that the log has been used, so an empty `wal/` means that the log was lost
+- `cluster-version-N`: keeps older versions of DWCP from starting. They would mistake files in a
+  newer format for damaged files.
 - `results`: only with a custom state machine (node/results_file.py)
 - `invitation.msgpack`: only if the member joined later
 - `removed.json`: only if the member was removed. It names the first epoch without the member.
+  An *epoch* is a period with fixed members and settings.
 """
 
 from __future__ import annotations
@@ -63,7 +65,7 @@ _LOG_OPENED: Final = "log-opened"
 _VERSION: Final = "cluster-version-"
 _KEYS: Final = ("identity.key", "tls.key", "tls.crt")
 _BEFORE_MEMBER: Final = frozenset({_LOCK, _REFUSALS, _WAL, *_KEYS, GITIGNORE, "lost+found"})
-"""The files that an incomplete first start may have left."""
+"""The files that may exist after an interrupted first start."""
 _REPLACE: Final = "replace this member under a new name, with an empty directory"
 
 
@@ -81,23 +83,24 @@ class DataDirectory:
         self.name = name
         self.cluster = cluster
         self._lock_fd = lock_fd
-        sync_directory(path)  # a killed process may have left a file whose name is not durable
+        sync_directory(path)  # a killed process may have created a file without this sync
         self._member = _open_member(path, name, cluster)
         self._signer, self._fingerprint = _read_keys(path, self._member)
         self._next = rekey.next_key(path)
         self._genesis = _load_genesis(path / _GENESIS)
-        # Without its genesis, the member would accept a new one, although its key has voted.
+        # Without its genesis, the member could join a new cluster after voting in the old cluster.
         if self._genesis is None and any(self.wal_path.iterdir()):
             raise LostIdentity(f"{path} has a log but has lost {_GENESIS}: {_REPLACE}")
-        for draft in list(path.rglob(DRAFTS)):  # left by a crash; the lock keeps other writers out
+        # Delete temporary files from before a crash. We hold the lock, so nobody is writing them.
+        for draft in list(path.rglob(DRAFTS)):
             draft.unlink()
 
     @classmethod
     def open(cls, path: Path, *, name: str, cluster: str) -> DataDirectory:
         """Open and lock the directory of member `name`. At the first start, create its keys.
 
-        Raises MissingDirectory, DirectoryLocked, ForeignDirectory, LostIdentity, and DiskFailure if
-        the disk cannot be read or written.
+        Raises MissingDirectory, DirectoryLocked, ForeignDirectory or LostIdentity if the directory
+        is unusable. Raises DiskFailure if the disk cannot be read or written.
         """
         if not path.is_dir():
             raise MissingDirectory(
@@ -135,7 +138,7 @@ class DataDirectory:
 
     @property
     def first_key(self) -> bytes:
-        """The member's first public key. Its log is bound to this key."""
+        """The member's first public key. The log's files identify their owner by this key."""
         former_keys = self.former_keys
         return former_keys[0] if former_keys else self._signer.public_key
 
@@ -146,7 +149,7 @@ class DataDirectory:
         return self._next
 
     def adopt_next_key(self) -> None:
-        """Replace the member's key by the next one, and erase the old one. Raises DiskFailure."""
+        """Switch to the member's next key, and erase the old key. Raises DiskFailure."""
         assert self._next is not None, "a key is made before it is adopted"
         with disk_errors(f"change the key in {self.path}"):
             self._member = rekey.adopt(self.path, self._member)
@@ -208,7 +211,7 @@ class DataDirectory:
 
     @property
     def archive_path(self) -> Path:
-        """The directory with the evidence from deleted log files."""
+        """The directory that keeps signed parts of deleted log files, as evidence (archive.py)."""
         return self.path / "archive"
 
     @property
@@ -219,8 +222,8 @@ class DataDirectory:
     def store_genesis(self, signed: SignedGenesis) -> SignedGenesis:
         """Store the genesis on disk. Returns the stored genesis.
 
-        Signatures for the same record are added, and existing ones are never replaced. Raises
-        GenesisConflict for a different record, and DiskFailure if it cannot be written.
+        If the same genesis is already stored, only its missing signatures are added. Raises
+        GenesisConflict if a different genesis is stored, and DiskFailure if writing fails.
         """
         merged = signed if self._genesis is None else _merge(self._genesis, signed)
         if merged != self._genesis:
@@ -247,13 +250,13 @@ class DataDirectory:
         """
         with disk_errors(f"erase the key in {self.path}"):
             # A thief with the keys of removed members could sign a false history (epochs.md,
-            # Changing members). Write the marker first, so that the next start finishes the
-            # erasing after a crash.
+            # Changing members). Write removed.json first. If we crash before the keys are erased,
+            # the next start finds that file and erases them.
             replace_file(self.path / _REMOVED, msgspec.json.encode(RemovedFile(epoch)) + b"\n")
             rekey.erase_all(self.path)
 
     def refusals(self) -> int:
-        """The number of processes that were refused since the directory was opened."""
+        """How many other processes have tried to open the directory since we locked it."""
         try:
             return (self.path / _REFUSALS).read_bytes().count(b"\n")
         except FileNotFoundError:
@@ -272,7 +275,7 @@ def check_version(path: Path) -> None:
 
 
 def _check_ours(path: Path) -> None:
-    """Refuse a directory that contains something else, before writing to it."""
+    """Refuse a directory that holds unrelated files. Call this before writing to the directory."""
     if (path / _MEMBER).exists():
         return
     names = {entry.name for entry in path.iterdir() if not entry.match(DRAFTS)}
@@ -286,11 +289,12 @@ def _check_ours(path: Path) -> None:
 def _lock(path: Path) -> int:
     """Lock the directory and write our process id into the lock file.
 
-    If another process has the lock, add a line to `refusals`, which that process shows as a metric.
+    If another process holds the lock, add a line to the file `refusals` and raise DirectoryLocked.
+    The lock's holder reports the number of lines as a metric.
     """
     fd = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
-        # Two processes with one key would not know each other's votes, and could contradict them.
+        # Two processes with the same key could sign contradicting votes.
         system.lock(fd)
     except BlockingIOError:
         text = os.pread(fd, 32, 0).strip()
@@ -321,7 +325,8 @@ def _open_member(path: Path, name: str, cluster: str) -> MemberFile:
     for file in _KEYS:
         if not (path / file).exists():
             raise LostIdentity(f"{path} has lost {file}: {_REPLACE}")
-    # Starting with an empty log, the member could vote twice (epochs.md, On disk first).
+    # With an empty log, the member would forget its votes and could vote twice (epochs.md, On disk
+    # first).
     log = path / _WAL
     if not log.is_dir() or ((path / _LOG_OPENED).exists() and not any(log.iterdir())):
         raise LostIdentity(f"{path} has lost its log, {_WAL}/: {_REPLACE}")

@@ -1,4 +1,4 @@
-"""Errors of this replica's own disk. Each message says what to do.
+"""The exceptions for problems with this replica's own disk. Each message says what to do.
 
 LocalFault                  stop the replica
 ├── DiskFailure             a write or sync failed; never retried
@@ -9,7 +9,7 @@ LocalFault                  stop the replica
     ├── ForeignDirectory    it belongs to something else, or parts of it are damaged
     │   ├── LostIdentity    the member's key is missing
     │   └── RemovedMember   the member was removed from the cluster
-    └── GenesisConflict     it contains another genesis
+    └── GenesisConflict     it belongs to another cluster
 DiskFull                    nothing was written, and the log is unchanged: try again later
 """
 
@@ -33,9 +33,9 @@ class LogDamaged(LocalFault):
 
 
 class DiskFull(Exception):  # noqa: N818 - a temporary condition, not a fault
-    """There is no space for these records.
+    """There is no space for a write.
 
-    None of them was written, and earlier ones are not affected.
+    Nothing was written, and earlier data is not affected.
     """
 
 
@@ -72,4 +72,4 @@ class RemovedMember(ForeignDirectory):
 
 
 class GenesisConflict(DataFault):
-    """The directory already has another genesis, which is the first record of a cluster."""
+    """The directory already holds a different genesis (the record that founds a cluster)."""

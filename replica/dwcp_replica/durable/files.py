@@ -1,4 +1,4 @@
-"""File operations that the log, the state and the data directory share.
+"""File operations shared by the code for the log, the state and the data directory.
 
 Callers must tell two kinds of error apart. After DiskFull, the replica waits and tries again. After
 DiskFailure, it must stop. `disk_errors` turns an OSError into one of them.
@@ -43,8 +43,8 @@ def write_all(fd: int, data: bytes) -> None:
 def erase_file(path: Path) -> None:
     """Overwrite and delete a file durably. Does nothing if it doesn't exist.
 
-    This cannot erase older versions that the file system or the disk keeps (snapshots, spare
-    blocks). Raises OSError.
+    Old copies of the data may survive in file system snapshots or in the disk's spare blocks.
+    Raises OSError.
     """
     try:
         fd = os.open(path, os.O_WRONLY)

@@ -1,11 +1,11 @@
-"""The open LMDB file of a member's state: its tables, its readers, and the undoing of a write.
+"""Manages the LMDB file that holds a member's replicated state, and can undo a failed write.
 
 lmdb_records.py decides what to write. One write consists of many LMDB transactions, and this module
 makes it atomic:
 
     begin_write    remember the file's size and its two header pages, which point to the data
     end_write      let readers see the new state
-    undo_write     put the header pages and the size back
+    undo_write     restore the remembered header pages and size
 
 Undoing works because a read transaction of the earlier state stays open during the write. LMDB does
 not reuse the pages of a state that is being read. Nothing is synced here; state_files.py does that.
@@ -43,11 +43,11 @@ class LmdbView:
         self.is_open = True
 
     def table(self) -> RangeTable:
-        """The key ranges into which the state is divided for its digest."""
+        """The key ranges of the state. Each range is hashed separately for the state's digest."""
         return self._table
 
     def listing(self, range_: StateRange) -> bytes:
-        """The data that the digest stores for one range (store/digest.py)."""
+        """The stored hashes of the records in one range (store/digest.py)."""
         return self._file.nodes_db.get(self.transaction, LISTING + range_.low) or b""
 
     def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
@@ -76,7 +76,7 @@ class LmdbFile:
     def __init__(self, directory: Path, map_bytes: int) -> None:
         self.directory = directory
         self.is_temporary = False
-        """True if the file has no name any more, so that it cannot be opened again."""
+        """True if the file has been unlinked. Such a file cannot be reopened."""
         self._open(map_bytes)
         self._views: list[LmdbView] = []
         self._copying = threading.Lock()
@@ -100,7 +100,7 @@ class LmdbFile:
         self._map_bytes = self.env.info()["map_size"]
         self.page_bytes: int = self.env.stat()["psize"]
         self.read = self.env.begin()
-        """The read transaction of the last complete write."""
+        """A read transaction that sees the state after the last complete write."""
 
     @property
     def used_bytes(self) -> int:
@@ -109,12 +109,15 @@ class LmdbFile:
 
     @property
     def live_bytes(self) -> int:
-        """The size of the pages that the committed state needs. A copy is about this large."""
+        """The size of the pages in use. The file from `copy_to` is about this large."""
         pages = self.records_db.pages(self.read) + self.nodes_db.pages(self.read)
         return pages * self.page_bytes
 
     def begin_write(self) -> None:
-        """Remember how to undo a write, unless one is already under way. Raises DiskFailure."""
+        """Remember how to undo the coming write. Raises DiskFailure.
+
+        If an earlier write is unfinished, its undo point is kept.
+        """
         if self.is_temporary:
             self._undo = _UndoPoint(b"", self.used_bytes)
         elif self._undo is None:
@@ -124,7 +127,7 @@ class LmdbFile:
                 self._undo = _UndoPoint(header, size_bytes)
 
     def end_write(self, view_bytes_max: int) -> None:
-        """Complete the write. Close all views if it made the file grow beyond `view_bytes_max`."""
+        """Complete the write. If the file has grown beyond `view_bytes_max`, close all views."""
         assert self._undo is not None, "something was written"
         # An open view keeps LMDB from reusing pages, so the file would continue to grow.
         if self.used_bytes > max(self._undo.size_bytes, view_bytes_max):
@@ -141,7 +144,8 @@ class LmdbFile:
     def undo_write(self) -> None:
         """Undo an incomplete write, and reopen the file. Raises DiskFailure.
 
-        Nobody may read meanwhile. So this waits for a running copy, and closes all views.
+        The file must have no readers during the undo. So this method waits for `copy_to` to
+        finish, and closes all views.
         """
         undo = self._undo
         if undo is None:
@@ -154,11 +158,11 @@ class LmdbFile:
             with (self.directory / DATA).open("r+b") as file:
                 if file.read(len(undo.header)) != undo.header:
                     os.pwrite(file.fileno(), undo.header, 0)
-                file.truncate(undo.size_bytes)  # the log needs the space that the attempt has taken
+                file.truncate(undo.size_bytes)  # free the space, which the write-ahead log needs
             self._open(self._map_bytes)
 
     def view(self, table: RangeTable) -> LmdbView:
-        """Open a snapshot of the committed state, whose key ranges are `table`."""
+        """Open a snapshot of the committed state. `table` lists that state's key ranges."""
         # During a write, a new transaction would see a part of that write.
         transaction = self.env.begin() if self._undo is None else self.read
         view = LmdbView(self, transaction, table)
@@ -184,9 +188,10 @@ class LmdbFile:
             raise DiskFull(f"no room for a copy of the state ({error})") from error
 
     def replace_file(self, copy: Path) -> None:
-        """Continue with a copy of the committed state. Raises OSError and lmdb.Error.
+        """Replace the file with a copy from `copy_to`. Raises OSError and lmdb.Error.
 
-        The old file stays beside `copy` if possible, because deleting a large file takes long.
+        Deleting a large file is slow. So we try to keep a hard link to the old file next to `copy`,
+        and the caller deletes that link later.
         """
         self.close()
         with suppress(OSError):

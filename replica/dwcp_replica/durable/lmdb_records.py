@@ -1,7 +1,8 @@
 """The replicated state as an ordered map of byte strings: an LMDB file, plus changes in memory.
 
-The store reads and writes its *records* here. A change reaches the file only when its checkpoint is
-*stable*, which means that a quorum has signed the state's digest (state_files.py explains why):
+Each key-value pair of the map is called a *record*. A change reaches the file only after a later
+checkpoint has become *stable*, which means that a quorum has signed the state's digest at that
+checkpoint. state_files.py explains why. A change passes through these methods:
 
     set, remove    the change is held in memory, where reads find it first
     seal           at a checkpoint, the changes since the previous checkpoint become a *layer*
@@ -51,28 +52,28 @@ _TARGET: Final = b"target"
 
 
 class CommitGuard(Protocol):
-    """Makes commits durable (state_files.py)."""
+    """The hooks through which state_files.py makes commits durable."""
 
     @property
     def allows_commit(self) -> bool:
-        """False if commits that are not urgent should be postponed."""
+        """True if now is a good time to commit. Urgent commits ignore this."""
         ...
 
     def before_commit(self) -> None:
-        """A commit begins."""
+        """Called before a commit begins."""
         ...
 
     def after_commit(self) -> None:
-        """A commit is complete."""
+        """Called after a commit is complete."""
         ...
 
     def note_damage(self) -> None:
-        """The next start must check all records."""
+        """Make the replica check all records at its next start."""
         ...
 
 
 class _HeldNodes:
-    """The ranges and listings of the digest: changed ones in memory, and the others on disk."""
+    """The nodes of the digest. Changed nodes are held in memory. All others are read from disk."""
 
     def __init__(self, records: LmdbRecords) -> None:
         self.held: dict[bytes, bytes | None] = {}
@@ -123,9 +124,12 @@ class LmdbRecords:
     def __init__(self, directory: Path, map_bytes: int = MAP_BYTES) -> None:
         self.guard: CommitGuard | None = None
         self.view_bytes_max = sys.maxsize
-        """If a commit makes the file grow beyond this size, all views are closed."""
+        """If a commit makes the file grow beyond this size, all views (snapshots) are closed."""
         self.history_bytes_max = sys.maxsize
-        """A checkpoint with more new history than this is not written, as if the disk were full."""
+        """The limit for the history (old versions of keys) that one write may add.
+
+        Above the limit, `write` fails as if the disk were full.
+        """
         self.failure: str | None = None
         """Why the last commit failed; None if it succeeded."""
         self.unsaved_bytes = 0
@@ -134,9 +138,9 @@ class LmdbRecords:
         self._held = Overlay()
         """The changes that are not committed yet. None stands for a removed record."""
         self._recent: dict[bytes, bytes | None] = {}
-        """A cache of records from the file. A write reads the record's old value three times."""
+        """A cache of records from the file. The store reads a record three times to change it."""
         self._skips: tuple[dict[bytes, bytes], ...] = ({}, {})
-        """Shortcuts for `_merged`, forwards and backwards. They last until a commit."""
+        """Shortcuts for forward and backward scans (see `_merged`). Each commit clears them."""
         self._changed: dict[bytes, bytes | None] = {}
         """The changes since the last seal."""
         self._layers: list[_Layer] = []
@@ -152,9 +156,10 @@ class LmdbRecords:
 
     @classmethod
     def temporary(cls) -> Self:
-        """Create an empty state whose file has no name, so that not even a crash leaves it behind.
+        """Create an empty state in an unlinked file, which disappears even after a crash.
 
-        Such a file cannot be opened again. A commit that fails raises OSError, and is not undone.
+        Undoing a commit requires reopening the file, which is impossible here. So a failed commit
+        raises OSError.
         """
         with TemporaryDirectory() as scratch:
             records = cls(Path(scratch))
@@ -201,10 +206,12 @@ class LmdbRecords:
     ) -> Iterator[tuple[bytes, bytes]]:
         """Combine the records on disk with the changes in memory.
 
-        A record on disk is skipped if it was changed or deleted in memory. The store cannot charge
-        that work to a request, because it differs between members, which commit at different times.
-        So it must be cheap: `_skips` maps each skipped key to the end of its run of skipped keys,
-        and later scans jump there.
+        A record on disk is skipped if it was changed or deleted in memory. Members commit at
+        different times, so they skip different numbers of records. The store's limit on the work
+        of a request must be deterministic, and therefore cannot include this skipping.
+
+        To keep skipping cheap, `_skips` remembers where each sequence of skipped keys ends. Later
+        scans jump straight to that end.
         """
         held = self._held.keys(low, high, reverse=reverse)
         values = self._held.values
@@ -284,7 +291,7 @@ class LmdbRecords:
 
     @property
     def target(self) -> Target | None:
-        """The checkpoint that a state transfer is fetching; None if there is no transfer."""
+        """The checkpoint that is being fetched from other members (a state transfer), or None."""
         return self._target
 
     @property
@@ -306,11 +313,11 @@ class LmdbRecords:
 
     @property
     def live_bytes(self) -> int:
-        """The size of the pages that the committed state needs. A copy is about this large."""
+        """The size of the pages in use. The file from `copy_to` is about this large."""
         return self._file.live_bytes
 
     def set_target(self, target: Target | None) -> None:
-        """Commit the start of a state transfer, or with None its end. Raises DiskFull."""
+        """Save that a state transfer has started. Pass None when it has ended. Raises DiskFull."""
         before = self._target
         self._target = target
         if not self.commit():
@@ -351,7 +358,7 @@ class LmdbRecords:
         return self._writing is not None
 
     def _write(self, upto: int, count_max: int) -> int | None:
-        """Continue or start writing. If the map is full, enlarge it and try again."""
+        """Continue or start writing. If LMDB's address space is full, enlarge it and try again."""
         while True:
             try:
                 if self._writing is None:
@@ -398,7 +405,7 @@ class LmdbRecords:
         return due
 
     def _merge_layers(self, upto: int) -> None:
-        """Keep only the newest values of stable checkpoints that wait to be written."""
+        """Merge the waiting layers up to `upto`, so that only each key's newest value is kept."""
         start = 0 if self._writing is None else self._count(self._writing.upto)
         for _ in range(start + 1, self._count(upto)):
             later = self._layers.pop(start + 1)
@@ -431,7 +438,7 @@ class LmdbRecords:
         return upto
 
     def _forget(self, written: _Layer) -> None:
-        """Drop written changes from memory, unless they have changed again."""
+        """Drop the written records and nodes from memory, except those that have changed again."""
         later = [*self._layers, _Layer(-1, self._changed, self._nodes.changed, self._table)]
         later = [layer for layer in later if layer.records or layer.nodes]
         gone = written.records.keys() - set().union(*(layer.records for layer in later))
@@ -449,7 +456,7 @@ class LmdbRecords:
         self._file.copy_to(directory)
 
     def replace_file(self, copy: Path) -> None:
-        """Continue with a copy of the committed state. Raises OSError and lmdb.Error."""
+        """Replace the file with a copy from `copy_to`. Raises OSError and lmdb.Error."""
         self._writing = None
         self._file.replace_file(copy)
 
@@ -460,7 +467,7 @@ class LmdbRecords:
 
 
 def _is_history_above(records: dict[bytes, bytes | None], limit_bytes: int) -> bool:
-    """True if the records that hold the history of the keys are larger than the limit."""
+    """True if the history records among `records` have a total size above the limit."""
     if sum(map(len, filter(None, records.values()))) <= limit_bytes:
         return False  # the usual case, and much faster
     events = (value for key, value in records.items() if value and key[0] == EVENT[0])

@@ -5,16 +5,19 @@ The replicated state (lmdb_file.py) is stored in such tables.
 A key of up to 510 bytes is stored as it is. A longer key is cut into segments, like a path in a
 directory tree. The first segment is stored among the short keys. Each later segment is stored in a
 second database, prefixed with the SHA-256 of all earlier segments. Entries with the same prefix
-form a *level*. The last segment has the value. The other segments are stored as *markers*, which
-end with an extra zero byte:
+form a *level*, like the files in one directory. The value is stored under the last segment. The
+other segments are stored as *markers*, which end with an extra zero byte and have no value.
+For example, a key with three segments is stored like this:
 
     main database    first segment, 00                            (nothing)
     second database  hash(first), second segment, 00              (nothing)
                      hash(first + second), last segment           value
 
-Only markers have 511 bytes. A marker sorts exactly where the keys below it belong, so a scan is a
-depth-first walk, and sorts nothing in memory however many keys share a prefix. A get is one lookup.
-Keys with a common prefix share their markers, and a marker is deleted with the last key below it.
+A marker is always 511 bytes long, and every other stored key is shorter. In LMDB's order, a marker
+takes the place of all the long keys that pass through it. So a depth-first walk returns the keys in
+order, and a scan never has to sort in memory. Reading a single key takes one lookup.
+
+Keys with a common prefix share their markers. A marker is deleted when no key needs it any more.
 """
 
 from __future__ import annotations
@@ -32,9 +35,9 @@ SEGMENT_BYTES: Final = SHORT_BYTES_MAX - _LEVEL_BYTES
 """The size of the segments after the first."""
 
 _Transaction: TypeAlias = "lmdb.Transaction[Any]"
-"""A transaction. Ours are opened without buffers, so they return bytes."""
+"""An LMDB transaction. We never pass `buffers=True`, so reads return `bytes`."""
 Walk = Iterator[tuple[bytes, Callable[[], bytes]]]
-"""Keys, each with a function that reads its value. Call it before you take the next key."""
+"""An iterator of pairs (key, read_value). `read_value()` works only until the iterator advances."""
 
 
 class LmdbTable:
@@ -78,7 +81,8 @@ class LmdbTable:
         level = hashed.digest() if prefix else b""
         skip = len(level)
         size = SHORT_BYTES_MAX - skip
-        # A bound that reaches into a lower level includes that level's marker.
+        # If a bound is longer than one segment, some keys behind its marker may be in the range.
+        # So the walk must include that marker.
         start = level + (low if len(low) <= size else low[:size] + b"\0")
         if high is None:
             end = level + b"\xff" * (size + 1)
@@ -136,7 +140,7 @@ class LmdbTable:
         )
 
     def _path(self, key: bytes) -> list[tuple[Any, bytes]]:
-        """The markers of a long key and then its last segment, each as (database, stored key)."""
+        """The (database, stored key) for each segment of a long key, in order."""
         path = [(self._main, key[:SHORT_BYTES_MAX] + b"\0")]
         hashed = sha256(key[:SHORT_BYTES_MAX])
         for start in range(SHORT_BYTES_MAX, len(key), SEGMENT_BYTES):
@@ -148,7 +152,10 @@ class LmdbTable:
 
 
 def _keys_from(cursor: Any, bound: bytes, *, reverse: bool) -> Iterator[bytes]:
-    """The stored keys from `bound` on. With `reverse`, the keys below `bound`, largest first."""
+    """Iterate upwards over the stored keys >= `bound`.
+
+    With `reverse`, iterate downwards over the stored keys < `bound`.
+    """
     keys: Iterator[bytes] = iter(())
     if not reverse:
         is_found = cursor.set_range(bound) if bound else cursor.first()

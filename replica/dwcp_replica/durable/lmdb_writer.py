@@ -1,10 +1,12 @@
 """Writes the changes of a checkpoint to LMDB in several steps, and in many small transactions.
 
-The event loop can do other work between the steps. LMDB keeps a copy of each page that a
-transaction changes, and never frees this memory. Scattered changes need a page each, so a single
-transaction would take hundreds of MiB.
+The steps let the event loop do other work during a long write.
 
-This module does not make the write atomic. If a step fails, lmdb_file.py undoes all of them.
+The small transactions save memory. LMDB copies each page that is modified in a transaction, and
+never frees that memory. If the keys are scattered, each change modifies a different page. A single
+large transaction could then use hundreds of MiB.
+
+This module does not make the write atomic. If a step fails, lmdb_file.py undoes the whole write.
 """
 
 from __future__ import annotations
@@ -17,9 +19,9 @@ import lmdb
 from dwcp_replica.durable.lmdb_table import LmdbTable
 
 STEPS_MAX: Final = 32
-"""A write takes about this many steps at most. With more, new changes would pile up behind it."""
+"""The approximate limit for the steps of one write. New changes pile up while a write runs."""
 KEY_BYTES_PER_RECORD: Final = 128
-"""This many bytes of a long key take as long to write as a record."""
+"""Long keys are slower to write. This many bytes of key cost as much time as one extra record."""
 TRANSACTION_RECORDS_MAX: Final = 1000
 
 
@@ -36,7 +38,7 @@ class LmdbWriter:
         changes: Mapping[LmdbTable, Mapping[bytes, bytes | None]],
     ) -> None:
         self.upto = upto
-        """The checkpoint from which a restart continues after this write."""
+        """The log index of the checkpoint that is being written."""
         self._env = env
         self._remaining: list[tuple[LmdbTable, list[bytes], Mapping[bytes, Any]]] = []
         # Work is taken from the ends of the lists. Removals go first, to free their pages.
@@ -48,7 +50,10 @@ class LmdbWriter:
         self._step_min = sum(map(_weight, changes.values())) // STEPS_MAX + 1
 
     def write_some(self, count_max: int) -> bool:
-        """Write about `count_max` records, or more in a large write. True if none are left."""
+        """Do one step of the write. Returns True if the write is complete.
+
+        A step writes about `count_max` records. It writes more if needed to stay within STEPS_MAX.
+        """
         count_max = max(count_max, self._step_min)
         while self._remaining and count_max > 0:
             with self._env.begin(write=True) as write:
@@ -56,7 +61,7 @@ class LmdbWriter:
         return not self._remaining
 
     def _fill(self, write: lmdb.Transaction, count_max: int) -> int:
-        """Write records with a weight of about `count_max`. Returns their actual weight."""
+        """Write records until their `_weight` is about `count_max`. Returns the actual weight."""
         left = count_max
         while self._remaining and left > 0:
             table, keys, values = self._remaining[-1]

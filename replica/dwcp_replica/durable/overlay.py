@@ -1,8 +1,8 @@
 """A dict that sorts its keys only when they are read in order.
 
-lmdb_records.py uses it for the changes to the state that are not on disk yet. Most of them are
-committed without ever being read in order. A container that is always sorted would search for each
-key's position twice: to insert the key, and to remove it after the commit.
+lmdb_records.py uses this dict for changes that are not on disk yet. Most changes are written to
+disk before anybody reads them in order. An always-sorted container would waste two searches on each
+such key: one to insert the key, and one to remove it after it was written.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from sortedcontainers import SortedList
 
 
 class Overlay:
-    """Changes by key. None stands for a removed record.
+    """The new value of each changed key. None means that the key was deleted.
 
-    `values` contains all of them. Change it only with `set`, `update` and `drop`.
+    You may read `values` directly, but change it only through `set`, `update` and `drop`.
     """
 
     def __init__(self) -> None:
@@ -40,14 +40,14 @@ class Overlay:
         self.values.update(changes)
 
     def drop(self, keys: Iterable[bytes]) -> None:
-        """Remove these existing keys."""
+        """Forget the changes to these keys. Each key must be in `values`."""
         for key in keys:
             del self.values[key]
         self._order = None
         self._fresh.clear()
 
     def keys(self, low: bytes, high: bytes | None, *, reverse: bool) -> Iterator[bytes]:
-        """The keys in [low, high), in order. Removed records are left out, and cost nothing."""
+        """The keys in [low, high), in order. Deleted keys are omitted at no extra cost."""
         values = self.values
         # Sorting all keys again is faster than inserting more than a few of them.
         if self._order is None or len(self._fresh) > len(values) // 16:

@@ -1,7 +1,7 @@
-"""Saves the proofs that members have lied, such as two conflicting messages with one signer.
+"""Saves proofs that members have lied, such as two conflicting messages signed by one member.
 
-The consensus engine forgets a proof when the liar is replaced. An administrator may want to see it
-later, so the replica keeps each proof in a file, and serves it through its API.
+The consensus engine forgets a proof when the liar is replaced, but an administrator may want to see
+the proof later. So the replica saves each proof in a file. The HTTP API serves the saved proofs.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from dwcp_replica.durable.faults import DiskFailure
 from dwcp_runtime.files import DirectorySyncError, make_directory, replace_file
 
 PROOFS_MAX: Final = 256
-"""Beyond this number, the oldest proofs are deleted. Their members have left long ago."""
+"""Beyond this number, the oldest proofs are deleted. They concern members removed long ago."""
 
 
 class ProofArchive:
-    """The first proof against each member, in one file each."""
+    """Keeps the first proof against each member. Each proof has its own file."""
 
     def __init__(self, archive: Path) -> None:
         self._archive = archive
@@ -33,7 +33,7 @@ class ProofArchive:
             self.by_member[proof.member] = proof
 
     def add(self, identity: bytes, proof: EvidenceView) -> None:
-        """Save a proof against the member with this key. Raises OSError and DiskFailure."""
+        """Save a proof. `identity` is the liar's public key. Raises OSError and DiskFailure."""
         if proof.member not in self.by_member:
             self.by_member[proof.member] = proof
             try:

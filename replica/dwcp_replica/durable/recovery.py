@@ -1,11 +1,13 @@
 """Reads the write-ahead log when a replica starts, and finds out whether it is damaged.
 
-The log consists of numbered files, called segments (segment.py). It holds the replica's votes, so a
-replica that has lost records must not vote again. There are three kinds of damage (see wal.py):
+The log consists of numbered files, called segments (segment.py). Its records include the replica's
+votes. After losing records, a replica must not vote, because it could contradict a forgotten vote.
+There are three kinds of damage (see wal.py):
 
-    unfinished    a crash interrupted the last write      cut it off, and continue as usual
-    tail          synced records at the end may be lost   cut it off, and remember the damage
-    middle        records before the end are lost         leave the log as it is, and never write
+    Kind          Meaning                                 Action
+    unfinished    a crash interrupted the last write      cut off the end, and continue as usual
+    tail          synced records at the end may be lost   cut off the end, and remember the damage
+    middle        records in the middle are lost          leave the log as it is, and never write
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ class Damage(Struct, frozen=True):
 
     @property
     def harmless(self) -> bool:
-        """True if only records that were never synced are lost."""
+        """True if none of the lost records had been synced."""
         return self.kind is DamageKind.UNFINISHED
 
     def __str__(self) -> str:
@@ -42,10 +44,10 @@ class Damage(Struct, frozen=True):
 
 
 class LogState(Struct, frozen=True):
-    """The content of state.json, which shows whether a whole segment is missing.
+    """The content of state.json. This file lets us detect that a whole segment is missing.
 
     - `segment`: the number of the last segment, or 0 before the first one
-    - `damage`: the end of the log was lost at some time
+    - `damage`: set if the log has lost its end, so that a restart does not forget the loss
     - `first`: the log begins with this segment. Earlier ones are no longer needed.
     """
 
@@ -103,7 +105,7 @@ def recover(directory: Path, binding: bytes) -> RecoveredLog:
             log.state = msgspec.structs.replace(state, segment=max([state.segment, *numbers]))
             log.damage = state.damage
         for obsolete in [number for number in numbers if number < log.state.first]:
-            segment_path(directory, obsolete).unlink()  # a crash prevented its removal
+            segment_path(directory, obsolete).unlink()  # finish a removal that a crash interrupted
         for number in range(log.state.first, log.state.segment + 1):
             path = segment_path(directory, number)
             _read_segment(log, path, number, binding)
@@ -146,7 +148,10 @@ def _read_segment(log: RecoveredLog, path: Path, number: int, binding: bytes) ->
 
 
 def _cut_tail(log: RecoveredLog, path: Path, tail: bytes, kind: DamageKind) -> None:
-    """Cut off everything after the last valid record. Unless this is harmless, keep a copy."""
+    """Cut off everything after the last valid record.
+
+    If synced records may be affected, save the removed bytes in a separate file.
+    """
     where = f"from byte {log.end} of {path.name} on"
     if kind is DamageKind.UNFINISHED:
         if log.damage is None:  # earlier damage is more serious, and must still be reported
@@ -157,7 +162,7 @@ def _cut_tail(log: RecoveredLog, path: Path, tail: bytes, kind: DamageKind) -> N
             replace_file(aside, tail)
         log.damage = Damage(kind, f"{where}, records are lost that may have been synced votes")
         log.state = msgspec.structs.replace(log.state, damage=log.damage)
-        # Stored before the cut. Otherwise a crash in between would leave a log that looks whole,
-        # and the member would sign again.
+        # Save the damage before truncating. In the opposite order, a crash between the two steps
+        # would leave a log that looks intact, and the member would vote again.
         store_state(path.parent, log.state)
-    os.truncate(path, log.end)  # the log syncs this before it writes
+    os.truncate(path, log.end)  # wal.py syncs the truncation before it appends anything

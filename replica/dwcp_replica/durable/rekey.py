@@ -1,15 +1,15 @@
-"""Replaces a member's identity key. The steps survive a crash at any point.
+"""Rotates a member's signing key on disk, in steps that survive a crash at any point.
 
 1. `make_next_key` creates `identity.next`. The cluster can now agree to use that key.
-2. `adopt` gives the current key, `identity.key`, the second name `identity.old`.
-3. It writes the new public key to member.json. This step decides the change.
+2. `adopt` creates `identity.old` as a hard link to the current key file, `identity.key`.
+3. `adopt` writes the new public key to member.json. This step commits the change.
 4. `finish` renames `identity.next` to `identity.key`, and erases `identity.old`.
 
-Every start calls `finish` too (datadir.py). That undoes step 2 after a crash before step 3, and
-completes the change after a later crash.
+The member also calls `finish` whenever it starts (datadir.py). If a crash happened before step 3,
+`finish` undoes step 2. If the crash happened later, `finish` completes the change.
 
-The earlier public keys stay in member.json, oldest first. The log's files are marked with the first
-of them, and the member must recognise its own old signatures.
+The earlier public keys stay in member.json, oldest first. The member needs them to recognize its
+own old signatures. Also, the log's files identify their owner by the oldest key.
 """
 
 from __future__ import annotations
@@ -72,14 +72,14 @@ def create_key(file: Path) -> Ed25519Signer:
 
 
 def adopt(path: Path, member: MemberFile) -> MemberFile:
-    """Replace the current key by the next one, and erase the old one.
+    """Switch to the next key, and erase the old key.
 
     Raises OSError, KeyFileError.
     """
     following = next_key(path)
     assert following is not None, "a key is made before it is adopted"
-    # Keep a second name for the old key: after the rename, its bytes could no longer be
-    # overwritten.
+    # The rename in `finish` unlinks the old key file. Keep a hard link, so that we can still
+    # overwrite the old key's bytes afterwards.
     if not (path / OLD).exists():
         (path / OLD).hardlink_to(path / KEY)
     later = msgspec.structs.replace(
@@ -102,7 +102,7 @@ def finish(path: Path, member: MemberFile) -> None:
     if not (path / OLD).exists():
         return
     if _is_key(path / OLD, member.identity):
-        # The change was not decided, so this is still the current key. Do not overwrite it.
+        # The change was not committed, so this is still the current key. Do not overwrite it.
         (path / OLD).unlink()
         sync_directory(path)
     else:
@@ -113,7 +113,7 @@ def _is_key(path: Path, public_key: str) -> bool:
     try:
         return Ed25519Signer.load(path).public_key.hex() == public_key
     except KeyFileError:
-        return False  # it is already overwritten
+        return False  # an interrupted erase has already overwritten the file
 
 
 def erase_all(path: Path) -> None:

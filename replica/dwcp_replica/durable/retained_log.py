@@ -1,12 +1,14 @@
 """Keeps old log files (segments) after a compaction, and reads them for incremental backups.
 
-A backup needs the final entries in order. But segments also contain duplicates, and entries that a
-later leader has replaced. So they are read twice. The first pass starts at an entry that is known
-to be final, and follows each entry's hash of its predecessor backwards. The second pass goes
-forwards, and yields the entries with those hashes.
+A backup needs the *final* entries, which can never be undone, in order. But segments also contain
+duplicates, and entries that a later leader has replaced. So the segments are read twice:
 
-Readers take no lock. If a segment disappears meanwhile, entries are missing, and the backup is
-taken from another member.
+1. Each entry contains the hash of the previous entry. The first pass starts at a known final entry,
+   and walks backwards along this chain to collect the hashes.
+2. The second pass goes forwards, and yields the entries with those hashes.
+
+Readers take no lock, so a segment may be deleted during a backup. The backup is then incomplete,
+and is taken from another member instead.
 """
 
 from __future__ import annotations
@@ -28,10 +30,13 @@ _decoder = msgspec.msgpack.Decoder(Record)
 
 
 def retire(segments: Sequence[Path], archive: Path, retention_bytes: int) -> None:
-    """Take segments out of the log, and keep the newest in the archive, up to this total size."""
+    """Move segments from the log to the directory `archive`.
+
+    Then delete the oldest archived segments, until at most `retention_bytes` remain.
+    """
     for path in segments:
         if retention_bytes:
-            with suppress(OSError):  # a full disk needs the room more than a backup does
+            with suppress(OSError):  # if the disk is full, delete the segment to free space
                 archive.mkdir(exist_ok=True)
                 path.replace(archive / path.name)
         path.unlink(missing_ok=True)
@@ -51,10 +56,13 @@ class RetainedLog:
     def entries(
         self, after: int, last: EntryHeader, records: dict[int, CertifiedRecord]
     ) -> Iterator[Entry] | None:
-        """The entries above index `after` that lead to `last`, or None if one is missing.
+        """Return the entries from index `after + 1` up to `last`, or None if any is missing.
 
-        The epoch records that verify the entries are added to `records`, because the engine may no
-        longer have them. This call and the iterator both block.
+        To verify an entry, one needs its *epoch record*, which lists the members at that time. The
+        replica may no longer have old epoch records in memory. So this method adds those that it
+        finds in the segments to `records`.
+
+        Both this call and the returned iterator do blocking I/O.
         """
         names = {path.name for place in (self.wal, self.archive) for path in place.glob("*.seg")}
         wanted = last.hash()
@@ -63,7 +71,7 @@ class RetainedLog:
         epochs = set[int]()
 
         def is_complete() -> bool:
-            # Epoch 0 needs no record here, because its record is the genesis.
+            # The record of epoch 0 is always known, because it is stored outside the log.
             return missing <= 0 and epochs <= {0, *records}
 
         for name in sorted(names, reverse=True):

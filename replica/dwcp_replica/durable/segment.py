@@ -1,18 +1,20 @@
 """A segment: one file of the write-ahead log, with checksums that reveal any damage.
 
-A segment consists of a header and records. The header names the member and its cluster, the
-segment's number, and the number of its first record. Records are numbered through the whole log
-(`ordinal`), and their CRCs include this number. A record that was moved, repeated or left out is
-therefore noticed.
+A segment consists of a header and records. The header contains the segment's number, the number of
+its first record, and the *binding*: a hash that identifies the member and its cluster. Records are
+numbered consecutively across all segments. This number, the *ordinal*, is covered by a CRC, so a
+moved, repeated or missing record is detected.
 
-Each record starts with a marker, and all CRCs start from a random salt in the header. After damage,
-the file is searched for further records. A client cannot know the salt, so bytes that it wrote
-inside a record are never mistaken for a record.
+Each record starts with a marker. If a record is damaged, we search the rest of the file for markers
+to see whether more records follow. A client could store a value that looks like a record. To keep
+such a value from fooling the search, the marker and the records' CRCs depend on a random salt,
+which clients do not know.
 
-Each record also stores how many of the records before it were not synced when it was written. All
-earlier records were synced, so a crash cannot explain any damage to them (wal.py).
+A record's field `unsynced` says how many preceding records were still waiting for a sync. For
+example, if record 10 has `unsynced=2`, then records 1 to 7 were safely on disk. Damage to those
+seven records cannot be the harmless result of a crash (wal.py).
 
-All numbers are big-endian.
+In this layout, sizes are in bytes. All numbers are big-endian.
 
     header: magic 8 | segment 8 | first ordinal 8 | binding 32 | salt 16 | CRC of all before 4
     record: marker 4 | length 4 | ordinal 8 | unsynced 4 | payload CRC 4 | CRC of all before 4 |
@@ -95,7 +97,7 @@ class DamageKind(StrEnum):
 
     UNFINISHED = "unfinished"  # a crash interrupted a write, which is harmless
     TAIL = "tail"  # records at the end are lost, and may have been synced
-    MIDDLE = "middle"  # such records are lost, and valid records follow them
+    MIDDLE = "middle"  # like TAIL, but there are valid records after the lost records
 
 
 class SegmentScan(NamedTuple):
@@ -114,7 +116,7 @@ class _Frame(NamedTuple):
 
 
 def encode_record(header: SegmentHeader, ordinal: int, payload: bytes, unsynced: int = 0) -> bytes:
-    """Encode a record that follows `unsynced` records which are not synced yet."""
+    """Encode a record. `unsynced` is the number of preceding records that are not synced yet."""
     crc = zlib.crc32(payload, header.seed)
     frame = _FRAME.pack(header.marker, len(payload), ordinal, unsynced, crc)
     return b"".join((frame, _CRC.pack(zlib.crc32(frame, header.seed)), payload))
@@ -157,8 +159,9 @@ def scan_segment(header: SegmentHeader, data: bytes, synced: int = 0) -> Segment
 def _looks_torn(header: SegmentHeader, data: bytes, offset: int) -> bool:
     """True if a part of the record at `offset` never reached the disk.
 
-    Segments only grow, so such a part is beyond the end of the file, or reads as zeros up to the
-    end of its sector. Other wrong bytes are damage, even in the last record.
+    Segments are never overwritten, so an interrupted write has one of two results. Either the file
+    ends too early, or the missing part is filled with zeros up to the end of a sector. Any other
+    wrong bytes are real damage, even in the last record.
     """
     frame = _frame_at(header, data, offset)
     end = offset + FRAME_BYTES + (frame.length if frame else 0)

@@ -1,7 +1,8 @@
-"""Measures a member's volume, and sets some of it aside in a spare file.
+"""Measures a member's disk space, and reserves some space for emergencies in a spare file.
 
-Other files can fill the disk at any moment. The member then deletes the spare file, which gives it
-room to tell the others, and to write deletes and compactions to its log.
+Other files can fill the disk at any moment. The member then deletes the spare file, so that it can
+still write to its log. It needs the log to report the problem to the other members, and to accept
+requests that free space, such as deletes and compactions.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def measure(directory: Path) -> Space:
 
 
 def used_bytes(directory: Path) -> int:
-    """The space that a data directory's files take, without the spare file."""
+    """The disk space used by a data directory, not counting the spare file."""
     paths = (f"{folder}/{name}" for folder, _, names in os.walk(directory) for name in names)
     return sum(_allocated_bytes(path) for path in paths if not path.endswith(f"/{SPARE}"))
 
@@ -60,6 +61,6 @@ def release(directory: Path) -> None:
 
 def _allocated_bytes(path: str) -> int:
     try:
-        return os.stat(path).st_blocks * _BLOCK_BYTES  # noqa: PTH116 a Path costs more than this
+        return os.stat(path).st_blocks * _BLOCK_BYTES  # noqa: PTH116 - creating a Path is slow
     except FileNotFoundError:
         return 0

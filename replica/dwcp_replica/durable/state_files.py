@@ -1,39 +1,43 @@
-"""The replicated state on disk: one LMDB file, which a thread syncs after each commit.
+"""Keeps the replicated state safely on disk, in one LMDB file of key-value pairs (*records*).
 
 Changes stay in memory until the next checkpoint is *stable*, which means that a quorum has signed
-its digest. This has several advantages:
+its digest. Then they are written to the file in one *commit*. This has several advantages:
 
 - Several changes of one record cost only one write, and writing many records in order is much
   faster.
-- The disk always holds a state that a quorum has certified. It can be sent to other replicas, even
-  after a restart.
-- If the disk is full, nothing has changed on it, and the commit is tried again later.
+- The disk always holds a state that a quorum has signed. This state can be sent to other replicas,
+  even after a restart.
+- If the disk is full, the file keeps its previous state, and the commit is tried again later.
 
-*Crashes.* A commit consists of LMDB transactions (lmdb_writer.py). A transaction first writes new
-data pages, and then one of the file's two header pages, which point to them. It never overwrites
-data of the previous commit. LMDB would normally sync between the two steps, but that would block
-the event loop. So LMDB's own syncing is off, and this happens instead:
+*Crashes.* A commit consists of LMDB transactions (lmdb_writer.py). The file has two header pages,
+which point to the data pages. A transaction first writes new data pages, and then updates a header
+page. It never overwrites data of the previous commit. LMDB would normally sync between the two
+steps, but that would block the event loop. So LMDB's own syncing is off, and this happens instead:
 
-1. Another thread syncs the file, and then saves the header pages in a second file.
-2. The next commit waits for this. Its changes stay in memory meanwhile.
-3. Every start puts the saved header pages back. This undoes a commit that was not synced, and that
-   a power failure may have left incomplete. The entries of that commit are still in the log.
+1. After a commit, another thread syncs the file, and then saves the header pages in a second file.
+2. The next commit waits until step 1 is done. Its changes stay in memory meanwhile.
+3. At startup, the saved header pages are copied back. This undoes any unsynced commit, which could
+   be incomplete after a power failure. The undone changes are replayed from the write-ahead log.
 
-If the saved header is torn, the crash happened in step 1, and the synced file is right as it is.
+A crash in step 1 can corrupt the saved header pages. But the LMDB file has just been synced at that
+point, so it needs no undo.
 
-LMDB is never used with a writable map: a stray pointer could damage the state, and writing to the
-map on a full disk kills the process.
+LMDB's memory map is always read-only. With a writable map, a stray pointer could damage the state,
+and a write on a full disk would kill the process.
 
 *Free pages.* LMDB reuses free pages, but never returns them to the file system. Defragmenting
 copies the used pages to a new file, which then replaces the old one. Commits wait meanwhile.
 
-The file has the table `records`, and the table `nodes` with the parts of the digest
-(store/digest.py), so that a start need not compute them. Other replicas read the state through a
-*view*, which is a read transaction. The file grows while a view is open, because LMDB cannot reuse
-the view's pages.
+*Contents.* The table `records` holds the state. The table `nodes` holds the hashes of key ranges,
+from which the digest is computed (store/digest.py). Saving these hashes makes startup faster.
 
-Files: `live/` (LMDB), `header` (see above), `copy.tmp/` while defragmenting, and `damaged` if the
-next start must check all records (`Scrubber`).
+Other replicas read the state through a *view*, which is a read transaction. The file grows while a
+view is open, because LMDB cannot reuse the view's pages.
+
+    live/        the LMDB file
+    header       the saved header pages
+    copy.tmp/    the new LMDB file, while defragmenting
+    damaged      if this file exists, all records are checked at the next startup (`Scrubber`)
 """
 
 from __future__ import annotations
@@ -83,8 +87,11 @@ _DAMAGE: Final = (
     lmdb.BadTxnError,
     lmdb.BadValsizeError,
 )
-"""The errors for which the state is deleted and fetched again. Other errors, such as a lack of
-memory, can hit all members at once, so they must never cause that."""
+"""After one of these errors, the state is deleted and fetched again from other members.
+
+Other errors, such as a lack of memory, can hit all members at once. Deleting the state after such
+an error could destroy every copy.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -92,20 +99,20 @@ _log = logging.getLogger(__name__)
 class Scrubber:
     """Checks all committed records for damage, a few at a time. Commits may happen in between.
 
-    It compares each range with its hash in the digest. LMDB has no checksums, and the digest is
-    computed only from what is written. Without this check, a member would serve a changed value
-    until a client overwrites it.
+    It compares each key range with the range's stored hash. Nothing else would notice corruption
+    on disk: LMDB has no checksums, and the digest is updated only when records are written. A
+    member would serve a corrupted value until a client overwrites it.
     """
 
     def __init__(self, records: LmdbRecords) -> None:
         self.damaged: list[StateRange] = []
-        """The ranges whose records or listing are damaged."""
+        """The key ranges in which the records do not match their stored hashes."""
         self._records = records
         self._next: bytes | None = b""
 
     @property
     def is_done(self) -> bool:
-        """True when the pass is complete."""
+        """True when all records have been checked."""
         return self._next is None
 
     def check(self, seconds: float) -> None:
@@ -129,12 +136,15 @@ class StateDirectory:
         self.path = path
         self.records = records
         self.on_commit: Callable[[], None] | None = None
-        """A callback that has another thread call `sync`. If None, the next commit calls `sync`."""
+        """A callback that schedules `sync` in another thread.
+
+        Without this callback, each commit is synced just before the next commit begins.
+        """
         self.is_copying = False
-        """True from `begin_copy` until `end_copy`. Set it to False to give up the copy."""
+        """True from `begin_copy` until `end_copy`. Set it to False to cancel the copy."""
         self._is_synced = False
         self._is_copied = False
-        """True while a complete copy waits to replace the file. No header may be saved then."""
+        """True while a finished copy waits to replace the file. `sync` must do nothing then."""
         self._is_renamed = True
         """True if the next sync must also sync the directory."""
         self._syncing = threading.Lock()
@@ -171,12 +181,12 @@ class StateDirectory:
     # --- damage ----------------------------------------------------------------------------------
 
     def _check_at_start(self, check_s: float) -> None:
-        """If records are damaged, mark the state as incomplete, so that they are fetched."""
+        """Look for damaged records, and arrange to fetch them again from other members."""
         marker = self.path / _DAMAGED
         scrubber = self._scrubber
         try:
             scrubber.check(math.inf if marker.exists() else check_s)
-            if scrubber.damaged:  # LMDB could not replace a record that is out of order
+            if scrubber.damaged:  # a repair works only if LMDB's keys are still in order
                 self.records.check_order()
             elif marker.exists() and self.records.target is not None:
                 raise lmdb.CorruptedError("a transfer met a record that scans do not find")
@@ -189,21 +199,22 @@ class StateDirectory:
             _log.error("state-damaged", extra={"detail": detail})
             for range_ in scrubber.damaged:
                 self.records.ranges().repair(range_)
-            # A state with a transfer target counts as incomplete, so any target will do.
+            # Pretend that a state transfer was interrupted, so that the replica starts a new
+            # transfer. The value of the target does not matter.
             self.records.set_target(self.records.target or (0, bytes(_HASH_BYTES)))
             self.sync()
             scrubber.damaged.clear()
         marker.unlink(missing_ok=True)
 
     def check(self, seconds: float) -> None:
-        """Look for damage for about this long, in one pass a day. Raises DiskFailure."""
+        """Continue the daily check for damage, for about `seconds`. Raises DiskFailure."""
         if self._scrubber.is_done and not self._scrubber.damaged:
             if time.monotonic() - self._checked_s < CHECK_EVERY_S:
                 return
             self._scrubber = Scrubber(self.records)
             self._checked_s = time.monotonic()
         with suppress(*_DAMAGE):
-            with suppress(lmdb.ReadersFullError):  # the next call goes on
+            with suppress(lmdb.ReadersFullError):  # the next call tries again
                 self._scrubber.check(seconds)
             if not self._scrubber.damaged:
                 return
@@ -214,7 +225,7 @@ class StateDirectory:
 
     @property
     def allows_commit(self) -> bool:
-        """True if a commit can begin without waiting, and without spoiling a copy."""
+        """True if a commit would neither wait for a sync nor cancel a running copy."""
         return not self.is_copying and (self._is_synced or self.on_commit is None)
 
     def before_commit(self) -> None:
@@ -229,7 +240,7 @@ class StateDirectory:
             self.on_commit()
 
     def note_damage(self) -> None:
-        """Make the next start check all records."""
+        """Make the replica check all records at its next startup."""
         with suppress(OSError):
             (self.path / _DAMAGED).touch()
 
@@ -238,7 +249,8 @@ class StateDirectory:
     def sync(self) -> None:
         """Make the last commit durable. Can run in any thread. Raises DiskFull and DiskFailure."""
         with self._syncing:
-            # Never retry: the kernel may have dropped the pages, and report success next time.
+            # Never retry a failed sync. The kernel may have dropped the data, and a second sync
+            # would then falsely report success.
             if self._failure is not None:
                 raise self._failure
             if self._is_synced or (self._is_copied and self.is_copying):
@@ -262,7 +274,7 @@ class StateDirectory:
         self._write_header(hashlib.sha256(saved).digest() + saved)
 
     def _write_header(self, data: bytes) -> None:
-        """Overwrite the file in place. On most file systems, that needs no free space."""
+        """Overwrite the file `header` in place. On most file systems, that needs no free space."""
         try:
             with (self.path / _HEADER).open("r+b") as file:
                 file.write(data)
@@ -293,8 +305,9 @@ class StateDirectory:
                 system.sync_file(file.fileno())
             with self._syncing:
                 if self.is_copying:
-                    # Invalidate the saved header, so that a start after a crash cannot put it into
-                    # the wrong file. Both files are synced, so neither needs it.
+                    # Invalidate the saved header pages. They belong to the old file, and must not
+                    # be restored into the copy after a crash. Both files are synced, so neither
+                    # needs an undo.
                     self._is_synced = False
                     self._is_copied = True
                     self._write_header(bytes(_HASH_BYTES))
@@ -303,7 +316,7 @@ class StateDirectory:
             raise DiskFull(f"cannot copy the state in {self.path}: {error}") from error
 
     def end_copy(self) -> bool:
-        """Continue with the copy, unless it was given up. Call `remove_copy` afterwards.
+        """Switch to the copy, if it was not cancelled. Always call `remove_copy` afterwards.
 
         Returns True if the file was replaced, which closes all views. Raises DiskFailure.
         """
@@ -367,7 +380,7 @@ def _restore_header(path: Path) -> bool:
     saved = data[_HASH_BYTES:]
     with (path / _LIVE / DATA).open("r+b") as file:
         if hashlib.sha256(saved).digest() != data[:_HASH_BYTES]:
-            return True  # no valid header is saved, so the file was synced as it is
+            return True  # the saved header is invalid only when the LMDB file is fully synced
         size_bytes = int.from_bytes(saved[:_SIZE_BYTES], "big")
         pages = saved[_SIZE_BYTES:]
         actual = file.read(len(pages))
@@ -384,5 +397,5 @@ def _restore_header(path: Path) -> bool:
 
 
 def _follows(page: bytes, saved: bytes) -> bool:
-    """True if a header page is the saved one, or a later transaction has written it."""
+    """True if the header page `page` is equal to `saved`, or newer."""
     return page == saved or _TRANSACTION.unpack_from(page) > _TRANSACTION.unpack_from(saved)

@@ -1,11 +1,12 @@
-"""The sync mark: a file beside the log that says how many of its records have been synced.
+"""The sync mark: a small file that stores how many records of the log have been synced.
 
-If the write-ahead log (wal.py) loses its end, the member may have forgotten votes. The log alone
-cannot show that: it looks complete, or as if a crash had interrupted its last write. At a start,
-the mark reveals the loss, because the log then has fewer records than the mark says.
+If the end of the write-ahead log (wal.py) is lost, the member may have forgotten votes. The log
+alone cannot reveal this loss. A shortened log either looks complete, or looks like the harmless
+result of a crash during a write. So at startup, the member checks that the log has at least as many
+records as the mark says.
 
-The mark is written after each sync of the log, but is itself synced only when the log is opened or
-closed. So it can be too low after a power failure, but it is never too high.
+The mark is updated after each sync of the log. The mark's own file is synced only when the log is
+opened or closed. So the mark can be too low after a power failure, but it is never too high.
 """
 
 from __future__ import annotations

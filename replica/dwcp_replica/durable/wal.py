@@ -1,43 +1,51 @@
 """The write-ahead log: everything that this replica has promised, so that a crash does not lose it.
 
-A vote is a promise. If a replica forgot a vote after a crash, it could sign the opposite, and
-nobody could tell this from a lie. Every message that depends on a record is therefore sent only
-after `sync` has returned. Only records that were never synced may be lost.
+A vote is a promise. If a replica forgot a vote after a crash, it could sign a contradicting vote,
+and would look like a liar. So the replica first appends a *record* to this log, and sends the
+corresponding message only after `sync` has returned. Losing an unsynced record is then harmless.
 
-*Damage.* When the log is opened, its bytes must show whether a write was unfinished or a promise
-was lost:
+The log consists of numbered files, called *segments*. A new segment begins after 64 MiB. A segment
+gets its final file name only after its header is on disk.
 
-- `unfinished`: a crash interrupted a write. The first bad record is cut short or has a sector of
-  zeros, and neither the sync mark (sync_mark.py) nor a later record (segment.py) shows that it was
-  synced. Nobody relies on it or on the records after it, so they are cut off. This is harmless.
-- `tail`: the log ends before a record that was synced, or its last record has wrong bytes that no
-  crash explains. The end of the log is saved in a separate file and cut off. The replica becomes
-  *mute*: it signs nothing. The damage is recorded in this directory, so that the replica stays mute
-  after a restart (epochs.md, Damaged tail). That ends when the replica enters an epoch in which it
-  cannot have voted.
-- `middle`: there are more records after such damage, or a segment is missing or belongs to another
-  member. Promises are lost, and cutting the log would lose more. Nothing is written any more. The
-  records before the damage can be read, and `append` raises LogDamaged. The caller refuses to
-  start, or runs mute without a log.
+*Damage.* When the log is opened, we must distinguish an unfinished write from a lost promise. Two
+things can prove that a record was synced: a separate counter called the *sync mark* (sync_mark.py),
+and a field in later records (segment.py). There are three kinds of damage:
 
-Some damage cannot be told from a crash (docs/design/storage.md lists the cases). A member with such
-damage counts as one of the faulty members that the cluster tolerates.
+- `unfinished`: a crash interrupted a write. The first bad record is incomplete or has a sector of
+  zeros, and nothing proves that it was synced. No message depends on this record or on later
+  records, so they are cut off. This is harmless.
+- `tail`: a synced record is missing at the end, or the last record is corrupted in a way that a
+  crash cannot cause. The end of the log is saved in a separate file and cut off. The replica
+  becomes *mute*: it signs nothing, even after a restart (epochs.md, Damaged tail). Each vote is
+  valid for only one *epoch*, a period with a fixed configuration. So the replica may sign again
+  when it enters an epoch that is too new for any lost vote.
+- `middle`: like `tail`, but more records come after the damage. A missing segment, or a segment of
+  another member, also falls under this kind. Cutting the log would lose even more promises, so the
+  log becomes read-only. The records before the damage can be read, and `append` raises LogDamaged.
+  The replica then either refuses to start, or runs mute without a log.
 
-*Errors.* After a failed sync, the replica must stop. The kernel may mark the lost pages as clean,
-so that the next sync succeeds without the data (PostgreSQL's "fsyncgate", 2018). The next process
-would read these pages from the cache and trust them. A failed sync therefore leaves a note
-(`sync-failed`), and the next process first writes the last segment again. Complete records that
-were not synced when a process was killed are kept, and synced at the next start. A full disk is not
-a failure: the new records are cut off and refused with DiskFull, and the log is unchanged.
+Some damage looks exactly like an unfinished write (docs/design/storage.md lists the cases). A
+member with such damage counts as one of the faulty members that the cluster tolerates.
 
-*Deleting old records.* From time to time, a new segment begins with records that replace all
-earlier ones (consensus/rules/collection.py). Once the corresponding state is on disk as well, the
-older segments are deleted. Their headers and election certificates are evidence and move to the
-archive (archive.py).
+*Errors.* After a failed sync, the replica must stop. The kernel may mark the unwritten pages as
+clean, so that the next sync succeeds without writing them (PostgreSQL's "fsyncgate", 2018). After a
+restart, the replica would read these pages from the kernel's cache and believe that they are on
+disk. To prevent that, a failed sync creates the file `sync-failed`. If this file exists at startup,
+the last segment is written again.
 
-Files: `NNNNNNNNNNNNNNNN.seg` (segment.py), `state.json` (the first and last segment,
-damage), `synced`, `*.dropped` (bytes that were cut off). A segment gets its final name only after
-its header is on disk. A new segment begins when the last one has reached 64 MiB.
+A killed process may leave complete but unsynced records. They are kept, and synced at startup.
+
+A full disk is not a failure: `append` raises DiskFull, and the log is unchanged.
+
+*Deleting old records.* From time to time, the replica starts a new segment and writes everything
+that it still needs from the older segments (consensus/rules/collection.py). The older segments are
+deleted when the corresponding state is on disk too. Their entry headers and election certificates
+can prove that a leader has lied, so these are first copied to the archive (archive.py).
+
+    NNNNNNNNNNNNNNNN.seg    a segment
+    state.json              the numbers of the first and last segment, and any known damage
+    synced                  the sync mark
+    *.dropped               damaged bytes that were cut off
 """
 
 from __future__ import annotations
@@ -121,9 +129,12 @@ class Wal:
     ) -> tuple[Wal, list[Record], Damage | None]:
         """Open the log in `directory`, or create it, and prepare it for writing.
 
-        Returns the log, its records in order, and the damage found now or earlier. Raises
-        DiskFailure if the disk cannot be read, written or synced, DiskFull if there is no space to
-        open the log, and ForeignDirectory if another program wrote it.
+        Returns (log, records, damage). The damage may have been found at an earlier startup.
+
+        Raises:
+            DiskFailure: The disk cannot be read, written or synced.
+            DiskFull: There is no space to open the log.
+            ForeignDirectory: Another program or version wrote the log.
         """
         with disk_errors(f"open the log in {directory}", can_wait=True):
             make_directory(directory)
@@ -139,8 +150,8 @@ class Wal:
     def append(self, records: Iterable[Record]) -> None:
         """Write records at the end of the log. They are durable only after `sync`.
 
-        Raises DiskFull if there is no space, and then writes none of them. Raises DiskFailure, and
-        LogDamaged if the log can only be read.
+        If there is no space, this writes nothing and raises DiskFull. Other disk errors raise
+        DiskFailure. If the log is read-only because of damage, this raises LogDamaged.
         """
         self._check_usable()
         payloads = [_encode_checked(record) for record in records]
@@ -148,8 +159,8 @@ class Wal:
             return
         tail = self._tail
         assert tail is not None, "an open log has a segment to write"
-        # Sync the old segment first: a later sync covers only the new one, and a gap before valid
-        # records would count as damage in the middle.
+        # Sync the old segment before starting a new segment, because later syncs cover only the
+        # new file. Otherwise a crash could leave a gap in the middle of the log.
         if tail.end >= self._segment_bytes:
             self.sync()
             tail = self._begin_segment(tail.header.segment + 1)
@@ -172,8 +183,9 @@ class Wal:
         try:
             system.sync_data(self._tail.fd)
         except OSError as error:
-            # Never retry: the kernel may have dropped the pages, and report success next time.
-            with suppress(OSError):  # if even this fails, no process can open the log
+            # Never retry a failed sync. The kernel may have dropped the data, and a second sync
+            # would then falsely report success.
+            with suppress(OSError):  # if the disk is this broken, reopening the log will fail too
                 (self._directory / SYNC_FAILED).touch()
             raise self._fail(f"fdatasync failed: {error}") from error
         self._check_in_place(self._tail)
@@ -193,7 +205,7 @@ class Wal:
         raise self._broken
 
     def clear_damage(self) -> None:
-        """Forget the damage, because the replica may sign again. Raises DiskFailure."""
+        """Forget the damage. Call this when the replica may sign again. Raises DiskFailure."""
         self._state = msgspec.structs.replace(self._state, damage=None)
         try:
             store_state(self._directory, self._state)
@@ -226,8 +238,10 @@ class Wal:
     def start_over(self, records: Iterable[Record]) -> int:
         """Begin a new segment with records that replace all earlier ones, and sync it.
 
-        Returns the segment's number. Earlier segments can be removed once the corresponding state
-        is on disk as well. Raises DiskFull, and then leaves the log unchanged. Raises DiskFailure.
+        Returns the segment's number. Earlier segments can be removed when the corresponding state
+        is on disk too.
+
+        Raises DiskFull or DiskFailure. After DiskFull, the log's records are unchanged.
         """
         self.sync()
         assert self._tail is not None, "an open log has a segment to write"
@@ -241,11 +255,12 @@ class Wal:
         return [segment_path(self._directory, n) for n in range(self._state.first, segment)]
 
     def remove_before(self, segment: int, archive: Path, retention_bytes: int = 0) -> None:
-        """Delete the segments before this one, which must have been made by `start_over`.
+        """Delete all segments before `segment`, which must be a number returned by `start_over`.
 
-        Their headers and election certificates are evidence: copy them to the archive first.
-        Up to `retention_bytes` of whole segments stay there too, for incremental backups.
-        Raises DiskFull, and then deletes nothing. Raises DiskFailure.
+        The caller must first save the evidence in these segments (archive.py). For incremental
+        backups, up to `retention_bytes` of the newest segments are kept in the directory `archive`.
+
+        Raises DiskFull or DiskFailure. After DiskFull, nothing has been deleted.
         """
         self._check_usable()
         paths = self.segments_before(segment)
@@ -273,10 +288,11 @@ class Wal:
         store_state(self._directory, self._state)
         if self._tail is None:
             self._begin_segment(self._state.segment + 1)
-        # A killed process may have left records that were never synced. The engine will send
+        # A killed process may have left records that were never synced. The replica will send
         # messages that depend on them, so they must become durable first.
         self._sync()
-        # After damage, the mark has just been lowered. A crash must not bring the old value back.
+        # If a damaged end was cut off, `_sync` has just lowered the sync mark. Make the lower value
+        # durable, or the same damage would be reported again after a crash.
         self._mark.flush()
         sync_directory(self._directory)
 
@@ -293,7 +309,8 @@ class Wal:
             fd = os.open(path, os.O_WRONLY | os.O_APPEND)
         except OSError as error:
             if error.errno in NO_SPACE:
-                # The old segment will grow, so a power failure must not bring this one back.
+                # Delete the new segment durably. Records may still be added to the old segment. If
+                # the new file reappeared after a power failure, their numbers would conflict.
                 with suppress(OSError):
                     path.unlink(missing_ok=True)
                     sync_directory(self._directory)
@@ -320,7 +337,7 @@ class Wal:
         tail.end += len(data)
 
     def _cut_back(self, tail: _Tail) -> None:
-        """Remove the part of a write that a full disk still accepted."""
+        """Remove the partial data that was written before the disk became full."""
         try:
             os.ftruncate(tail.fd, tail.end)
         except OSError as error:
