@@ -2,12 +2,13 @@
 
     GET  /dwcp/v1/backup                the replica's state, with the signatures that prove it
     GET  /dwcp/v1/backup?after=INDEX    an incremental backup: the log entries above that index
-    GET  /dwcp/v1/backup/documents      its shared documents, which can differ between members
-    POST /dwcp/v1/backup/documents      the same, without the versions that the caller lists
-    GET  /dwcp/v1/backup/witness        only a signed list of the documents' names and versions
+    GET  /dwcp/v1/backup/documents      the shared documents, which can differ between members
+    POST /dwcp/v1/backup/documents      the same, except for versions that the caller already has
+    GET  /dwcp/v1/backup/witness        the *witness*: a signed list of document names and versions
 
-Each request needs a *permit*, a short-lived token signed with the admin key. If independent *sites*
-run the cluster, this member's own site signs instead. Only the witness is available to all sites.
+Each request needs a *permit*, a short-lived token signed with the admin key. A cluster can also be
+run by several independent organizations, called *sites*. The permit must then be signed by the site
+that runs this member. The witness is an exception: a permit from any site is enough to read it.
 
 The state is read from a snapshot, so writes continue. Only one backup runs at a time, because an
 open snapshot makes the state's file grow.
@@ -128,7 +129,7 @@ class BackupHandler:
         return await _send(request, itertools.chain(parts, (BackupEnd(None),)))
 
     async def witness(self, request: web.Request) -> web.StreamResponse:
-        """Stream the signed list of documents. Another site may be hostile, so it is throttled."""
+        """Stream the witness. The caller may be a hostile site, so the request is throttled."""
         genesis = self._host.genesis()
         records = self._host.certified()
         documents = self._host.documents()
@@ -153,7 +154,7 @@ class BackupHandler:
                 return await _send(request, parts, limit)
         except TimeoutError:
             if request.transport is not None:
-                request.transport.abort()  # the answer may have begun
+                request.transport.abort()  # a part of the response may already have been sent
             return web.Response(status=503)
         except DocumentsBusyError:
             raise RequestError(503, "busy", "this replica's documents are busy") from None
@@ -219,7 +220,7 @@ def _is_current(permit: Permit) -> bool:
 def _permitting_site(
     request: web.Request, genesis: SignedGenesis, records: Sequence[CertifiedRecord]
 ) -> str | None:
-    """The name of the site that has signed the request's permit for a witness, or None."""
+    """Check the permit of a witness request. Returns the signing site's name; None if invalid."""
     newest = records[-1] if records else genesis
     sites = sites_of(newest.record)
     permit = _permit_in(request)
@@ -244,14 +245,14 @@ def _permit_problem(
     how = f"send the admin's permit in the header {PERMIT_HEADER}: `dwcp backup` makes one"
     permit = _permit_in(request)
     if permit is None:
-        return f"there is no permit that can be read: {how}"
-    # A backup contains every key, whatever the clients' roles allow, so only the admin may
-    # grant it. The genesis hash keeps a permit for another cluster from working here.
+        return f"the permit is missing or malformed: {how}"
+    # A backup contains all data, regardless of client roles, so only the admin may permit it.
+    # The signature covers the cluster's ID (the genesis hash), so a permit fits only one cluster.
     signed = permit.signing_bytes(genesis.record.hash())
     if not Ed25519Verifier.check(admin, signed, permit.sig):
         return f"the permit is not signed by this cluster's admin, or by this member's site: {how}"
     if not _is_current(permit):
-        return f"the permit is over, or longer than an hour, or a clock is wrong: {how}"
+        return f"the permit has expired or lasts longer than an hour, or a clock is wrong: {how}"
     return None
 
 
@@ -264,7 +265,8 @@ async def _send(
     began_s = time.monotonic()
     try:
         for frame in map(framed, parts):
-            await give_way(began_s)  # `write` lets the engine run only if the reader is slow
+            # Let other tasks run. `write` yields to the event loop only if the reader is slow.
+            await give_way(began_s)
             if limit is not None:
                 await take_turn(request, 0)
                 limit.reschedule((limit.when() or 0) + transfer_ms(len(frame)) / 1000)

@@ -1,17 +1,22 @@
 """GET /dwcp/v1/connect: the WebSocket over which a client sends requests and gets answers.
 
-The server first sends a nonce and its public key. The client answers with its own key and a
-signature over both. It can then send *envelopes* (operations for the log), *queries* (reads), and
-*pulls* (requests for a watch's next *page* of events). It also names its session, so that this
-connection gets that session's replies (reply_routes.py).
+The server first sends a nonce and its public key. The client signs both, and answers with that
+signature and the client's public key. After this handshake, the client can send:
 
-A client is connected to several members, but needs large results only once. It asks the other
-members only for hashes. Large answers are sent in parts, which the client confirms with empty
-frames (dwcp/limits/channel.py).
+- *envelopes*: operations for the replicated log
+- *queries*: reads
+- *pulls*: requests for the next *page* of a watch's events
+- its session's number, so that the session's replies go to this connection (reply_routes.py)
 
-Limits apply to each *owner*. That is the client's key, or the client's site if several independent
-sites run the cluster. Gateways connect here too, and get regular notices that list the gateways of
-their group.
+A client is connected to several members, but needs a large result from only one of them. The other
+members *withhold* the result and send its hash. Large answers are sent in parts, and the client
+confirms each part with an empty frame (dwcp/limits/channel.py).
+
+Limits apply to each *owner*. Normally, each client is an owner. If several independent
+organizations (*sites*) run the cluster, all clients of a site have the same owner.
+
+Gateways, which serve etcd's API, connect here too. Each gateway names a group that it belongs to,
+and regularly receives the URLs of the gateways in that group.
 """
 
 from __future__ import annotations
@@ -66,13 +71,16 @@ HEARTBEAT_S: Final = 10.0
 BACKLOG_BYTES: Final = 1024 * 1024
 """While a connection has this much unsent data, its watches get no further pages."""
 _SMALL_PAGE_BYTES: Final = BACKLOG_BYTES // QUEUE_FRAMES_MAX
-"""Only smaller pages may skip the queue. Thousands of watches can get a page at the same time."""
+"""Pages above this size always go through the channel's queue.
+
+Thousands of watches can get a page at the same time, which would otherwise flood the socket.
+"""
 TOO_MANY: Final = "too-many-connections"
 
 Serve = Callable[[FrameSocket, bytes], Awaitable[None]]
-"""Serves the socket of the client with this key."""
+"""A function that serves an authenticated socket. It also receives the client's public key."""
 OnTrace = Callable[[bytes, TraceNote], None]
-"""Gets a client's key and its TraceNote."""
+"""A callback that receives a client's public key and a TraceNote from that client."""
 
 _log = logging.getLogger(__name__)
 
@@ -81,15 +89,15 @@ _decode_hello: Callable[[bytes], ClientHello] = decoder_of(ClientHello)
 
 
 def check_hello(service: ClientService, hello: ServerHello, frame: bytes) -> bytes:
-    """Verify a client's hello, and return its key. Raises FrameError."""
+    """Verify a client's hello, and return the client's public key. Raises FrameError."""
     try:
         answer = _decode_hello(frame)
     except msgspec.DecodeError:
         raise FrameError("hello-malformed") from None
     if not service.is_client(answer.client):
         raise FrameError("hello-unknown-client")
-    # This connection will get the client's replies. The signature covers our nonce and our key, so
-    # that a lying member cannot replay a hello that it has received.
+    # The signature covers our nonce and our public key. Otherwise a malicious member could replay
+    # a client's hello here, and receive that client's replies.
     message = client_hello_signing_bytes(service.genesis.hash(), hello)
     if not service.verifier.verify(answer.client, message, answer.sig):
         raise FrameError("hello-signature")
@@ -111,7 +119,7 @@ async def _authenticate(service: ClientService, socket: FrameSocket, *, traces: 
 
 
 class ClientSockets:
-    """The WebSockets of one path, each with frames of at most `size_max` bytes."""
+    """The WebSockets of one endpoint. `size_max` limits the size of a frame, in bytes."""
 
     def __init__(self, host: Host, metrics: ReplicaMetrics, count_max: int, size_max: int) -> None:
         self._host = host
@@ -159,13 +167,16 @@ class ClientSockets:
 async def serve_frames(
     service: ClientService, socket: FrameSocket, client: bytes, take: Callable[[bytes], None]
 ) -> None:
-    """Pass a client's frames to `take`. Pause while its site is throttled. Raises FrameError."""
+    """Pass a client's frames to `take`. Raises FrameError.
+
+    Reading pauses while the client's site is throttled.
+    """
 
     def on_frame(frame: bytes) -> Awaitable[None] | None:
         if not service.shares.sites:
             take(frame)
             return None
-        if not service.is_client(client):  # a revoked key has no site that could be throttled
+        if not service.is_client(client):  # a revoked client has no site, so we cannot throttle it
             raise FrameError(REVOKED)
         return service.in_turn(client, take, frame)
 
@@ -175,8 +186,9 @@ async def serve_frames(
 class _AnswerWriter:
     """Collects the answers for one connection, and sends them in the event loop's next turn.
 
-    All writers of an owner share `backlog`, which has each writer's last known `held_bytes`. If the
-    sum exceeds `bytes_max`, the writer with the most calls `on_overflow` to drop its connection.
+    All writers of an owner share the dict `backlog`, which stores each writer's last known
+    `held_bytes`. If the sum exceeds `bytes_max`, we find the writer that holds the most bytes, and
+    call its `on_overflow` to drop its connection.
     """
 
     def __init__(
@@ -203,16 +215,16 @@ class _AnswerWriter:
         """The bytes that wait in the channel or in the socket."""
         if not self._socket.is_open:
             return 0
-        # The socket counts too, because a hostile client can confirm parts without reading them.
+        # Include the socket's buffer: a hostile client can confirm parts without reading them.
         return self.channel.held_bytes + self._socket.unsent_bytes
 
     @property
     def held_bytes(self) -> int:
-        """The unsent bytes, plus the results of which the client has only the hash so far."""
+        """The unsent bytes, plus the size of the withheld results."""
         return self.unsent_bytes + self._withheld.size_bytes if self._socket.is_open else 0
 
     def has_room(self) -> bool:
-        """False while much data waits to be sent."""
+        """True if less than BACKLOG_BYTES is waiting to be sent."""
         return self._queued_bytes + self.unsent_bytes < BACKLOG_BYTES
 
     def put(self, frame: bytes, answer: Answer | None = None) -> None:
@@ -223,7 +235,7 @@ class _AnswerWriter:
         self._queued_bytes += len(frame)
 
     def answer(self, answer: Answer) -> None:
-        """Send an answer. If a reply to the same request is withheld, send its hash instead."""
+        """Send an answer. If the request has a withheld reply, send that reply's hash instead."""
         if hashed := self._withheld.hash_for(answer.request):
             self.put(encode_answer(hashed))
         else:
@@ -265,8 +277,9 @@ class _AnswerWriter:
         self._queued_bytes = 0
         for frame, answer in frames:
             is_page = type(answer) is Page
-            # Drop an answer while another answer to its request is being sent. A repeated request
-            # may get "the result was too large to keep", which must not overtake the result.
+            # Drop this answer if an earlier answer to the same request is still being sent. When a
+            # client repeats a request, the second answer may be the short error "the result was
+            # too large to keep". That error must not overtake the large result.
             if is_page or answer is None or not self.channel.carries(answer.request):
                 is_ordered = is_page and len(frame) > _SMALL_PAGE_BYTES
                 self.channel.put(frame, time.monotonic() * 1000, is_ordered=is_ordered)
@@ -293,7 +306,7 @@ class ConnectHandler:
         self._metrics = metrics
         self._backlogs: dict[Owner, dict[_AnswerWriter, int]] = {}
         self._gateways: dict[_AnswerWriter, tuple[bytes, str]] = {}
-        """The (group, URL) of each gateway's connection. A group starts with the client's key."""
+        """The (group, URL) for each gateway. The group is prefixed with the client's public key."""
         self._listed: Any = SortedDict()
         """The number of connections for each (group, URL). It is sorted to find a group quickly."""
         self.sockets = ClientSockets(host, metrics, host.limits.connections_max, MAX_ENVELOPE_BYTES)

@@ -1,7 +1,8 @@
-"""Keeps one client from using up a replica's connections, or its memory for incoming frames.
+"""Limits how many connections one client can open, and how much memory its unread frames can use.
 
-Usage is counted for each *owner*. Normally that is the client's key. If several independent sites
-run the cluster, it is the client's site, and each site gets an equal share of the connections.
+This keeps one client from locking out the others. Usage is counted for each *owner*. Normally, each
+client is an owner. If several independent organizations (*sites*) run the cluster, each site is an
+owner, and gets an equal share of the connections.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ SITE_CONNECTIONS_MAX: Final = 256
 
 
 class ConnectionLimit:
-    """Counts connections. The last eighth of `count_max` is reserved for clients with few."""
+    """Counts connections, and allows at most `count_max`.
+
+    An eighth of `count_max` is reserved for clients that have fewer than FEW_CONNECTIONS open.
+    """
 
     def __init__(self, count_max: int, limits: NodeLimits) -> None:
         self._count_max = count_max
@@ -60,7 +64,7 @@ class ConnectionLimit:
     def buffering(self, socket: FrameSocket, client: bytes, shares: KeyOwners) -> Iterator[None]:
         """Count a socket's unread bytes while the block runs.
 
-        If they take the owner over its limit, a FrameError ends the connection.
+        If the owner has too many unread bytes in total, a FrameError ends the connection.
         """
         limits = self._limits
         bytes_max = limits.site_unread_bytes_max if shares.sites else limits.client_unread_bytes_max

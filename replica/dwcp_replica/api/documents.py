@@ -6,14 +6,14 @@ permissions and quotas, and passes the work to the documents' own thread.
 
     GET  connect         a client's WebSocket, with the same handshake as in connect.py; the client
                          then syncs the documents that it opens, and asks for receipts
-    POST operations      signed operations in (MessagePack of a SyncMessage); receipts out
-    GET  view/NAME       the document as JSON, as this replica shows it
-    GET  events/NAME     server-sent events: the same, whenever it changes
-    GET  conflicts       open conflicts, resolved conflicts, statistics of strategies
+    POST operations      takes signed operations (a SyncMessage in MessagePack); returns receipts
+    GET  view/NAME       this replica's version of the document, as JSON
+    GET  events/NAME     the same JSON as a server-sent event, whenever the document changes
+    GET  conflicts       open and resolved conflicts, with statistics for each resolution strategy
     GET  conflicts/NAME  the same for one document
 
-JSON readers send a signed token (wire.gossip.ReadToken, in the Authorization header) and trust one
-replica. WebSocket clients verify every author's signature.
+The JSON endpoints need a signed token (wire.gossip.ReadToken) in the Authorization header. Their
+callers have to trust this replica. WebSocket clients verify every author's signature themselves.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ from dwcp_runtime.http_server import exempt, take_turn, trust
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
 OPERATIONS_MAX: Final = 256
 _CHECK_S: Final = 0.0001
-"""The estimated time to check a signature. Callers are throttled by it, as they need no login."""
+"""The estimated time to check a signature. It is used to throttle POSTs, which need no login."""
 TOKEN_MS_MAX: Final = 3_600_000
 KEEP_ALIVE_S: Final = 15.0
 BUSY: Final = "too many requests wait for this replica's documents: try later, or another replica"
@@ -83,7 +83,7 @@ class _PermissionsChangedError(Exception):
 
 
 class _FrameSource:
-    """Supplies a link's outgoing frames, until the client's permissions change.
+    """Supplies a connection's outgoing frames, until the client's permissions change.
 
     Permissions are checked when a document is opened, so after a change the client must reconnect.
     """
@@ -96,8 +96,8 @@ class _FrameSource:
 
     def __call__(self) -> bytes | None:
         """The next frame, if any. Raises _PermissionsChangedError."""
-        # During a state transfer, the permissions are unknown. That counts as a change, because the
-        # transfer may skip an entry that revokes them.
+        # The permissions are unknown while this replica fetches the state from other members.
+        # Treat that as a change, because they may have been revoked in the new state.
         if self._documents.rights(self._client) != self._rights:
             raise _PermissionsChangedError
         return self._documents.next_frame(self._link)
@@ -170,7 +170,7 @@ class DocumentsHandler:
             await asyncio.wait((writer,))
 
     def _drop(self, request: web.Request, client: bytes, reason: str) -> None:
-        """Abort a connection that cannot keep up. Its client reconnects, and repeats everything."""
+        """Abort a connection because of overload. The client will reconnect and send again."""
         self._metrics.refused(reason, client)
         if request.transport is not None:
             request.transport.abort()
@@ -205,9 +205,10 @@ class DocumentsHandler:
             case SyncMessage():
                 if name not in opened:
                     return self._deny(socket, name, "not-open", "open the document first")
-                # The author's role counts, not the sender's: clients may forward the edits of
-                # others. A client's earlier keys count as its current key, but only on its own
-                # connection, because an old key may have been stolen.
+                # Check the author's role, not the sender's, because clients may forward each
+                # other's edits. If the sender signed an edit with one of its own former keys, use
+                # the sender's current role. Do not do this for forwarded edits, because a
+                # former key may have been stolen.
                 authors = (
                     client if operation.author in own_keys else operation.author
                     for operation in message.operations
@@ -232,7 +233,7 @@ class DocumentsHandler:
     ) -> ClientGossip | None:
         """Refuse a message: count the reason and send it to the client."""
         self._metrics.refused(reason, client)
-        # Count the refusals towards the memory limit that all of the client's connections share.
+        # Unsent refusals use memory, so include them in the client's memory limit.
         socket.counts_unsent = True
         unsent_bytes = socket.send(encode_gossip(Denied(document, reason, message[:1000])))
         if unsent_bytes > self._host.limits.doc_unsent_bytes_max:
@@ -252,8 +253,8 @@ class DocumentsHandler:
             raise RequestError(413, "too-large", text)
         for operation in message.operations:
             name = document_of(operation)
-            # This endpoint has no login. Each operation is authorized by its signed author and
-            # document, so the unsigned name in the message must not differ.
+            # This endpoint has no login. Permissions are checked for the author and the document
+            # in each signed operation. `message.document` is not signed, so it must match.
             if name != message.document or not documents.allows(operation.author, name, write=True):
                 raise RequestError(
                     403,
@@ -272,7 +273,7 @@ class DocumentsHandler:
         return web.Response(body=msgspec.msgpack.encode(receipts), content_type=MESSAGE_PACK)
 
     async def view(self, request: web.Request) -> web.Response:
-        """The document as JSON with its heads; 404 when there is none."""
+        """Return the document and its heads (the hashes of its newest edits) as JSON, or 404."""
         name = request.match_info["name"]
         documents, client = self._reader(request, name)
         return await self._json(documents.view(client, name), name)
@@ -285,7 +286,8 @@ class DocumentsHandler:
         if service is None:
             raise not_running(self._host.readiness())
         if not self._streams.has_room(client, service.shares):
-            raise RequestError(503, "too-many-connections", "too many streams: try another")
+            text = "too many streams: try another replica"
+            raise RequestError(503, "too-many-connections", text)
         stream = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         # These errors only end the stream. The client has either left, or will reconnect.
         with (
@@ -303,7 +305,7 @@ class DocumentsHandler:
         return await self._json(documents.conflicts(client, None), "")
 
     async def conflicts_of(self, request: web.Request) -> web.Response:
-        """Conflicts of one document. The statistics of strategies cover all documents."""
+        """Conflicts of one document. The statistics in the response still cover all documents."""
         name = request.match_info["name"]
         documents, client = self._reader(request, name)
         return await self._json(documents.conflicts(client, name), name)
@@ -326,7 +328,7 @@ class DocumentsHandler:
     def _reader(self, request: web.Request, name: str) -> tuple[DocumentService, bytes]:
         """Check that the caller may read this document. Raises RequestError.
 
-        Returns the document service and the caller's key.
+        Returns the document service and the caller's public key.
         """
         if len(name) > NAME_MAX:
             raise RequestError(400, "name", f"a name has at most {NAME_MAX} characters")
@@ -348,7 +350,7 @@ class DocumentsHandler:
             raise RequestError(401, "token", text)
         # A token can be replayed by anyone who has seen it, so it must expire soon.
         if not now_ms < token.expires_ms <= now_ms + TOKEN_MS_MAX:
-            text = "make a new token; it lasts an hour. If it is new, compare the machines' clocks"
+            text = "make a new token: tokens last an hour. If a new token fails, check the clocks"
             raise RequestError(401, "token-expired", text)
         known = service.is_client(token.client)
         # The signature covers the cluster and the document's name, so the token opens nothing else.

@@ -1,8 +1,9 @@
-"""POST /dwcp/v1/envelopes: one signed request in, one signed answer out.
+"""POST /dwcp/v1/envelopes: takes one signed request, and returns one signed answer.
 
-The request is an *envelope*, with operations for the replicated log, or a *query*, with reads that
-bypass the log. This endpoint is for callers without a WebSocket. The WebSocket's handler
-(connect.py) decodes its frames with this module too.
+This endpoint is for callers without a WebSocket. There are two kinds of request. An *envelope*
+contains operations for the replicated log. A *query* contains reads, which bypass the log.
+
+The WebSocket handler (connect.py) also uses this module to decode its frames.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ STATUS_BY_REASON: Final[dict[str, int]] = {
     RefusalReason.UNKNOWN_CLIENT: 403,
     RefusalReason.TOO_LARGE: 413,
 }
-"""Any other reason for which an envelope is rejected is a 400."""
+"""The HTTP status for each reason to reject an envelope. All other reasons get 400."""
 
 _decode: Callable[[bytes], Envelope | Query] = decoder_of(Envelope | Query)
 _Frame = (
@@ -80,7 +81,7 @@ class EnvelopeHandler:
         self._host = host
 
     async def post(self, request: web.Request) -> web.Response:
-        """Answer with a Reply, Busy or Rejected, or 504 when it takes too long."""
+        """Execute the request, and return the signed answer. Responds with 504 after a timeout."""
         if self._host.service() is None:
             raise not_running(self._host.readiness())
         timeout_ms = _timeout_ms(request.query.get("timeout_ms"))
@@ -103,8 +104,8 @@ class EnvelopeHandler:
                 "same envelope"
             )
             raise RequestError(504, "timeout", message)
-        # Relax the limits for anonymous callers only after a real reply, which proves that the
-        # signature was valid. Anybody can get a refusal.
+        # A connection starts with the strict limits for anonymous callers. Relax them only after a
+        # real reply, which proves that the signature was valid. Anybody can get a refusal.
         if not isinstance(answer, BusyReply | Rejected):
             trust(request)
         return _respond(answer)

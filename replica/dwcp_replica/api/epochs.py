@@ -1,13 +1,14 @@
 """The HTTP endpoints for reading and changing the cluster's configuration.
 
-An *epoch* is a period with fixed members, clients and settings, which its *record* lists.
+An *epoch* is a period with fixed members, clients and settings. These are listed in the epoch's
+*record*. An *order* is a signed request to start a new epoch with a different configuration.
 
-    GET  /dwcp/v1/epochs    the records, each with the members' signatures that prove it
-    POST /dwcp/v1/orders    an *order* to start an epoch with another configuration
-    POST /dwcp/v1/keys      have this member create a new key, which a later order can then name
+    GET  /dwcp/v1/epochs    returns the records, with the members' signatures
+    POST /dwcp/v1/orders    takes an order
+    POST /dwcp/v1/keys      creates this member's next signing key, for use in a later order
 
-There is no login. Records are public, and each request to change something is signed: by the admin,
-or by the sites if several independent sites run the cluster.
+There is no login. The records are public, and each POST must be signed by the admin. If several
+independent organizations (*sites*) run the cluster, the sites sign in place of the admin.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ ORDER_BYTES_MAX: Final = 262_144
 REQUEST_BYTES_MAX: Final = 4096
 RECORDS_MAX: Final = 64
 REFUSAL_FACTOR: Final = 10
-"""The sender of an invalid order of sites is charged this multiple of the time to check it."""
+"""Throttles callers that send an invalid `SitesOrder`.
+
+The time spent on checking the order is multiplied by this factor, and added to the caller's usage.
+"""
 
 _decode_request: Callable[[bytes], KeyRequest] = canonical_decoder_of(KeyRequest)
 _decode_order: Callable[[bytes], AdminOrder | SitesOrder] = canonical_decoder_of(
@@ -62,7 +66,10 @@ class EpochsHandler:
         return web.Response(body=body, content_type=MESSAGE_PACK)
 
     async def keys(self, request: web.Request) -> web.Response:
-        """This member's next key, signed with the old and new keys; or 409 with the reason."""
+        """Return this member's next public key, or 409 with the reason for refusing.
+
+        The answer is signed with both the old key and the new key.
+        """
         key_request = await read_message(request, REQUEST_BYTES_MAX, _decode_request)
         next_key = self._host.next_key(key_request)
         if not isinstance(next_key, NextKey):
@@ -70,7 +77,7 @@ class EpochsHandler:
         return web.Response(body=msgspec.msgpack.encode(next_key), content_type=MESSAGE_PACK)
 
     async def post(self, request: web.Request) -> web.Response:
-        """Accept an order of the admin or of sites. Answers 202, or 409 with the reason."""
+        """Accept an order. Answers 202, or 409 with the reason for refusing."""
         order = await read_message(request, ORDER_BYTES_MAX, _decode_order)
         began_s = thread_time()
         problem = self._host.order(order)

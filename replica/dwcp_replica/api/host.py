@@ -5,9 +5,11 @@
     DocumentService    the shared documents of a running replica          node/documents/
 
 Clients send *envelopes* (signed operations for the log), *queries* (reads that bypass the log) and
-*pulls* (requests for a watch's next events). The *genesis* is the cluster's first record, and each
-change of its configuration adds an *epoch record*. A *site* is one of several independent parties
-that run a cluster together.
+*pulls* (requests for a watch's next events). A client is identified by its public key.
+
+An *epoch record* lists the cluster's members and settings. Each change of this configuration adds
+a record, and the first record is called the *genesis*. A *site* is one of several independent
+organizations that run a cluster together.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from dwcp_runtime.wire.rekey import KeyRequest, NextKey
 from dwcp_runtime.wire.switch import AdminOrder
 
 STOPPING = "stopping"
-"""The readiness of a replica that was asked to stop."""
+"""`Host.readiness` returns this after the replica was asked to stop."""
 
 
 class ClientService(Protocol):
@@ -77,16 +79,22 @@ class ClientService(Protocol):
     def in_turn(
         self, client: bytes, take: Callable[[bytes], None], frame: bytes
     ) -> Awaitable[None] | None:
-        """Call `take` with a frame. If the client's site must wait, return an awaitable for it."""
+        """Call `take(frame)` now, and return None.
+
+        If the client's site is throttled, return an awaitable instead, which makes the call later.
+        """
         ...
 
     def admit(
         self, envelope: Envelope, answer: Callable[[Answer], None], sender: bytes | None = None
     ) -> None:
-        """Accept a decoded envelope. Never waits. `sender` is the connection's key, if it has one.
+        """Accept a decoded envelope, without waiting.
 
-        `answer` is called at most once, now or later: with Busy, with Rejected, or with the reply
-        if the request was executed before. The reply to a new request is sent through `replies`.
+        `sender` is the client that has logged in on the connection, if any.
+
+        The reply to a new request is sent through `replies`. `answer` is used only for a refusal
+        (`BusyReply` or `Rejected`), or to repeat the reply to an already executed request. It is
+        called at most once, now or later.
         """
         ...
 
@@ -103,14 +111,15 @@ class ClientService(Protocol):
         answer: Callable[[Answer], None],
         has_room: Callable[[], bool],
     ) -> None:
-        """Answer a pull when something matches, or after a while. Never waits.
+        """Register a pull, and return at once.
 
-        A connection's pulls are forgotten by `unwatch`.
+        `answer` is called when there is a matching event, or after a timeout. Call `unwatch` when
+        the connection closes.
         """
         ...
 
     def unwatch(self, answer: Callable[[Answer], None]) -> None:
-        """Forget the pulls of the closed connection that gave this `answer`."""
+        """Forget all pulls that were registered with this `answer` callback."""
         ...
 
     def unreadable(self, reason: str, message: str) -> Rejected:
@@ -138,14 +147,14 @@ class DocumentService(Protocol):
         ...
 
     def rights(self, client: bytes) -> bytes | None:
-        """Identifies a client's current permissions; None while the state is unavailable."""
+        """The client's current permissions, encoded. None while the state is unavailable."""
         ...
 
     def join(self, client: bytes, wake: Callable[[], None]) -> int | None:
-        """Register a client's connection. `wake` is called when `next_frame` has a frame for it.
+        """Register a client's connection. `wake` is called whenever there is a frame to send.
 
-        Returns a *link*, the number of the connection until `leave`. Returns None if the client's
-        queue is full.
+        Returns a *link*: a number that identifies the connection in later calls. Returns None if
+        the client's queue is full.
         """
         ...
 
@@ -154,7 +163,7 @@ class DocumentService(Protocol):
         ...
 
     def next_frame(self, member: int) -> bytes | None:
-        """The next frame for a link. After None, wait for the call of `wake`."""
+        """The next frame to send on a link. If this returns None, wait until `wake` is called."""
         ...
 
     def receive_from_client(self, link: int, message: ClientGossip, size_bytes: int) -> bool:
@@ -172,24 +181,30 @@ class DocumentService(Protocol):
     async def holdings(
         self, state: bytes, site: str | None = None, known: Versions | None = None
     ) -> tuple[list[Holding], Witness]:
-        """A copy of all documents for a backup, and this member's signature on their list.
+        """Return a copy of all documents for a backup, and a signed list of those documents.
 
-        The signature also covers `state`, the digest of the saved state. If another site asks,
-        `site` names it, and the work waits in that site's queue.
-        The content of the `known` versions is left out.
+        The signature also covers `state`, the digest of the saved state. If the request comes from
+        a site, pass its name as `site`, so that the work goes through that site's queue. The copy
+        omits the content of the versions in `known`.
         """
         ...
 
     async def view(self, client: bytes, document: str) -> bytes | None:
-        """JSON of a document's heads and content, with strategies applied; None if missing."""
+        """Return a document as JSON, or None if it does not exist.
+
+        The JSON has the hashes of the newest edits, and the content after conflict resolution.
+        """
         ...
 
     async def conflicts(self, client: bytes, document: str | None) -> bytes:
-        """JSON of open conflicts, history and statistics: of one document, or all readable ones."""
+        """Return the open conflicts, the resolved conflicts and their statistics as JSON.
+
+        If `document` is None, the result covers all documents that the client may read.
+        """
         ...
 
     async def changed(self, client: bytes, document: str, version: bytes | None) -> bytes | None:
-        """Wait until a document's version differs from this one, and return the new version."""
+        """Wait until a document's version differs from `version`, and return the new version."""
         ...
 
 
@@ -199,7 +214,7 @@ class Host(Protocol):
     limits: NodeLimits
 
     def readiness(self) -> str | None:
-        """Why this replica does not vote; None when it does."""
+        """The reason why this replica cannot vote, or None if it is ready."""
         ...
 
     def has_leader(self) -> bool:
@@ -207,7 +222,7 @@ class Host(Protocol):
         ...
 
     def identity(self) -> Identity | None:
-        """The signed key and certificate; None when the data directory cannot be used."""
+        """This replica's public key and certificate. None if the data directory is unusable."""
         ...
 
     def genesis(self) -> SignedGenesis | None:
@@ -226,7 +241,7 @@ class Host(Protocol):
         ...
 
     def documents(self) -> DocumentService | None:
-        """The running replica's documents, or None while there is none."""
+        """The document service, or None while the replica is not running."""
         ...
 
     def certified(self) -> tuple[CertifiedRecord, ...] | None:
@@ -236,7 +251,10 @@ class Host(Protocol):
     def retained_entries(
         self, after: int, last: EntryHeader, records: dict[int, CertifiedRecord]
     ) -> Iterator[Entry] | None:
-        """Read entries and their epoch records from disk (RetainedLog.entries). Blocks."""
+        """Read log entries and their epoch records from disk. This call blocks.
+
+        See `RetainedLog.entries` for the arguments.
+        """
         ...
 
     def results(self, after: int) -> ResultMarks:
@@ -244,18 +262,21 @@ class Host(Protocol):
         ...
 
     def backup(self) -> tuple[Outline, View | None] | None:
-        """The proof of the saved state, and a snapshot that the caller must close.
+        """Return (proof, snapshot) for the state on disk, or None if there is no proof yet.
 
-        None if there is no proof yet.
+        The proof shows that a quorum agrees with the state. The caller must close the snapshot.
         """
         ...
 
     def invite(self, encoded: bytes, mac: bytes) -> None:
-        """Store an invitation durably. Raises RequestError."""
+        """Durably store an invitation to join a running cluster. Raises RequestError."""
         ...
 
     def order(self, order: AdminOrder | SitesOrder) -> tuple[str, str] | None:
-        """Accept an order of the admin or of sites, or return a reason code and a message."""
+        """Accept a signed order to change the cluster's configuration.
+
+        Returns None on success. If the order is refused, returns a reason code and a message.
+        """
         ...
 
     def next_key(self, request: KeyRequest) -> NextKey | tuple[str, str]:
@@ -274,7 +295,7 @@ class Host(Protocol):
         ...
 
     def evidence(self) -> list[EvidenceView]:
-        """The proofs against members that this replica holds."""
+        """This replica's proofs that members have lied."""
         ...
 
     def refresh_metrics(self) -> None:

@@ -3,6 +3,16 @@
 The parts of the replica update counters and histograms as they work. Most gauges are set only when
 Prometheus scrapes them (node/process_status.py). docs/reference/metrics.md lists all metrics.
 
+The descriptions use these terms (docs/glossary.md has more):
+
+- An *epoch* is a period with fixed members, fixed settings and one consensus protocol.
+- The *mode* determines whether Raft or PBFT runs.
+- An *envelope* is a client's signed request.
+- A log entry is *prepared* when a quorum has it, and *final* when it can never be undone.
+- A checkpoint is *stable* when a quorum has signed the same digest of the state.
+- A *document* is a shared value whose edits merge without consensus.
+- A *site* is one of several organizations that run a cluster together.
+
 Label values come from fixed lists. Never use keys, clients or other unbounded values.
 """
 
@@ -73,7 +83,7 @@ class ReplicaMetrics:
         self.tls = TlsMonitor(self.registry)
         self.refusals = Refusals(self.registry)
         self.owners: dict[bytes | None, Owner] = {}
-        """The client or site for which each key's refusals are counted."""
+        """Maps a client's public key to the client or site under which refusals are counted."""
         self.mode = "Internet"
         """The current mode, as the label for latencies."""
         self._make_progress()
@@ -101,14 +111,14 @@ class ReplicaMetrics:
         return Histogram(f"dwcp_{name}", about, labels, registry=self.registry, buckets=buckets)
 
     def _make_progress(self) -> None:
-        self.epoch = self._gauge("epoch", "Epoch in force.")
+        self.epoch = self._gauge("epoch", "The current epoch.")
         self.clock_skew = self._gauge(
             "clock_skew_seconds",
-            "How far this replica's wall clock is ahead of those of most members. NaN if unknown.",
+            "How far this replica's wall clock is ahead of most members' clocks. NaN if unknown.",
         )
         self.view = self._gauge("term", "The current term. It starts again in each epoch.")
         self.view_active = self._gauge(
-            "term_active", "1 while this replica takes part in its term."
+            "term_active", "1 while this replica takes part in the current term."
         )
         self.is_primary = self._gauge("is_leader", "1 while this replica leads.")
         self.last_index = self._gauge("last_index", "Highest log index held.")
@@ -125,17 +135,17 @@ class ReplicaMetrics:
         self.pre_prepare_log_size = self._gauge(
             "pre_prepare_log_size", "Log entries above the stable checkpoint."
         )
-        self.log_base = self._gauge("log_base_index", "Entries up to here are cut from memory.")
+        self.log_base = self._gauge("log_base_index", "Highest log index dropped from memory.")
         self.log_bytes = self._gauge("log_bytes", "Bytes of log on disk.")
         self.saved_index = self._gauge("state_saved_index", "Log index of the state on disk.")
         self.snapshot_index = self._gauge(
-            "snapshot_index", "Index of the state when the log was last cut."
+            "snapshot_index", "Log index of the state when the log was last compacted."
         )
         self.transfer_index = self._gauge(
             "state_transfer_index", "Checkpoint whose state is being fetched; 0 for none."
         )
         self.transfer_left = self._gauge(
-            "state_transfer_left", "Known missing parts of the state transfer."
+            "state_transfer_left", "Parts of the state that are known to be missing in a transfer."
         )
         self.prepare_log_size = self._gauge("prepare_log_size", "Prepare votes held.")
         self.commit_log_size = self._gauge("commit_log_size", "Commit votes held.")
@@ -150,17 +160,19 @@ class ReplicaMetrics:
             "Unexpected exceptions in the store or in a document. Their operations were undone.",
         )
         self.view_changes = self._counter(
-            "elections", "New terms that this replica asked or voted for, by reason.", ("reason",)
+            "elections", "Elections that this replica requested or voted in.", ("reason",)
         )
         self.leader_changes = self._counter(
             "leader_changes", "New terms and epochs, by reason.", ("reason",)
         )
         self.delay = self._gauge(
             "process_delay_seconds",
-            "The longest recent time in which this replica could not send. It halves in 15 s.",
+            "The longest recent stall in which this replica could not send. "
+            "The value halves every 15 s.",
         )
         self.stepped_down = self._counter(
-            "leader_stepped_down", "Raft terms this replica gave up leading: no quorum followed."
+            "leader_stepped_down",
+            "Times this replica stepped down as Raft leader because it had lost its quorum.",
         )
         self.panics = self._counter(
             "panics",
@@ -168,43 +180,46 @@ class ReplicaMetrics:
             ("reason",),
         )
         self.evidence = self._counter(
-            "byzantine_evidence", "Proofs against members found or received.", ("kind",)
+            "byzantine_evidence", "Proofs of lying that this replica found or received.", ("kind",)
         )
         self.messages_refused = self._counter(
-            "messages_refused", "Peer messages that changed nothing.", ("kind", "reason")
+            "messages_refused", "Peer messages that were refused or ignored.", ("kind", "reason")
         )
         self.unchecked_bytes = self._gauge(
             "unchecked_bytes",
-            "Bytes of members' messages that wait: to be processed (inbox), or for the epoch, "
-            "term or certificate that they need (engine), or to be applied (documents).",
+            "Size of the queued messages from other members. In `inbox`, they wait to be "
+            "processed. In `engine`, they wait for an epoch, term or certificate. In `documents`, "
+            "they wait to be applied.",
             ("where",),
         )
         self.state_diverged = self._gauge(
-            "state_diverged", "1 when no quorum of members can share this state."
+            "state_diverged",
+            "1 if the states have diverged, so that no quorum can agree with this replica.",
         )
         self.transfers = self._counter(
-            "state_transfers", "States that had to be fetched from others.", ("reason",)
+            "state_transfers", "Times the state had to be fetched from other members.", ("reason",)
         )
         self.transfer_bytes = self._counter(
-            "state_transfer_received_bytes", "Bytes of state taken from others."
+            "state_transfer_received_bytes", "Bytes of state fetched from other members."
         )
         self.state_lies = self._counter(
-            "state_source_lies", "Parts of a state that were not the certified ones.", ("member",)
+            "state_source_lies", "Fetched parts of the state that failed verification.", ("member",)
         )
-        self.halted = self._gauge("halted", "1 when the engine stopped for safety.")
+        self.halted = self._gauge("halted", "1 if the consensus engine has stopped for safety.")
 
     def _make_transport(self) -> None:
         self.peer_refused = self._counter(
             "peer_frames_refused", "Incoming peer connections and frames refused.", ("reason",)
         )
         self.peer_pauses = self._counter(
-            "peer_reads_paused", "Pauses in reading members that send too much without progress."
+            "peer_reads_paused",
+            "Times a member was throttled for sending too much without progress.",
         )
         self.peer_failures = self._counter(
-            "peer_dials_failed", "Connections to peers not made or lost.", ("reason",)
+            "peer_dials_failed", "Connections to peers that failed to open or broke.", ("reason",)
         )
         self.peer_dropped = self._counter(
-            "peer_frames_dropped", "Outgoing peer frames dropped, oldest first: queue full."
+            "peer_frames_dropped", "Outgoing peer frames dropped from a full queue, oldest first."
         )
 
     def _make_links(self) -> None:
@@ -214,10 +229,10 @@ class ReplicaMetrics:
                 "link_jitter_seconds", "Mean change of the round trip to a member.", ("peer",)
             ),
             "loss": self._gauge(
-                "link_loss_ratio", "Share of packets to a member that are lost.", ("peer",)
+                "link_loss_ratio", "Packet loss on the link to a member.", ("peer",)
             ),
             "rate_bps": self._gauge(
-                "link_rate_bits_per_second", "Rate achieved to a member.", ("peer",)
+                "link_rate_bits_per_second", "Measured throughput to a member.", ("peer",)
             ),
         }
         self._peers = {
@@ -229,29 +244,32 @@ class ReplicaMetrics:
         }
         self._suspected = self._gauge(
             "peer_suspected",
-            "1 while a member is suspected; see the status.",
+            "1 while a member is suspected of being faulty. The status says why.",
             ("peer",),
         )
         self.mode_latency = self._histogram(
             "v3_mode_latency_seconds",
-            "From an envelope's arrival here until it was executed here, by the mode that runs.",
+            "Time from an envelope's arrival to its execution on this replica, by mode.",
             ("mode",),
         )
-        self.reports = self._counter("network_reports", "Reports of its network sent to the log.")
+        self.reports = self._counter(
+            "network_reports", "Network measurements that this replica submitted to the log."
+        )
         self.placements = self._counter(
-            "leader_placements", "Times this leader handed over to a better placed one."
+            "leader_placements",
+            "Times this replica handed leadership to a better connected member.",
         )
         self.failovers = self._counter(
-            "failover_count", "Times PBFT took over although Raft is what should run."
+            "failover_count", "Times the cluster fell back from Raft to PBFT."
         )
         self.mode_switches = self._counter(
             "v3_mode_switches",
-            "Changes of the mode that runs.",
+            "Changes of the active mode.",
             ("node_id", "from_mode", "to_mode"),
         )
 
     def forget_peers(self) -> None:
-        """Remove the series of all peers before they are set again, to drop removed members."""
+        """Clear all per-peer gauges. Call this before setting them, so that old peers disappear."""
         for gauge in (*self._links.values(), *self._peers.values(), self._suspected):
             gauge.clear()
 
@@ -267,24 +285,33 @@ class ReplicaMetrics:
         self.store_data = self._gauge("store_data_bytes", "Size of the store without its history.")
         self.store_used = self._gauge(
             "store_used_bytes",
-            "Size that can fill the store: the data, and with spec.compaction the history.",
+            "Size that can fill the store's quota. It includes the history only if "
+            "`spec.compaction` is set.",
         )
         self.store_quota = self._gauge("store_quota_bytes", "Quota of the store.")
         self.store_full = self._gauge("store_full", "1 while the alarm NOSPACE is raised.")
         self.compacted = self._gauge("store_compact_revision", "Revision of the last compaction.")
         self._prefix_gauges = (
-            self._gauge("store_prefix_bytes", "With sites: size of a prefix's keys.", ("prefix",)),
-            self._gauge("store_prefix_quota_bytes", "With sites: quota of a prefix.", ("prefix",)),
+            self._gauge(
+                "store_prefix_bytes",
+                "Size of the data under a key prefix, in a cluster with sites.",
+                ("prefix",),
+            ),
+            self._gauge(
+                "store_prefix_quota_bytes",
+                "Quota of a key prefix, in a cluster with sites.",
+                ("prefix",),
+            ),
         )
         self._unarchived = self._gauge(
             "audit_unarchived_ratio",
-            "How much of their room the audit rows fill that an archive lacks. Near 1, they are "
-            "dropped. The archive `none` stands for one that has no rows yet.",
+            "Fraction of the audit trail's space that is used by unarchived rows. Near 1, such "
+            "rows are dropped. The label `none` stands for an archive that is still empty.",
             ("archive",),
         )
         self._rows_lost = self._gauge(
             "audit_rows_lost",
-            "1 if audit rows that an archive lacks were dropped since its last update.",
+            "1 if unarchived audit rows were dropped since the archive's last update.",
             ("archive",),
         )
 
@@ -297,7 +324,7 @@ class ReplicaMetrics:
             self._rows_lost.labels(archive).set(backlog.has_lost_rows)
 
     def show_prefixes(self, prefixes: dict[str, tuple[int, int]]) -> None:
-        """Set the size and the quota of each key prefix, and drop those of deleted prefixes."""
+        """Set the size and quota gauges of each key prefix, and forget deleted prefixes."""
         size_gauge, quota_gauge = self._prefix_gauges
         size_gauge.clear()
         quota_gauge.clear()
@@ -339,24 +366,26 @@ class ReplicaMetrics:
         self.queries = self._counter("queries", "Reads that bypass the log, by outcome.", ("got",))
         self.connections = self._gauge("client_connections", "Open client WebSockets.")
         self.commit_seconds = self._histogram(
-            "commit_seconds", "From an envelope's arrival here until it was executed here."
+            "commit_seconds", "Time from an envelope's arrival to its execution on this replica."
         )
 
         self.phase_seconds = self._histogram(
             "phase_seconds",
-            "From an entry's acceptance to its first certificate, and from there to final.",
+            "Duration of an entry's two phases: from accepted to prepared, and then to final.",
             ("phase",),
         )
 
     def _make_process(self) -> None:
         self.ready = self._gauge("ready", "1 while this replica votes.")
         self.healthy = self._gauge(
-            "healthy", "1 while this replica commits, or is idle and able to; see the status."
+            "healthy", "1 while this replica is able to commit. The status has details."
         )
-        self.muted = self._gauge("muted", "1 while this replica signs nothing; see the status.")
+        self.muted = self._gauge(
+            "muted", "1 while this replica signs nothing. The status says why."
+        )
         self.background_failures = self._counter(
             "background_failures",
-            "Errors in parts that voting does not need; the part was started again.",
+            "Failures of background tasks that are not needed for voting. Such tasks restart.",
             ("part",),
         )
         self.disk_full = self._gauge("disk_full", "1 while the log's disk is full.")
@@ -364,23 +393,24 @@ class ReplicaMetrics:
         self.disk_used_bytes = self._gauge("disk_used_bytes", "Size of the member's files.")
         self.disk_free_bytes = self._gauge("disk_free_bytes", "Free space on the member's volume.")
         self.state_file_bytes = self._gauge(
-            "state_file_bytes", "Size of the state's file, with its free pages."
+            "state_file_bytes", "Size of the state file, including its free pages."
         )
         self.start_refused = self._gauge(
             "start_refused", "1 when the data directory cannot be used.", ("reason",)
         )
         self.directory_refusals = self._gauge(
-            "data_directory_refusals", "Processes refused this replica's directory since its start."
+            "data_directory_refusals",
+            "Other processes that tried to open the data directory since this replica started.",
         )
         self.wal_damage = self._counter("wal_damage", "Damage found in the log.", ("kind",))
         self.fsync_seconds = self._histogram(
             "wal_fsync_seconds",
-            "Writing and syncing one group of records.",
+            "Time to write and sync one group of log records.",
             buckets=_FSYNC_BUCKETS_S,
         )
         self.group_records = self._histogram(
             "wal_group_records",
-            "Records that shared one sync.",
+            "Number of log records per disk sync.",
             buckets=(1, 2, 4, 8, 16, 32, 64, 128, 256, 1024),
         )
 
@@ -395,20 +425,20 @@ class ReplicaMetrics:
         )
         self.sync_latency_seconds = self._histogram(
             "sync_latency_seconds",
-            "Time from noticing that a peer's version differs until both are in sync.",
+            "Time to sync a document with a peer, measured from when a difference was noticed.",
         )
         self.conflict_count = self._gauge(
-            "conflict_count", "Conflicts that were shown to somebody here, each once."
+            "conflict_count", "Distinct document conflicts that this replica has shown to readers."
         )
         self.documents = self._gauge("documents", "Documents held.")
         self.document_operations = self._counter(
-            "document_operations", "Operations on documents applied since the start."
+            "document_operations", "Document operations applied since this replica started."
         )
         self.document_refused = self._counter(
-            "document_operations_refused", "Operations that changed nothing.", ("reason",)
+            "document_operations_refused", "Refused document operations.", ("reason",)
         )
         self.document_damage = self._counter(
-            "document_damage", "Damaged rows of the documents' file, left out."
+            "document_damage", "Damaged rows that were skipped in the document database."
         )
         self.document_collected = self._counter(
             "document_collected", "Times that a document's old edits were deleted."
@@ -417,16 +447,17 @@ class ReplicaMetrics:
             "documents_size_bytes", "The estimated size of all documents in memory."
         )
         self.documents_share_bytes = self._gauge(
-            "documents_share_bytes", "The size of all documents at which edits are refused."
+            "documents_share_bytes",
+            "Size limit for all documents. At this size, edits are refused.",
         )
         self.gossip_dropped = self._counter(
-            "gossip_dropped", "Messages about documents dropped: too much of one sender waited."
+            "gossip_dropped", "Document messages dropped because their sender's queue was full."
         )
         self._sync_seconds = 0.0
         self._syncs = 0
 
     def refused(self, reason: str, client: bytes | None = None) -> None:
-        """Count a refused request. Pass `client` only if that key has been authenticated."""
+        """Count a refused request. Pass `client` only if the client has been authenticated."""
         if reason in get_args(Limit):
             self.refusals.count(cast("Limit", reason), self.owners.get(client))
         else:
@@ -515,7 +546,7 @@ class ConsensusCollector(Collector):
         self._last_s = last_s
 
     def collect(self) -> Iterator[Metric]:
-        """The samples for Prometheus. Last time and mean are omitted until the first execution."""
+        """The samples for Prometheus. The two gauges appear only after the first execution."""
         _, total, count = _read(self._work)
         about = "Envelopes that this replica received and executed."
         yield CounterMetricFamily("dwcp_consensus_count", about, value=count)
@@ -528,7 +559,7 @@ class ConsensusCollector(Collector):
 
 
 def _read(histogram: Histogram) -> tuple[list[tuple[str, float]], float, float]:
-    """The buckets of a histogram without labels, its sum and its count."""
+    """Return (buckets, sum, count) for a histogram that has no labels."""
     (metric,) = histogram.collect()
     buckets = [
         (sample.labels["le"], sample.value)

@@ -1,9 +1,9 @@
 """GET and PUT /dwcp/v1/notice: lets the operators of different sites exchange messages.
 
-Several independent sites can run one cluster, each with its own operator. The operators cannot
-reach each other, but they can reach all members. So each operator puts a *notice* on its own
-members, and reads the notices on the other sites' members. Anybody may read a notice. Only the
-holder of the site's key may replace it.
+Several independent organizations (*sites*) can run one cluster, each with its own operator. The
+operators cannot reach each other, but they can reach all members. So each operator stores a
+message, called a *notice*, on its own members. It also reads the notices on the other sites'
+members. Anybody may read a notice, but replacing it requires the site's signing key.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from dwcp_replica.api.problems import RequestError, read_body
 from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, put_signing_bytes
 
 KEPT_S: Final = 30.0
-"""A notice expires after this long, so that other sites notice when an operator has stopped."""
+"""A notice expires after this long, so that other sites can tell when an operator has stopped."""
 
 
 class NoticeHandler:
-    """Keeps one notice in memory, without reading it."""
+    """Keeps one notice in memory, as opaque bytes."""
 
     def __init__(self, site_key: bytes) -> None:
         self._site_key = site_key

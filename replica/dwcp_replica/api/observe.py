@@ -51,7 +51,7 @@ class ObserveHandler:
         return web.json_response({"status": "not-ready", "reason": reason}, status=503)
 
     async def metrics(self, _request: web.Request) -> web.Response:
-        """Prometheus text."""
+        """The metrics, in Prometheus' text format."""
         self._host.refresh_metrics()
         return web.Response(body=self._metrics.render(), headers={"Content-Type": CONTENT_TYPE})
 
@@ -60,7 +60,7 @@ class ObserveHandler:
         try:
             nonce = bytes.fromhex(request.query.get("nonce", ""))
         except ValueError:
-            raise RequestError(400, "nonce", "nonce is hexadecimal") from None
+            raise RequestError(400, "nonce", "nonce must be hexadecimal") from None
         if len(nonce) > NONCE_BYTES_MAX:
             message = f"nonce has at most {NONCE_BYTES_MAX} bytes"
             raise RequestError(400, "nonce", message)
@@ -79,10 +79,13 @@ class ObserveHandler:
 
 
 def _history_query(request: web.Request) -> HistoryQuery | None:
-    """The log index and the epoch whose hashes the caller wants in the status, if any."""
+    """Parse the optional parameters `epoch` and `index`.
+
+    They ask for hashes of this replica's history at that point, which are added to the status.
+    """
     if "index" not in request.query:
         return None
     try:
         return msgspec.convert(dict(request.query), HistoryQuery, strict=False)
     except msgspec.ValidationError:
-        raise RequestError(400, "query", "epoch and index are whole numbers from 0") from None
+        raise RequestError(400, "query", "epoch and index must be integers, 0 or more") from None

@@ -1,4 +1,4 @@
-"""Error responses of the HTTP API, and reading request bodies within limits.
+"""Builds the HTTP API's error responses, and reads request bodies with limits on size and time.
 
 A handler refuses a request by raising `RequestError`. The middleware turns that into JSON, with a
 reason code for programs and metrics, and a message for people.
@@ -23,7 +23,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 T = TypeVar("T")
 UPLOAD_S_MAX: Final = 30.0
-"""An upload's timeout. Each chunk extends it, but never to more than this long from now."""
+"""An upload's timeout. Each chunk moves the deadline, but at most this far into the future."""
 
 
 class RequestError(Exception):
@@ -58,8 +58,8 @@ async def read_body(request: web.Request, bytes_max: int) -> bytes:
         raise BodyTooLargeError(bytes_max)
     body = bytearray()
     try:
-        # A caller that sends slowly must not hold its memory forever. The size is checked again,
-        # because a chunked body has no Content-Length.
+        # The timeout keeps a slow caller from tying up our memory forever. The size is checked
+        # again in the loop, because a chunked body has no Content-Length.
         async with asyncio.timeout(UPLOAD_S_MAX) as limit:
             async for chunk in request.content.iter_any():
                 body += chunk
@@ -94,7 +94,7 @@ class Problems:
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Give our errors and those of the router (no such path, wrong method) the same form."""
+        """Turn a RequestError into JSON. Do the same for aiohttp's errors, such as 404 and 405."""
         try:
             return await handler(request)
         except RequestError as error:
@@ -113,7 +113,7 @@ class Problems:
             return response
 
     async def etcd_path(self, _request: web.Request) -> web.Response:
-        """Refuse requests for etcd's API, because a replica accepts only signed envelopes."""
+        """Refuse requests for etcd's API. A replica accepts only signed requests (envelopes)."""
         self._metrics.refused("etcd-path")
         message = (
             "a replica accepts only signed envelopes. For etcd's API, connect to `dwcp "

@@ -1,13 +1,16 @@
 """Finds the connections that should get the reply to an executed request.
 
-Every member executes every request, and replies even if the client sent it to another member. An
-HTTP caller waits for one request, so it is found by that request's hash. A WebSocket (an *outlet*)
-is found by the client's key and session, because many processes may share one key:
+Every member executes every request and replies to it, even if the client sent the request to
+another member. So a member cannot simply reply on the connection where the request arrived.
 
-1. A new connection has no session, so it claims the hash of its request to open one.
-2. When it knows its session, it claims that instead, and gets all of the session's replies.
-3. That claim can arrive after the session's first reply. So a reply for an unclaimed session goes
-   to all of the client's connections that are still at step 1.
+An HTTP caller waits for one request, so we find the caller by that request's hash. For a WebSocket
+(an *outlet*), the client's public key is not enough, because many processes may share one key.
+Each outlet therefore has a *claim*, which says which replies it wants:
+
+1. A new outlet first sends a request to open a session. Its claim is the hash of that request.
+2. When the session is open, the outlet claims the session, and gets all of the session's replies.
+3. The session's first reply may be ready before that claim arrives. So a reply for an unclaimed
+   session goes to all of the client's outlets that are still at step 1.
 """
 
 from __future__ import annotations
@@ -28,14 +31,15 @@ from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.watch import Page
 
 Answer = Reply | Committed | QueryReply | Page | BusyReply | Rejected
-"""What goes to a client, as one tagged MessagePack frame."""
+"""An answer to a client. It is sent as one tagged MessagePack frame."""
 
 REVOKED: Final = "revoked"
 """The close reason for a client that was revoked."""
 TIME_NOTICE_MS: Final = 15_000
-"""How often clients are told the cluster's time, which they need to open a session.
+"""How often the cluster's time is sent to clients. A client needs a recent time to open a session.
 
-It must be well below `protected_ms` (store/sessions.py), or their time could be too old.
+This must be well below `protected_ms` (store/sessions.py). Otherwise the store could refuse to open
+a session because the client's time is too old.
 """
 
 _encoder = msgspec.msgpack.Encoder()
@@ -75,9 +79,9 @@ class ReplyRoutes:
         """The outlets that accept SharedReplies: several replies under one signature."""
         self.connections = 0
         self.epoch = 0
-        """The newest epoch that was announced."""
+        """The newest announced epoch. An epoch is a period with fixed members and settings."""
         self.stamp_ms = 0
-        """The agreed time that was announced last."""
+        """The cluster's time in the last announcement."""
 
     def note_time(self, stamp_ms: int) -> None:
         """Announce the cluster's time to all clients, if the last announcement is old."""
@@ -95,7 +99,7 @@ class ReplyRoutes:
 
     @contextmanager
     def connected(self, client: bytes, outlet: Receiver) -> Iterator[None]:
-        """The outlet gets the replies of this client key while the block runs."""
+        """Register an outlet for this client while the block runs."""
         self._outlets.setdefault(client, set()).add(outlet)
         self.connections += 1
         try:
@@ -109,7 +113,7 @@ class ReplyRoutes:
                 del self._outlets[client]
 
     def asked(self, client: bytes, envelope: Envelope, outlet: Receiver) -> None:
-        """Note that a connection has sent this envelope."""
+        """Note that an outlet has sent this request. See step 1 in the module's docstring."""
         if envelope.opens_session or outlet not in self._claims:
             self.claim(client, envelope.digest(), outlet)
 
@@ -153,7 +157,7 @@ class ReplyRoutes:
                 del self._waiting[request]
 
     def wants(self, client: bytes, request: bytes) -> bool:
-        """True if anyone waits here for this reply. Otherwise it need not be signed."""
+        """True if anyone may be waiting for this reply. If not, the caller can skip signing it."""
         return client in self._outlets or request in self._waiting
 
     def may_share(self, client: bytes, session: int, request: bytes) -> bool:

@@ -84,12 +84,13 @@ class ApiServer:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Restrict callers if independent sites, which distrust each other, run the cluster."""
+        """Apply stricter rules if the cluster is run by several organizations (*sites*)."""
         records = self._host.certified()
         newest = records[-1] if records else self._host.genesis()
         if newest is not None and newest.record.has_sites:
-            # A hostile site has valid client keys, so even authenticated callers keep their limits.
-            # Backups are the exception, because only this member's own site can permit them.
+            # Normally, a caller's limits are relaxed after it authenticates. But another site may
+            # be hostile and still have valid client keys, so the strict limits stay in place.
+            # Backups are the exception, because only this member's own site can authorize them.
             is_own = request.path in ("/dwcp/v1/backup", "/dwcp/v1/backup/documents")
             doubt(request, is_doubted=not is_own)
             own_host, *_ = request.get_extra_info("sockname") or ("",)

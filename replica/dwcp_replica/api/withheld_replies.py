@@ -1,10 +1,13 @@
-"""Keeps the large replies for which a client was sent only the hash.
+"""Keeps a large reply in memory after its hash was sent, in case the client needs the whole reply.
 
-A client compares the replies of several members, but needs the results only once. One member sends
-them, and the others send a hash. The client then sends each of those a `ReleaseReply`, which says
-either "forget the reply" or, if the first member has failed, "send it".
+A client compares the replies of several members, but needs the results only once. So one member
+sends the results. The other members *withhold* the results, and send only a hash.
 
-The store may have dropped such large results by then, so each connection (connect.py) keeps them.
+Later, the client sends a `ReleaseReply` to each withholding member. Usually this means "forget the
+reply". If the first member has failed to deliver the results, it means "send the reply".
+
+The store may have dropped such large results by then. So each connection (connect.py) keeps its
+withheld replies here.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from dwcp.wire.constants import MAX_FRAME_BYTES
 from dwcp.wire.envelope import ReleaseReply, Reply, ReplyHash
 
 WITHHELD_BYTES_MAX: Final = MAX_FRAME_BYTES
-"""The limit for the results that wait for a ReleaseReply. Further replies are sent whole."""
+"""The limit for the total size of withheld results. Further replies are sent whole."""
 
 
 class WithheldReplies:
@@ -40,7 +43,7 @@ class WithheldReplies:
             self.size_bytes = size_bytes
 
     def release(self, release: ReleaseReply) -> Reply | None:
-        """Forget a reply. Returns it if the client wants it."""
+        """Forget a reply. Returns the reply if the client has asked for it, and otherwise None."""
         if release.request not in self._replies:
             return None
         hashed, results = self._replies.pop(release.request)

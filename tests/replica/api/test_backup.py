@@ -277,10 +277,10 @@ async def test_a_backup_needs_a_valid_permit_from_the_admin(tmp_path: Path) -> N
         assert genesis is not None
         url = f"{place.url}/dwcp/v1/backup"
         for shown, word in (
-            ("", "no permit"),
-            ("????", "no permit"),
+            ("", "missing or malformed"),
+            ("????", "missing or malformed"),
             (permit(Ed25519Signer.generate(), genesis), "not signed"),
-            (permit(admin, genesis, lasts_ms=-1), "is over"),
+            (permit(admin, genesis, lasts_ms=-1), "has expired"),
             (permit(admin, genesis, lasts_ms=4_000_000), "longer than an hour"),
         ):
             code, body, _ = await cluster.http.call("GET", url, DWCP_Permit=shown)
