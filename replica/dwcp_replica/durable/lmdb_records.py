@@ -42,7 +42,7 @@ MAP_BYTES: Final = 32 * 1024**3
 """The initial address space. It needs no memory or disk space, and doubles when it is full."""
 RECORD_OVERHEAD_BYTES: Final = 128
 WRITTEN_AT_ONCE: Final = 1000
-"""The number of records to write before the event loop can do other work."""
+"""The number of small records to write before the event loop can do other work."""
 RECENT_MAX: Final = 1024
 RECENT_VALUE_BYTES_MAX: Final = 4096
 NOW: Final = sys.maxsize
@@ -264,7 +264,7 @@ class LmdbRecords:
             self._hold(key, None)
 
     def _hold(self, key: bytes, value: bytes | None) -> None:
-        self._digest.will_change((key,))
+        self._digest.will_change({key: value})
         self._held.set(key, value)
         self._changed[key] = value
 

@@ -28,7 +28,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final, NoReturn, Protocol
@@ -58,6 +58,14 @@ HASH_EVERY: Final = 8192
 
 If a record changes several times within one group, only its last value is hashed.
 """
+LARGE_VALUE_BYTES: Final = 2048
+"""A record with a value of at least this size is hashed as soon as it changes.
+
+Large records hold most of the bytes. If they waited for the checkpoint, all members would pause
+there at the same time to hash several megabytes.
+"""
+LARGE_HASHES_MAX: Final = 16_384
+"""Limits the cache of hashes during a state transfer, when no checkpoint empties the cache."""
 RANGE: Final = b"range/"
 LISTING: Final = b"listing/"
 """A *node* is a stored range or listing.
@@ -151,23 +159,34 @@ class RangeDigest:
         """
         self._pending: defaultdict[int, _Pending] = defaultdict(_Pending)
         """Maps a range's position in `_ranges` to the changes in that range."""
+        self._large_hashes: dict[bytes, bytes] = {}
+        """A cache with the hashes of the large records that were set since the last checkpoint."""
 
     # --- changes ---------------------------------------------------------------------------------
 
-    def will_change(self, keys: Iterable[bytes]) -> None:
-        """Note that these records are about to be set or removed."""
+    def will_change(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """Note that records are about to get these values. None means that a record is removed."""
         if len(self._unhashed) >= HASH_EVERY:
             self._hash_changes()
         unhashed = self._unhashed
-        get = self._get
-        lows = self._lows
-        for key in keys:
+        for key, value in changes.items():
             if key not in unhashed:
-                pending = self._pending[bisect_right(lows, key) - 1]
+                pending = self._pending[bisect_right(self._lows, key) - 1]
                 unhashed[key] = pending
-                if (old := get(key)) is not None:
-                    pending.removed.append(record_hash(key, old))
+                if (old := self._get(key)) is not None:
+                    cached_hash = self._large_hashes.pop(key, None)
+                    pending.removed.append(cached_hash or record_hash(key, old))
                     pending.size_bytes -= record_size(key, old)
+            if value is not None and len(value) >= LARGE_VALUE_BYTES:
+                self._hash_large(key, value)
+
+    def _hash_large(self, key: bytes, value: bytes) -> None:
+        hash_ = record_hash(key, value)
+        pending = self._unhashed.pop(key)
+        pending.added.append(hash_)
+        pending.size_bytes += record_size(key, value)
+        if len(self._large_hashes) < LARGE_HASHES_MAX:
+            self._large_hashes[key] = hash_
 
     def _hash_changes(self) -> None:
         for key, pending in self._unhashed.items():
@@ -235,6 +254,8 @@ class RangeDigest:
         ]
         for at in reversed(large):
             self._split(at)
+        # These records now go to disk. A later split must hash them again, to notice any damage.
+        self._large_hashes.clear()
         sizes = pairwise([range_.size_bytes for range_ in ranges])
         small = [at for at, (left, right) in enumerate(sizes) if left + right <= merged_size_max]
         for at in reversed(small):
@@ -294,7 +315,7 @@ class RangeDigest:
                 low = bound
                 start = len(hashes)
                 size_bytes = 0
-            hashes.append(record_hash(key, value))
+            hashes.append(self._large_hashes.get(key) or record_hash(key, value))
             previous = key
             size_bytes = size_bytes + more_bytes
         self._put(at, low, old.high, size_bytes, b"".join(sorted(hashes[start:])))

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import cProfile
+import math
 import os
 import secrets
 import subprocess
@@ -461,3 +462,20 @@ def test_a_put_does_not_digest_the_changes_of_a_large_delete(tmp_path: Path) -> 
         <= 1 + HASH_EVERY
     )
     records.close()
+
+
+def test_a_checkpoint_hashes_no_large_record(tmp_path: Path) -> None:
+    """They were hashed when they were set. The checkpoint also has to split their range."""
+    directory = StateDirectory.open(tmp_path / "state")
+    records = directory.records
+    for value in (b"small", b"a" * 12_000, b"small again", b"b" * 12_000, b"c" * 12_000):
+        records.update({b"k%03d" % number: value for number in range(300)})
+    with cProfile.Profile() as profile:
+        records.seal(10)
+    assert record_hash.__code__ not in {entry.code for entry in profile.getstats()}
+    assert len(records.ranges().table().ranges) > 3
+    assert records.commit()
+    scrubber = state_files.Scrubber(records)
+    scrubber.check(math.inf)
+    assert not scrubber.damaged
+    directory.close()

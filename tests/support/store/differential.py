@@ -48,6 +48,7 @@ THRESHOLDS: Final[dict[str, tuple[Any, ...]]] = {
     "store.checkpoint_store.PENDING_KEYS_STEP": (5, 1000),
     "store.checkpoint_store.checkpoint_bytes": (lambda quota: quota // 4, lambda _: 20_000),
     "store.digest.HASH_EVERY": (3, 2048),
+    "store.digest.LARGE_VALUE_BYTES": (60, 2048),
     "store.kv.compaction.EVENTS_PER_SLICE": (2, 7, 512),
     "store.kv.compaction.IDLE_EVENTS_PER_SLICE": (2, 7, 2048),
     "store.kv.event_log.BLOCK_PLACE_MIN": (1, 4),

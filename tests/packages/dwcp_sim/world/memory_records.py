@@ -111,7 +111,7 @@ class MemoryRecords:
     def set(self, key: bytes, value: bytes) -> None:
         """See Records."""
         check_record(key, value)
-        self._digest.will_change((key,))
+        self._digest.will_change({key: value})
         self._map[key] = value
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> None:
@@ -127,7 +127,7 @@ class MemoryRecords:
     def remove(self, key: bytes) -> None:
         """See Records."""
         if key in self._map:
-            self._digest.will_change((key,))
+            self._digest.will_change({key: None})
             del self._map[key]
 
     def digest(self) -> bytes:
