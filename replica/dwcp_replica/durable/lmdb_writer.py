@@ -11,7 +11,7 @@ This module does not make the write atomic. If a step fails, lmdb_file.py undoes
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 import lmdb
@@ -22,6 +22,8 @@ STEPS_MAX: Final = 32
 """The approximate limit for the steps of one write. New changes pile up while a write runs."""
 KEY_BYTES_PER_RECORD: Final = 128
 """Long keys are slower to write. This many bytes of key cost as much time as one extra record."""
+VALUE_BYTES_PER_RECORD: Final = 512
+"""This many bytes of a value cost as much time as one extra record."""
 TRANSACTION_RECORDS_MAX: Final = 1000
 
 
@@ -47,7 +49,8 @@ class LmdbWriter:
             removed = [key for key, value in values.items() if value is None]
             for keys in filter(None, (kept, removed)):
                 self._remaining.append((table, sorted(keys, reverse=True), values))
-        self._step_min = sum(map(_weight, changes.values())) // STEPS_MAX + 1
+        weight = sum(_weight(values, values.values()) for values in changes.values())
+        self._step_min = weight // STEPS_MAX + 1
 
     def write_some(self, count_max: int) -> bool:
         """Do one step of the write. Returns True if the write is complete.
@@ -66,10 +69,10 @@ class LmdbWriter:
         while self._remaining and left > 0:
             table, keys, values = self._remaining[-1]
             part = keys[: -left - 1 : -1]  # the last `left` keys, in ascending order
-            weight = _weight(part)
+            weight = _weight(part, map(values.get, part))
             while weight > 2 * left and len(part) > 1:
                 del part[len(part) // 2 :]
-                weight = _weight(part)
+                weight = _weight(part, map(values.get, part))
             # A list holds either only removals or only new values.
             if values[part[0]] is None:
                 for key in part:
@@ -83,6 +86,8 @@ class LmdbWriter:
         return count_max - left
 
 
-def _weight(keys: Collection[bytes]) -> int:
-    """The cost of writing these keys, where a record with a short key costs 1."""
-    return len(keys) + sum(map(len, keys)) // KEY_BYTES_PER_RECORD
+def _weight(keys: Collection[bytes], values: Iterable[bytes | None]) -> int:
+    """The cost of writing these records, where a small record costs 1."""
+    key_bytes = sum(map(len, keys))
+    value_bytes = sum(map(len, filter(None, values)))
+    return len(keys) + key_bytes // KEY_BYTES_PER_RECORD + value_bytes // VALUE_BYTES_PER_RECORD

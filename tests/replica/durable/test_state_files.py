@@ -12,6 +12,7 @@ import sys
 import tracemalloc
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from random import Random
 
@@ -479,3 +480,16 @@ def test_a_checkpoint_hashes_no_large_record(tmp_path: Path) -> None:
     scrubber.check(math.inf)
     assert not scrubber.damaged
     directory.close()
+
+
+def test_few_large_records_are_also_written_in_steps(tmp_path: Path) -> None:
+    records = LmdbRecords(tmp_path)
+    records.update({b"k%03d" % number: bytes(12_000) for number in range(500)})
+    records.seal(10)
+    sizes_bytes = [records.used_bytes]
+    while len(sizes_bytes) == 1 or records.is_writing:
+        records.write(10)
+        sizes_bytes.append(records.used_bytes)
+    assert max(later - earlier for earlier, later in pairwise(sizes_bytes)) < 2 * 2**20
+    assert records.held_bytes == 0
+    records.close()
