@@ -52,7 +52,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -79,6 +79,12 @@ from dwcp_replica.durable.sync_mark import SyncMark
 from dwcp_runtime.files import make_directory, replace_file, sync_directory
 
 SEGMENT_BYTES: Final = 64 * 1024 * 1024
+WRITE_BYTES: Final = 256 * 1024
+"""Records are written in parts of about this size.
+
+A new segment can begin with many megabytes. Encoding all of them first would need three copies in
+fresh memory, and allocating that memory takes longer than the write.
+"""
 DROPPED_FILES_MAX: Final = 2
 
 _encoder = msgspec.msgpack.Encoder()
@@ -147,15 +153,14 @@ class Wal:
                 wal._broken = LogDamaged(str(recovered.damage))
         return wal, records, recovered.damage
 
-    def append(self, records: Iterable[Record]) -> None:
+    def append(self, records: Sequence[Record]) -> None:
         """Write records at the end of the log. They are durable only after `sync`.
 
         If there is no space, this writes nothing and raises DiskFull. Other disk errors raise
         DiskFailure. If the log is read-only because of damage, this raises LogDamaged.
         """
         self._check_usable()
-        payloads = [_encode_checked(record) for record in records]
-        if not payloads:
+        if not records:
             return
         tail = self._tail
         assert tail is not None, "an open log has a segment to write"
@@ -164,13 +169,29 @@ class Wal:
         if tail.end >= self._segment_bytes:
             self.sync()
             tail = self._begin_segment(tail.header.segment + 1)
-        data = b"".join(
-            encode_record(tail.header, self._next + i, payload, self._unsynced + i)
-            for i, payload in enumerate(payloads)
-        )
-        self._write(tail, data)
-        self._next += len(payloads)
-        self._unsynced += len(payloads)
+        added_bytes = 0
+        for data in self._encode_in_parts(tail.header, records):
+            self._write(tail, data)
+            added_bytes += len(data)
+        # Move the end only now. If the disk fills up, `_write` must remove the earlier parts too.
+        tail.end += added_bytes
+        self._next += len(records)
+        self._unsynced += len(records)
+
+    def _encode_in_parts(self, header: SegmentHeader, records: Sequence[Record]) -> Iterator[bytes]:
+        """Encode the next records of the log, and yield the bytes for one write at a time."""
+        part: list[bytes] = []
+        part_bytes = 0
+        for position, record in enumerate(records):
+            if part_bytes >= WRITE_BYTES:
+                yield b"".join(part)
+                part = []
+                part_bytes = 0
+            payload = _encode_checked(record)
+            ordinal = self._next + position
+            part.append(encode_record(header, ordinal, payload, self._unsynced + position))
+            part_bytes += len(payload)
+        yield b"".join(part)
 
     def sync(self) -> None:
         """Make all written records durable, with a single fdatasync. Raises DiskFailure."""
@@ -235,7 +256,7 @@ class Wal:
         """The size of all segments in bytes."""
         return self._other_bytes + self.size_bytes
 
-    def start_over(self, records: Iterable[Record]) -> int:
+    def start_over(self, records: Sequence[Record]) -> int:
         """Begin a new segment with records that replace all earlier ones, and sync it.
 
         Returns the segment's number. Earlier segments can be removed when the corresponding state
@@ -334,7 +355,6 @@ class Wal:
                 f"no room for {len(data)} bytes in {self._directory}: "
                 "free some or enlarge the volume; nothing was lost"
             ) from error
-        tail.end += len(data)
 
     def _cut_back(self, tail: _Tail) -> None:
         """Remove the partial data that was written before the disk became full."""

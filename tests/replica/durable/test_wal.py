@@ -28,7 +28,7 @@ from dwcp_replica.durable.segment import (
     scan_segment,
 )
 from dwcp_replica.durable.sync_mark import SYNC_MARK
-from dwcp_replica.durable.wal import Wal
+from dwcp_replica.durable.wal import WRITE_BYTES, Wal
 from support.durable.logs import (
     ENTERED,
     entry_record,
@@ -429,6 +429,22 @@ def test_a_full_disk_refuses_and_leaves_the_log_as_it_was(tmp_path: Path, spare:
     wal.sync()
     wal.close()
     assert read(tmp_path) == ([*records(3), entry_record(3)], None)
+
+
+def test_a_full_disk_undoes_all_parts_of_a_large_write(tmp_path: Path) -> None:
+    wal, _, _ = open_wal(tmp_path)
+    large = [entry_record(number, bytes(WRITE_BYTES)) for number in range(1, 5)]
+    _, unlimited = resource.getrlimit(resource.RLIMIT_FSIZE)
+    limit_file_size(3 * WRITE_BYTES)
+    try:
+        with pytest.raises(DiskFull):
+            wal.append(large)
+    finally:
+        limit_file_size(unlimited)
+    assert segment(tmp_path).stat().st_size == HEADER_BYTES
+    wal.append(large)
+    wal.close()
+    assert read(tmp_path) == (large, None)
 
 
 def test_a_full_disk_at_a_new_segment_loses_no_record(
