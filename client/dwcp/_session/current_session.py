@@ -1,8 +1,9 @@
-"""The session that a client uses for its next envelope, and that session's sequence numbers.
+"""Tracks a client's open session and its sequence numbers.
 
-An envelope is a signed request. It carries the number of a session and a sequence number, by which
-replicas recognize a repeated envelope and execute it only once. It also carries `acked`, which
-tells the replicas which replies they may forget. Envelopes can settle in any order:
+An *envelope* is a signed request. It carries a session number and a sequence number. Replicas use
+these numbers to recognize a repeated envelope, so that they execute it only once. An envelope also
+carries `acked`, the sequence number up to which the client knows all outcomes. The replicas may
+forget their replies up to that number. Outcomes can arrive in any order:
 
     sent 1 to 5, outcomes of 1, 2 and 4 known   -->  acked = 2
     the outcome of 3 arrives                    -->  acked = 4
@@ -22,7 +23,7 @@ REOPEN: Final = Backoff(100, 1000)
 
 
 class CurrentSession:
-    """The open session, if any. `acked` never passes an envelope whose outcome is unknown."""
+    """The open session, if any. `acked` stays below the first envelope without an outcome."""
 
     def __init__(self) -> None:
         self.number: int | None = None
@@ -50,7 +51,7 @@ class CurrentSession:
         self._open_attempts = 0
 
     def schedule_reopening(self, now_ms: int) -> bool:
-        """Plan another attempt after a failed opening. Returns False if no attempt is left."""
+        """Schedule another attempt to open a session. Returns False after too many attempts."""
         self._open_attempts += 1
         if self._open_attempts >= OPEN_ATTEMPTS_MAX:
             self._open_attempts = 0
@@ -69,7 +70,7 @@ class CurrentSession:
         return self.sequence
 
     def settle(self, session: int, sequence: int, now_ms: int) -> None:
-        """Note that an envelope's outcome is known. The envelope may be of an earlier session."""
+        """Note that an envelope's outcome is known. `session` may be an earlier session."""
         self.last_used_ms = now_ms
         if session != self.number:
             return

@@ -1,7 +1,7 @@
 """The timeouts of a client's waiting calls.
 
-`Driver` registers each call under its ticket, the number that identifies the call. All calls share
-one timer, because a timer for each call is slow.
+The client's `Driver` registers each call here under a number, called the call's *ticket*. All calls
+share one timer, because creating a timer for each call would be slow.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 from dwcp import errors
 
 APART_S_MIN: Final = 0.01
-"""Each check looks at all calls, so checks are at least this far apart."""
+"""The minimum time between two checks for expired calls. Each check has to scan all calls."""
 
 
 def countdown(timeout_ms: int | None) -> Callable[[], int | None]:
@@ -37,7 +37,7 @@ def countdown(timeout_ms: int | None) -> Callable[[], int | None]:
 
 
 class Deadlines:
-    """Calls `on_timeout` with the ticket and timeout of each call that is not removed in time."""
+    """Runs `on_timeout(ticket, timeout_ms)` for each call that reaches its deadline."""
 
     def __init__(self, on_timeout: Callable[[int, int], None]) -> None:
         self._on_timeout = on_timeout

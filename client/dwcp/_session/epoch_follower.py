@@ -1,14 +1,16 @@
 """Keeps a client's epoch records up to date by asking the members for new ones.
 
-An epoch record lists the cluster's members and clients. Each change to them starts a new epoch. A
-client needs the newest record to know whose signatures count.
+An *epoch record* is a signed list of the cluster's members and clients. Each change to that list
+starts a new epoch. A client needs the newest record to know which members to believe.
 
-All members are asked at once, and the first record that verifies is taken. A member that accepts
-connections and never answers delays nothing: the others are asked again in the meantime.
+The client asks the members in parallel, and takes the first valid record. It repeats the requests
+in *rounds* until it is up to date. A round does not wait for answers, so a silent member causes no
+delay.
 
-A liar can name an epoch that does not exist, and must not make the client flood the other members.
-So only *claimants*, the members that have named an unknown epoch, are asked in every round. The
-others are asked in rounds 1, 2, 4, 8 and so on. The count restarts when a new claimant appears.
+A lying member can report an epoch that does not exist. That must not make the client flood the
+other members with requests. A member that has reported an unknown epoch is called a *claimant*.
+Only claimants are asked in every round. The other members are asked in rounds 1, 2, 4, 8 and so on.
+The numbering restarts at 1 when a new claimant appears.
 """
 
 from __future__ import annotations
@@ -25,11 +27,11 @@ from dwcp.wire.records import Member
 
 ASK_S_MAX: Final = 5.0
 AGAIN: Final = Backoff(100, 1000)
-"""The delay between two rounds of requests. It grows after each round without news."""
+"""The delay between two rounds. It grows after each round that brings no new record."""
 
 
 class RecordRequests:
-    """Picks the members to ask for records: those with no pending request. No I/O."""
+    """Picks the members to ask for records, so that each has at most one pending request."""
 
     def __init__(self, checker: ReplyChecker) -> None:
         self._checker = checker
@@ -49,12 +51,16 @@ class RecordRequests:
 
 
 class Confirmations:
-    """Decides whether the client's newest record is the cluster's. No I/O.
+    """Decides whether the client's newest record is still current. This class does no I/O.
 
-    More members of an old record may lie than that record tolerates. For example, a cluster that
-    has grown from four to seven may have two liars among the first four. The client therefore uses
-    no member until a quorum of the record's members have greeted it without naming a later epoch.
-    A confirmation outlasts its connection, so that serializable reads survive the loss of a quorum.
+    Relying on an outdated record is unsafe. For example, four members tolerate one liar, and seven
+    tolerate two. After a cluster has grown from four to seven, both liars may be among the original
+    four. Together they could fool a client that still uses the old record.
+
+    The client therefore uses no member until a quorum has *confirmed* the record. Each member
+    reports its epoch when the client connects. The report is a confirmation if that epoch is not
+    newer than the client's. A confirmation stays valid after the member disconnects, so that
+    serializable reads still work without a quorum.
     """
 
     def __init__(self, checker: ReplyChecker) -> None:
@@ -63,15 +69,16 @@ class Confirmations:
         self._connected: set[int] = set()
 
     def named_epoch(self, member: int, epoch: int) -> None:
-        """A connected member has named the newest epoch that it knows."""
-        # A notice with a large record can be overtaken by a later one, but only on one connection.
-        # A new connection starts afresh, so a repaired member is not held to its old lie.
+        """Note the newest epoch that a connected member has reported."""
+        # Within one connection, keep the highest epoch: a large message can be overtaken by a later
+        # one. On a new connection, forget the earlier report. The member may have lied then, and
+        # may have been repaired since.
         before = self._epochs.get(member, 0) if member in self._connected else 0
         self._epochs[member] = max(epoch, before)
         self._connected.add(member)
 
     def disconnected(self, member: int) -> None:
-        """A connection has ended. With the last one, forget all confirmations."""
+        """Note that a connection has ended. If none remains, forget all confirmations."""
         self._connected.discard(member)
         # Without a connection, nobody can tell this client of a later epoch.
         if not self._connected:
@@ -88,7 +95,7 @@ class Confirmations:
 
     @property
     def is_quorum_behind(self) -> bool:
-        """True if a quorum has named an epoch before the client's."""
+        """True if a quorum of members have reported an older epoch than the client knows."""
         checker = self._checker
         named = checker.counted(self._epochs).values()
         return sum(epoch < checker.epoch for epoch in named) >= checker.quorum
@@ -102,7 +109,8 @@ class Confirmations:
 class EpochFollower:
     """Fetches records when a newer epoch is mentioned, or when members refuse this client.
 
-    `ask` fetches a member's records after an epoch, and `learn` processes them.
+    `ask(member, epoch)` fetches the records newer than `epoch` from a member. `learn` verifies and
+    stores them.
     """
 
     def __init__(
@@ -118,7 +126,7 @@ class EpochFollower:
         self._wake = asyncio.Event()
         self._new_claim = asyncio.Event()
         self._claims: tuple[int, set[int | None]] = (checker.epoch, set())
-        """The known epoch, and the members that have named a later one."""
+        """The client's current epoch, and the claimants that have reported a later epoch."""
         self._requests = RecordRequests(checker)
 
     def heard_of(self, epoch: int, member: int | None = None) -> None:
@@ -127,10 +135,11 @@ class EpochFollower:
         self.fetch_if_behind()
 
     def received(self, certified: CertifiedRecord, member: int) -> None:
-        """A member sent a record unasked, which saves a new connection to every member."""
+        """Handle a record that a member has pushed, which saves the client from fetching it."""
         checker = self._checker
         epoch = certified.record.epoch
-        # Each member has one try for each epoch, so a liar cannot keep the client verifying.
+        # Each member may push only one record per epoch. Otherwise a liar could keep the client
+        # busy with verifying false records.
         if epoch == checker.epoch + 1 and member not in checker.claimants:
             checker.heard_of(epoch, member)
             self._learn((certified,))
@@ -145,14 +154,14 @@ class EpochFollower:
                 self._new_claim.set()
 
     def check_later(self) -> None:
-        """Check for a new record soon, because the members that are missing may have been replaced.
+        """Check for a new record soon, because unreachable members may have been replaced.
 
-        The delay lets a member that is shutting down finish.
+        If a member is shutting down, the delay gives it time to finish.
         """
         asyncio.get_running_loop().call_later(AGAIN.longest_ms / 1000, self.check_now)
 
     def check_now(self) -> None:
-        """Check for a new record, the only way to learn of changed members or clients."""
+        """Check for a new record now, to learn whether the members or clients have changed."""
         self._must_check = True
         self._wake.set()
 
@@ -177,7 +186,7 @@ class EpochFollower:
                     tasks.create_task(self._ask_one(member))
                 misses = misses + 1 if checker.epoch == epoch else 0
                 epoch = checker.epoch
-                # A new claim cuts the backoff short, but never below the shortest delay.
+                # Always wait for the shortest delay. Skip the rest if a new claimant appears.
                 await asyncio.sleep(AGAIN.wait_s(0))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(AGAIN.wait_s(misses) - AGAIN.wait_s(0)):

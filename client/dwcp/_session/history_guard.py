@@ -1,28 +1,33 @@
-"""Notices that the cluster's history went back, as it does if volumes are restored from snapshots.
+"""Detects that a cluster has lost writes, for example after its volumes were reset to snapshots.
 
 Restored members agree with each other, and their signatures are valid. Only a client that has seen
-the lost history can tell. So a client keeps the highest *position* that it has verified: the epoch
-(the version of the membership), the log index and the store's revision. It notes that position when
-it signs a request. All entries up to there were final before the request existed. Therefore:
+the lost writes can notice the loss. The client therefore remembers the highest *position* that it
+has verified. A position consists of the epoch (the version of the membership), the log index and
+the store's revision.
 
-- A write is executed after that index and that revision. The epoch of its replies proves
-  nothing: a member that is catching up may still sign under an old record.
-- A linearizable read shows that revision or a later one (reads.py). Its index proves nothing: the
-  members need not agree on it, so a liar can lower it.
-- No quorum answers a linearizable read in an earlier epoch. A quorum has sealed that epoch, and
-  honest members answer no such read after their seal.
+Each request is tagged with the client's position at the time of signing. The log up to that
+position was committed before the request existed. The answer must therefore obey these rules:
 
-Answers that are late, repeated or out of order meet these rules, because each is compared with the
-position of its own request. Serializable reads and watches may lag, so they only raise the
-position. Every verified answer has an honest signer, so f liars can neither raise the position too
-far nor break a rule.
+- A write is executed after the position's index and revision. The epoch in the replies is not
+  checked, because a member that is catching up may still name an old epoch.
+- A linearizable read returns at least the position's revision (reads.py). The index in the replies
+  is not checked. Members need not agree on a read's index, so a liar could report a low value.
+- A quorum never answers a linearizable read in an epoch older than the position's. The old epoch
+  ended because a quorum agreed to end it. After agreeing, an honest member answers no more
+  linearizable reads in that epoch.
 
-Once an answer has broken a rule, the guard never forgets it. The new history will eventually pass
-the client's position, but with different writes. If that happens within the same epoch before the
-client's next request, the client cannot notice the loss.
+Late, repeated or reordered answers cause no false alarm, because each answer is compared with the
+position of its own request. Serializable reads and watches are allowed to lag. They can advance the
+position, but are not checked against it. Lying members cannot cause a false alarm either, because
+at least one honest member has signed every verified answer.
 
-Sans-IO. Several sessions may share a guard, also across threads: a race can only lose an update,
-which leaves a position that is lower, and still true.
+The restored cluster accepts new writes, and will eventually pass the client's position again. The
+old writes are still lost, so the guard never forgets a violation. An idle client can miss the loss,
+though. This happens if the epoch is unchanged and the cluster passes the position before the
+client's next request.
+
+This module does no I/O. Several sessions may share a guard, even across threads. At worst, a race
+loses an update. The position is then lower than it could be, which cannot cause a false alarm.
 """
 
 from __future__ import annotations
@@ -47,14 +52,14 @@ class HistoryGuard:
         self.reset()
 
     def reset(self) -> None:
-        """Forget everything. The test fixture takes its cluster back on purpose."""
+        """Forget everything. The test fixture needs this, because it empties its cluster."""
         self._index = 0
         self._revision = 0
         self.proof = ""
         """A description of the answer that broke a rule, or "" if there was none."""
 
     def position(self, record: EpochRecord) -> Position:
-        """The position for a request that is signed now, under this verified record."""
+        """Return the position for a new request. `record` describes the newest verified epoch."""
         return Position(record.epoch, max(self._index, record.start_index), self._revision)
 
     def advance(self, revision: int, index: int = 0) -> None:
@@ -67,11 +72,15 @@ class HistoryGuard:
         self._compare("revision", seen.revision, revision)
 
     def check_epoch(self, seen: Position, epoch: int) -> None:
-        """Compare the epoch in which a quorum has answered a linearizable read."""
+        """Check that a quorum has not answered a linearizable read in an epoch before `seen`."""
         self._compare("epoch", seen.epoch, epoch)
 
     def check_envelope(self, seen: Position, index: int, revision_before: int) -> None:
-        """Compare the index of an envelope's entry, and the revision before its first write."""
+        """Check that a request in the log (an envelope) was executed after the position `seen`.
+
+        `index` is the request's log index. `revision_before` is the store's revision just before
+        the request ran.
+        """
         self._compare("revision", seen.revision, revision_before)
         self._compare("log index", seen.index, index - 1)
 

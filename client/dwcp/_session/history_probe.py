@@ -1,9 +1,13 @@
 """Sends an extra read to find out whether the cluster has lost a part of its history.
 
-History is lost if the members' volumes are restored from old snapshots. A linearizable read reveals
-that (history_guard.py), but some clients never read. A client that only watches would think that
-the members lag, and would later skip events. A client that only writes would not notice a lost
-change of membership. So `Driver` asks this probe to read when such a restore may have happened.
+History is lost if the members' volumes are restored from old snapshots. Any linearizable read
+reveals the loss (history_guard.py), but some clients never read:
+
+- A client that only uses watches would assume that the members are lagging. It would then miss the
+  new events that reuse old revision numbers.
+- A client that only writes would not notice if the restore had undone a membership change.
+
+The client's `Driver` therefore triggers this probe whenever such a restore may have happened.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ RETRY_S: Final = 1.0
 
 
 class HistoryProbe:
-    """Decides when to call `read`, and repeats it until the members answer."""
+    """Decides when to call `read`, and retries the call until the members answer."""
 
     def __init__(self, checker: ReplyChecker, read: Callable[[], Awaitable[object]]) -> None:
         self._checker = checker
@@ -29,13 +33,16 @@ class HistoryProbe:
         self._is_due = asyncio.Event()
 
     def connected(self, member: int) -> None:
-        """A member has connected. If it was connected before, it may have another volume now."""
+        """Note a new connection. A member that reconnects may have been restored meanwhile."""
         if member in self._known:
             self._returned.add(member)
         self._known.add(member)
 
     def check_after_outage(self) -> None:
-        """Schedule a read if more members have reconnected than may be faulty at one time."""
+        """Schedule a read if more members have reconnected than the cluster can afford to lose.
+
+        In that case, the whole cluster may have been stopped and restored.
+        """
         if len(self._returned) > self._checker.faulty_max:
             self.check_now()
 
@@ -52,7 +59,9 @@ class HistoryProbe:
             try:
                 await self._read()
             except (errors.Refused, errors.HistoryWentBack):
-                continue  # a refusal has a revision, too
+                # No retry is needed. Even a refusal carries a revision, which the client has
+                # checked.
+                continue
             except errors.DWCPError:
                 self._is_due.set()
                 await asyncio.sleep(RETRY_S)

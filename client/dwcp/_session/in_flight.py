@@ -1,8 +1,9 @@
-"""The state of a request that was sent, and how its answer is divided among the callers.
+"""Tracks a request that the client has sent, and divides the answer among the callers.
 
-A signed request is called an envelope. It carries the operations of several calls. Each call's
-operations form a group, which is identified by a ticket. `SessionCore` (session.py) keeps an
-`InFlight` for each envelope until the outcome is known, and then reports one outcome per ticket.
+A signed request is called an *envelope*. It carries the operations of several calls. Each call's
+operations form a *group*, which is identified by a number called its *ticket*. `SessionCore`
+(session.py) keeps an `InFlight` for each envelope until the outcome is known, and then reports one
+outcome per ticket.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ NEVER_EXECUTED: Final = {
     "oversize": Code.INVALID_ARGUMENT,
     "signature": Code.PERMISSION_DENIED,
 }
-"""Reasons of Rejected that depend on the envelope's bytes alone, with the gRPC code for each."""
+"""The rejection reasons which prove that an envelope was never executed, with their gRPC codes.
+
+These reasons depend only on the envelope's bytes, so every copy of the envelope is rejected.
+"""
 
 _CODES: Final = {
     **NEVER_EXECUTED,
@@ -39,12 +43,19 @@ _CODES: Final = {
     "state-diverged": Code.UNAVAILABLE,
 }
 INDETERMINATE: Final = {Code.NOT_FOUND, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION}
-"""Codes of an EnvelopeFailure after which the envelope may still have been executed: the session is
-gone, the client was revoked, the sequence number is used or too far ahead."""
+"""The `EnvelopeFailure` codes that leave open whether an earlier copy was executed.
+
+- `NOT_FOUND`: the session no longer exists.
+- `PERMISSION_DENIED`: the client was revoked.
+- `FAILED_PRECONDITION`: the sequence number was already used, or is too far ahead.
+"""
 
 
 class Output(Struct):
-    """The messages to send, by member, and the outcomes to deliver, by ticket. Order matters."""
+    """The messages to send and the outcomes to deliver. Each list must be processed in order.
+
+    A message is paired with the number of the receiving member, and an outcome with its ticket.
+    """
 
     send: list[tuple[int, Envelope | Query]] = field(default_factory=list)
     releases: list[tuple[int, ReleaseReply]] = field(default_factory=list)
@@ -53,9 +64,10 @@ class Output(Struct):
 
 
 class InFlight(Struct):
-    """An envelope whose outcome is not known yet. With `session` 0, it opens a session.
+    """An envelope whose outcome is not known yet.
 
-    No caller waits for the tickets in `withdrawn` any more.
+    `session` is 0 if the envelope asks to open a new session. `withdrawn` holds the tickets of
+    cancelled calls.
     """
 
     session: int
@@ -64,7 +76,7 @@ class InFlight(Struct):
     groups: tuple[Group, ...]
     collector: Collector
     seen: Position
-    """What the client had verified when it signed the envelope."""
+    """The newest point in the cluster's history that the client knew when it signed."""
     started_ms: int
     is_behind_bulk: bool
     """True if a large envelope was in flight when this one was sent."""
@@ -72,14 +84,20 @@ class InFlight(Struct):
     retries: int = 0
     sent_to: set[int] = field(default_factory=set)
     repeat_at_ms: dict[int, int] = field(default_factory=dict)
-    """Until when a member's copy of a large envelope may still be on its way."""
+    """The earliest time to resend a large envelope to each member.
+
+    Until that time, the previous copy may still be in transit.
+    """
     broadcast: bool = False
     sent_first_to: int | None = None
-    """The leader that got the envelope first, or None if it went to all members at once."""
+    """The leader that got the envelope first. None if all members got the envelope at once."""
     was_busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
     records: dict[int, CertifiedRecord] = field(default_factory=dict)
-    """For a receipt: the records under which earlier replies may have been signed, by epoch."""
+    """Older membership records, by epoch. They are kept only if the caller wants a receipt.
+
+    A receipt must include the records that are needed to verify its replies.
+    """
     large_reply: LargeReply | None = None
 
     @property
@@ -89,28 +107,29 @@ class InFlight(Struct):
 
     @property
     def timeout_ms(self) -> int:
-        """The shortest timeout of its callers."""
+        """The shortest timeout among the calls in this envelope."""
         return min((group.timeout_ms for group in self.groups), default=0)
 
     @property
     def due_ms(self) -> int:
-        """The time of the next retry, either of the envelope or of the download of its results."""
+        """The next time to resend the envelope, or to check on the download of its results."""
         if self.large_reply is None or self.large_reply.download is None:
             return self.resend_at_ms
         return min(self.resend_at_ms, self.large_reply.download.due_ms)
 
     def allow_for_transfer(self, now_ms: int) -> None:
-        """Give a slow link its time before the envelope goes to all members.
+        """Postpone the first retry, so that a large envelope has time to cross a slow link.
 
-        The client cannot tell a slow link from a leader that ignores the envelope. So it keeps half
-        of the callers' timeout for the other members.
+        The client cannot distinguish a slow link from a leader that ignores the envelope. It
+        therefore allows at most half of the callers' timeout for the transfer. The other half
+        remains for the retry, which goes to all members.
         """
         if not self.broadcast and now_ms + transfer_ms(self.size_bytes) > self.resend_at_ms:
             allowed_ms = int(min(transfer_ms(self.size_bytes), self.timeout_ms / 2))
             self.resend_at_ms = max(self.resend_at_ms, now_ms + allowed_ms)
 
     def progress(self, group: Group, needed: int) -> TicketProgress:
-        """The progress of one of its groups towards `needed` equal replies."""
+        """Report how close a group is to getting the required number of equal replies."""
         collector = self.collector
         return TicketProgress(
             sent=True,
@@ -119,7 +138,7 @@ class InFlight(Struct):
             heard=frozenset(collector.heard),
             busy=frozenset(self.was_busy),
             rejected=collector.rejected,
-            # The operations that are done may have been writes.
+            # If part of the call ran in an earlier envelope, that part may have included writes.
             is_read=not group.done and all(map(reads_only, group.operations)),
         )
 
@@ -133,17 +152,19 @@ def declined(rejection: Rejection) -> Declined:
 def share_out(
     groups: Sequence[Group], answer: Answer, results: tuple[Result, ...], receipt: bytes
 ) -> tuple[list[tuple[int, TicketOutcome]], list[Group]]:
-    """Give each group its results, and the revision after its last operation.
+    """Divide the results among the groups, and compute the store's revision after each group.
 
-    Returns the outcomes, and what must be sent again: deferred operations, and reads whose results
-    were dropped.
+    Returns the outcomes and a list of groups to send again. A group is sent again if the members
+    have postponed (deferred) some of its operations. A read-only group is also sent again if the
+    members no longer have its results.
     """
     revision = answer.revision
     end = len(results)
     outcomes: list[tuple[int, TicketOutcome]] = []
     deferred: list[Group] = []
     has_dropped = Dropped in map(type, results)
-    # The answer names only the last revision. So go backwards, and subtract each group's writes.
+    # The answer contains only the revision after the last group. To get the earlier revisions, go
+    # backwards and subtract the number of writes in each group.
     for group in reversed(groups):
         start = end - len(group.operations)
         own = results[start:end]
@@ -164,7 +185,11 @@ def share_out(
 
 
 def ended(group: Group, outcome: TicketOutcome) -> tuple[int, TicketOutcome]:
-    """Pair a group's ticket with its failure. Declined becomes Unknown if some operations ran."""
+    """Pair a group's ticket with its failure.
+
+    `Declined` promises that nothing was executed. If some operations have already run, the failure
+    is reported as `Unknown` instead.
+    """
     if group.done and isinstance(outcome, Declined):
         outcome = Unknown(f"only {len(group.done)} of the operations ran: {outcome.message}")
     return group.ticket, outcome

@@ -1,9 +1,11 @@
 """Rebuilds the members' replies to a request whose results are large.
 
-To save traffic, only one member, the *source*, sends large results. The others send a signed
-`ReplyHash`. A signature always covers the hash of the results, so a `ReplyHash` and any copy of the
-results together make an ordinary signed reply. This module verifies no signatures: `SessionCore`
-checks and counts the rebuilt replies like any others.
+To save traffic, only one member sends large results in full. That member is the *source*. Each
+other member sends a `ReplyHash`, which is a signed reply with a hash in place of the results.
+
+Members always sign the hash rather than the results. The client can therefore insert the source's
+results into a `ReplyHash`, and get an ordinary signed reply. This module does not verify
+signatures. `SessionCore` checks the rebuilt replies in the same way as all other replies.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from dwcp.wire.envelope import Reply, ReplyHash, results_hash
 
 
 class LargeReply:
-    """The newest hash and the newest results of each member, for one envelope."""
+    """Collects the hashes and results for one request. Keeps only the newest from each member."""
 
     def __init__(self, sources: Sources, source: int, timeout_ms: int) -> None:
         self.hashes: dict[int, ReplyHash] = {}
@@ -29,7 +31,7 @@ class LargeReply:
         """The (hash, results) that each member has sent."""
 
     def add(self, member: int, message: Reply | ReplyHash) -> list[tuple[int, Reply]]:
-        """Return the replies that this message completes, with their members."""
+        """Store a message. Return (member, reply) for each reply that is now complete."""
         if isinstance(message, ReplyHash):
             self.hashes[member] = message
             if not self.has_asked(member):
@@ -53,7 +55,8 @@ class LargeReply:
     def next_source(self, f: int, faulty_max: int, connected: set[int]) -> int | None:
         """The member to ask for the results now, if any.
 
-        Up to `f` members may lie, so nobody is asked until f+1 have sent the same hash.
+        Up to `f` members may lie, so the client first waits until f+1 members have sent the same
+        hash.
         """
         counts = Counter(signed.hash for signed in self.hashes.values())
         holders = {member for member, signed in self.hashes.items() if counts[signed.hash] > f}
@@ -68,7 +71,7 @@ class LargeReply:
         return source
 
     def finish(self, accepted: bytes) -> None:
-        """Record which member delivered the accepted results, for the next choice of a source."""
+        """Note which member delivered the accepted results, to help choose future sources."""
         senders = [member for member, (_, results) in self._copies.items() if results == accepted]
         if senders and self.download is not None:
             self.download.finish(senders[0], len(accepted))

@@ -1,13 +1,18 @@
 """Queues a client's calls until they are sent, and combines them into requests.
 
-The operations of one call form a `Group`. `fold` takes the groups for the next signed request (an
-envelope). In a gateway each call has an *owner*, the user who made it, and owners take turns.
-*Vital* calls, such as lease renewals, wait in separate lines, so that a backlog cannot end a lease.
+The operations of one call form a `Group`, which is identified by a number called its *ticket*.
+`fold` selects the groups for the next signed request (an *envelope*). The *send window* limits how
+many bytes may be in flight.
 
-A burst may wait for as long as its callers do. But if calls keep coming faster than the members
-execute them, each would be sent just before its deadline, and answered too late. So an owner counts
-as *overloaded* once waiting endangers its calls. Then it gets a short queue, and further calls are
-refused at once (docs/design/limits.md).
+A gateway is a client that serves many users. There, the user who made a call is the call's *owner*.
+Each owner has its own waiting *line*, and the lines take turns. *Vital* calls, such as lease
+renewals, wait in separate lines, so that a backlog cannot make a lease expire.
+
+During a short burst, calls may stay in the queue until they time out. That does not work if calls
+keep arriving faster than the members can execute them. Every call would then be sent just before
+its deadline, and be answered too late. An owner is therefore marked as *overloaded* when its calls
+are at risk of timing out in the queue. The line of an overloaded owner is kept short by refusing
+further calls immediately (docs/design/limits.md).
 """
 
 from __future__ import annotations
@@ -54,20 +59,26 @@ from dwcp.wire.operations import (
 from dwcp.wire.reasons import Reason, sentence
 
 ENVELOPE_OVERHEAD_BYTES: Final = 256
-"""An upper bound for an envelope without operations: key, signature, counts, one user, framing."""
+"""An upper bound for the size of an envelope, not counting its operations.
+
+It covers the public key, the signature, the counters, one user name and the framing.
+"""
 GROUP_BYTES_MAX: Final = MAX_ENVELOPE_BYTES - ENVELOPE_OVERHEAD_BYTES
 WAIT_MS_MAX: Final = 500
-"""An overloaded owner's calls are refused while its oldest one has waited this long."""
+"""If an overloaded owner's oldest call has waited longer than this, new calls are refused."""
 OVERLOAD_MS: Final = 2000
-"""An owner's overload ends when none of its calls was refused for this long."""
+"""An owner stops being overloaded after this much time without a refused call."""
 SCAN_BYTES: Final = 1024
-"""The extra weight of a range read. Its request is short, but it is expensive to execute."""
+"""The extra space that a range read takes in the send window.
+
+The request for a range is short, but expensive to execute.
+"""
 OVERLOADED: Final = "the cluster is overloaded, and this call was not executed: try again later"
 _PLAIN: Final = (PutRequest, RangeRequest, TxnRequest, LeaseKeepAliveRequest)
 _CHEAP: Final = (LeaseGrantRequest, LeaseKeepAliveRequest, AccountsGetRequest, StatusRequest)
 _RENEWING: Final = {LeaseKeepAliveRequest, LeaseTimeToLiveRequest}
 _VITAL: Final = {*_RENEWING, AccountsGetRequest, StatusRequest}
-"""Lease renewals, the reads with which a gateway authorizes them, and health checks."""
+"""Lease renewals, health checks, and the reads that a gateway needs to authorize a renewal."""
 _KINDS: Final = frozenset(get_args(Operation))
 _T = TypeVar("_T")
 _decode_operations: Callable[[bytes], tuple[Operation, ...]] = decoder_of(tuple[Operation, ...])
@@ -78,22 +89,27 @@ class Limits(Struct, frozen=True):
     """The sizes of a client's queues, and its retry times. The defaults suit most programs.
 
     Attributes:
-        in_flight_max: How many envelopes may wait for their answers at the same time. One more
-            may carry lease renewals. Fewer are sent while answers are slow.
-        window: How far sequence numbers may run ahead of the acknowledged ones. At most 64,
-            because members keep that many replies of a session.
-        envelope_operations_max: How many operations of concurrent calls share an envelope.
+        in_flight_max: How many envelopes (signed requests) may be in flight at the same time. One
+            extra envelope is allowed for lease renewals. The client sends fewer envelopes while
+            answers are slow.
+        window: How many envelopes the client may send, counting from the oldest unanswered one. At
+            most 64, because members keep only 64 replies for each session.
+        envelope_operations_max: How many operations from concurrent calls may share an envelope.
         envelope_bytes_max: The same limit in encoded bytes. A larger call is sent alone.
-        waiting_operations_max: How many operations may wait to be sent. More raise `Busy`.
+        waiting_operations_max: How many operations may wait to be sent. Beyond this limit, new
+            calls raise `Busy`.
         waiting_bytes_max: The same limit in encoded bytes.
-        retry_ms: The time after which an unanswered envelope is sent to all members. A large
-            one gets the time that a slow link needs, up to half of the call's timeout.
-        retry_ms_max: The limit for that time, which doubles with each retry.
+        retry_ms: The time after which an unanswered envelope is sent to all members. For a large
+            envelope, the client allows for a slow link by waiting longer, up to half of the call's
+            timeout.
+        retry_ms_max: The longest time between two retries. The time doubles with each retry.
         session_idle_ms_max: The idle time after which the client opens a new session.
-        read_ms: How long members may take to agree on a read before it goes through the log.
-            On a slow link, the last f members get twice the time that the others needed.
-        apart_ms: How long an envelope in flight may hold back the next one, so that more calls
-            share it. Longer if answers usually take long. 0 sends each call at once.
+        read_ms: How long to wait for matching replies to a read. After that, the client sends the
+            read through the log. On a slow link, the limit is higher: the slowest members get twice
+            as long as the other members took.
+        apart_ms: How long to delay a new envelope while another is in flight, so that more calls
+            can join the new envelope. The delay is longer if answers are usually slow. With 0, each
+            call is sent at once.
     """
 
     in_flight_max: int = 4
@@ -128,10 +144,11 @@ class Limits(Struct, frozen=True):
 
 
 class Group(Struct):
-    """Operations submitted together: they share an envelope, in order, under one ticket.
+    """The operations of one call. They are sent in order, in the same envelope.
 
-    `encoded` is the MessagePack of each. If the replicas have deferred some of the ticket's
-    operations, the group has only those, and `done` has the results of the others.
+    `encoded` holds each operation as MessagePack. The replicas may execute only the first few
+    operations and *defer* the rest, which the client must send again. The group then contains only
+    the deferred operations, and `done` holds the results so far.
     """
 
     ticket: int
@@ -140,20 +157,26 @@ class Group(Struct):
     size_bytes: int
     done: tuple[Result, ...] = ()
     timeout_ms: int = 0
-    """How long the caller waits. It limits the time that is allowed for a slow link."""
+    """The caller's timeout. It also limits how long the client waits for a slow transfer."""
     began_ms: int = 0
     owner: Owner | None = None
-    """The user of a gateway who has made the call. None for the program's own calls."""
+    """The gateway user who made the call. None for the program's own calls."""
     queued_ms: float = 0
-    """When it entered its queue, by that queue's `SendWindow.served_ms`."""
+    """When the group was queued, measured on the clock `SendWindow.served_ms`."""
     line: tuple[Owner | None, bool] = (None, False)
-    """Its owner, and whether it is vital. Vital calls have a turn of their own."""
+    """The line in which the group waits, as (owner, is_vital)."""
     weight_bytes: int = 0
     """How much of the send window the group takes."""
     due_ms: int = 0
-    """Until this time the group is sent only along with others. 0 if it cannot wait."""
+    """The group may wait until this time to share an envelope with other calls.
+
+    0 means that the group cannot wait.
+    """
     wants_receipt: bool = False
-    """A receipt shows the whole envelope, so such a group shares its envelope with no other."""
+    """True if the caller wants a receipt, which is a signed proof of the write.
+
+    A receipt reveals the whole envelope, so such a group gets an envelope of its own.
+    """
 
     @property
     def is_vital(self) -> bool:
@@ -161,7 +184,7 @@ class Group(Struct):
         return self.line[1]
 
     def deferred(self, results: Sequence[Result]) -> Group | None:
-        """The operations that must be sent again after these results, or None."""
+        """Return a new group with only the deferred operations, or None if there are none."""
         kinds = list(map(type, results))
         if Deferred not in kinds:
             return None
@@ -176,7 +199,11 @@ class Group(Struct):
 
 
 class OperationQueue:
-    """A bounded queue of groups. Each request that `fold` makes must be removed from `window`."""
+    """A bounded queue of groups.
+
+    `fold` adds each request to `window`. When the request ends, the caller must remove it from
+    `window`.
+    """
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
@@ -190,7 +217,7 @@ class OperationQueue:
         self._weight_bytes = 0
         self._now_ms = 0
         self._overtaking = 0
-        """The first ticket of the last request that was sent despite a full window."""
+        """The last request sent despite a full window, identified by its first ticket."""
         self._has_backlog = False
         """Set when a group is put back or wants a receipt. Cleared once the queue is empty."""
         self.due_ms = 0
@@ -198,34 +225,36 @@ class OperationQueue:
 
     @property
     def may_send(self) -> bool:
-        """True if groups wait that `fold` may take now."""
+        """True if `fold` can take at least one group now."""
         if self._room_bytes():
             return bool(self.groups)
         return self._overtaking not in self.window.sent and self.has_vital
 
     @property
     def has_vital(self) -> bool:
-        """True if a lease renewal or another vital call waits."""
+        """True if the queue contains a vital call, such as a lease renewal."""
         return self._next(only_vital=True) is not None
 
     @property
     def load(self) -> tuple[float, int, int]:
-        """For the pacer: how many calls wait, how many requests are in flight, and `due_ms`.
+        """The input for `RequestPacer`, as (waiting calls, requests in flight, `due_ms`).
 
-        If more calls would not fit into the next request, there is nothing to wait for.
+        The pacer delays a request to collect more calls. If the next request is already full, this
+        property returns values that make the pacer send it at once.
         """
         is_full = self._weight_bytes >= min(self._room_bytes(), self._limits.envelope_bytes_max)
         return (inf, 0, 0) if is_full else (len(self.groups), len(self.window.sent), self.due_ms)
 
     def check_room(self, owner: Owner | None, now_ms: int) -> None:
-        """Raise Busy if an owner's next call must be refused, unless it is vital."""
+        """Raise Busy if this owner's line is too long. Vital calls skip this check."""
         self._now_ms = max(self._now_ms, now_ms)
         if (own := self._turns.lines.get((owner, False))) is None:
             return
         oldest = self.groups[own[0]]
         waited_ms = self._waited_ms(oldest)
         if self._overloaded.wait_ms(owner, self._now_ms):
-            # The waiting time alone reacts too late: a flood would fill the queue in the meantime.
+            # Also limit the size of the line. A flood of calls could fill the queue before the
+            # oldest call has waited for `WAIT_MS_MAX`.
             share_bytes = self.window.size_bytes / len(self._turns.lines)
             is_full = waited_ms > WAIT_MS_MAX or len(own) * oldest.weight_bytes > share_bytes
         else:
@@ -245,7 +274,8 @@ class OperationQueue:
         own = lines.get(group.line, ())
         if not is_vital:
             self.check_room(group.owner, group.began_ms)
-        # Whoever has filled the queue must not lock out those who have less than their share.
+        # One owner must not lock out the others by filling the queue. The limits are therefore
+        # doubled for a line that holds less than its fair share.
         is_below_share = len(own) * (len(lines) + 1) < len(self.groups)
         factor = 2 if is_below_share else 1
         if (
@@ -261,21 +291,25 @@ class OperationQueue:
         self._put(group)
 
     def put_back(self, groups: Sequence[Group]) -> None:
-        """Return groups to the front, even if the queue is full: they were accepted before."""
+        """Put groups back at the front of their lines.
+
+        The size limits don't apply, because these groups were already accepted.
+        """
         self._has_backlog = True
-        # Restore the lines in their given order. Each group goes to the front of its line, so the
-        # newest group of a line must go first.
+        # Handle the lines in the order in which they appear in `groups`. Within a line, insert the
+        # newest group first. Each insertion is at the front, so the oldest group ends up in front.
         lines = dict.fromkeys(group.line for group in groups)
         ranks = {line: rank for rank, line in enumerate(lines)}
         for group in sorted(groups, key=lambda group: (ranks[group.line], -group.ticket)):
             self._put(group, is_urgent=True)
 
     def withdraw(self, ticket: int) -> bool:
-        """Remove a queued group. Returns True if it was queued and none of it was executed."""
+        """Remove a group. Returns True if it was queued and none of its operations has run."""
         if (group := self.groups.get(ticket)) is None:
             return False
         self._remove(group)
-        # A caller that cancels after a long wait has probably hit a deadline of its own.
+        # If a caller cancels after a long wait, it has probably timed out. Treat that as a sign of
+        # overload.
         if self._waited_ms(group) > WAIT_MS_MAX:
             self._overloaded.charge(group.owner, inf, self._now_ms)
         return not group.done
@@ -283,12 +317,17 @@ class OperationQueue:
     def fold(
         self, now_ms: int, outcomes: list[tuple[int, TicketOutcome]], count_max: int = 0
     ) -> tuple[Group, ...]:
-        """Take the groups of the next request. Those that are too late go to `outcomes` instead.
+        """Remove and return the groups for the next request.
 
-        If the window is full, vital calls get one more request, which overtakes large ones.
+        A group may be dropped because its answer would come too late. Its failure is then appended
+        to `outcomes`.
 
-        Replicas defer whatever follows a few expensive operations. So while there is a backlog,
-        cheap calls go first in their envelope. Otherwise a lease could end while its renewal waits.
+        If the window is full, one extra request is allowed for vital calls. That request can
+        overtake the large requests in flight.
+
+        After a few expensive operations, the replicas defer the rest of an envelope. While there is
+        a backlog, cheap calls are therefore placed first in the envelope. Otherwise a renewal could
+        be deferred until its lease expires.
         """
         self._now_ms = now_ms
         limits = self._limits
@@ -342,8 +381,8 @@ class OperationQueue:
         renewals = [
             group for group in taken if type(group.operations[0]) in _RENEWING and group.is_vital
         ]
-        # A request has a single reply, so a large result would delay the renewals. Send them in the
-        # next request instead.
+        # All results of a request arrive in one reply, so a large result would delay the renewals.
+        # Send the renewals in the next request instead.
         if renewals and any(_may_be_expensive(group) for group in taken if not group.is_vital):
             self.put_back(renewals)
             taken = [group for group in taken if group.ticket not in self.groups]
@@ -381,7 +420,7 @@ class OperationQueue:
         return self.window.served_ms - group.queued_ms
 
     def _is_too_late(self, group: Group) -> bool:
-        """True if its answer would probably be late, and younger calls need its place."""
+        """True if the group would probably time out, and should make room for newer calls."""
         left_ms = group.began_ms + (group.timeout_ms or inf) - self._now_ms
         if left_ms > 2 * self.window.usual_ms or group.done or group.is_vital:
             return False
@@ -390,7 +429,7 @@ class OperationQueue:
 
 
 def users_of(groups: Sequence[Group]) -> list[bytes]:
-    """The `EnvelopeBody.users` of these groups."""
+    """Return the user name for each operation in these groups, for `EnvelopeBody.users`."""
     names: dict[Owner | None, bytes] = {
         owner: owner.name.encode(errors="replace")[:USER_BYTES_MAX]
         for owner in {group.owner for group in groups}
@@ -416,8 +455,9 @@ def _may_be_expensive(group: Group) -> bool:
 def group_of(ticket: int, operations: Sequence[Operation], timeout_ms: int = 0) -> Group:
     """Check and encode the operations of one call.
 
-    Replicas refuse a whole request for one malformed operation, so none may get into a request that
-    other calls share. Raises TypeError, and Refused if the operations can never be sent.
+    If one operation is malformed, the replicas refuse the whole request, including the other calls
+    in it. Each call is therefore checked before it is queued. Raises TypeError for a wrong type,
+    and Refused if the operations can never be sent.
     """
     if len(operations) != 1 or type(operations[0]) not in _PLAIN:
         _check(operations)
@@ -433,13 +473,17 @@ def group_of(ticket: int, operations: Sequence[Operation], timeout_ms: int = 0) 
 
 
 def checked_value(value: object, decode: Callable[[bytes], _T]) -> _T:
-    """Return a value as replicas would decode it. Raises TypeError, or Refused for a bad value."""
+    """Check a value by encoding and decoding it, and return the decoded value.
+
+    Raises TypeError for a wrong type, and Refused for an invalid value.
+    """
     try:
         return decode(_encode(value))
     except (msgspec.DecodeError, OverflowError, UnicodeError, RecursionError) as error:
         text, _, path = str(error.__context__ or error).partition(" - at `$")
         problem = f"invalid {_field_at(value, path)}: {text}"
-        if ", got `" in str(error):  # msgspec has one class for wrong types and wrong values
+        # msgspec raises the same exception for wrong types and wrong values. Only the text differs.
+        if ", got `" in str(error):
             raise TypeError(problem) from None
         raise Refused(Code.INVALID_ARGUMENT, problem) from None
 

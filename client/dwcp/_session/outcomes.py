@@ -1,8 +1,8 @@
 """The ways in which a client's call can end.
 
-`SessionCore` gives each call a ticket, a number under which it later reports one of these outcomes.
-`Driver` turns the outcome into a result or an exception. The outcomes differ in whether the
-operations were executed, because that decides whether the caller may safely repeat them.
+`SessionCore` gives each call a number, called a *ticket*, and later reports one outcome for that
+ticket. `Driver` turns the outcome into a result or an exception. The outcome says whether the
+operations were executed. The caller needs to know this before it can safely retry.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ class Declined(Struct, frozen=True):
 
 
 class Shed(Declined, frozen=True):
-    """The operations were never sent, because their owner has too many calls in the queue."""
+    """The operations were never sent, because too many calls were queued.
+
+    If the client is a gateway that serves many users, `owner` is the user who made the call.
+    """
 
     owner: Owner | None
 
@@ -52,16 +55,16 @@ class Waiter(Protocol):
         ...
 
     def set_result(self, answered: Answered, /) -> None:
-        """Take the answer."""
+        """Receive the answer to a successful call."""
         ...
 
     def set_exception(self, error: Exception, /) -> None:
-        """Take one of the errors in errors.py."""
+        """Receive the error of a failed call. The error classes are in errors.py."""
         ...
 
 
 class TicketProgress(Struct, frozen=True):
-    """A ticket's progress, for an error message. Members are given by number."""
+    """How far a call has got, for use in a timeout message. The sets hold member numbers."""
 
     sent: bool
     matching: int = 0

@@ -1,8 +1,9 @@
 """Chooses the page size for a client that reads a large range of keys page by page.
 
-Large pages cost less per byte, but they delay other large replies on the same connection. So the
-size adapts to the network. It starts small, and aims at a transfer time of half of
-`Limits.read_ms`. reads.py applies it to pages that are read at a fixed revision.
+Large pages cost less per byte, but they delay other large replies on the same connection. The page
+size therefore adapts to the network. It starts small, and is adjusted so that transferring a page
+takes about `Limits.read_ms / 2`. reads.py uses this size for pages that are read at a fixed
+revision.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from dwcp.wire.operations import Operation, PageRequest
 
 PAGE_BYTES_MIN: Final = 64 * 1024
 GROWTH_MAX: Final = 4
-"""Limits each step of growth, because a network may pass a short burst faster than a long one."""
+"""The largest factor by which the size may grow at once.
+
+A network may carry a short burst faster than a long transfer, so one quick page proves little.
+"""
 
 
 def fixed_page(operations: Sequence[Operation]) -> PageRequest | None:
@@ -36,8 +40,12 @@ class PageSize:
         self._size_bytes = PAGE_BYTES_MIN
 
     def apply(self, request: PageRequest, in_flight: int) -> PageRequest:
-        """Set the size of a request. `in_flight` counts the pending pages, including this one."""
-        # Pages in flight share the network, and a member's limit for unsent replies.
+        """Set a request's page size.
+
+        `in_flight` is the number of pending pages, including this page.
+        """
+        # Divide the size among the pending pages. They share the network, and they all count
+        # towards a member's limit for unsent replies.
         return replace(request, size_bytes=max(self._size_bytes // in_flight, PAGE_BYTES_MIN))
 
     def arrived(self, request: PageRequest, size_bytes: int, transfer_ms: float) -> None:

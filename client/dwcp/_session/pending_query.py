@@ -1,9 +1,12 @@
-"""A query in flight, and the replies that it has collected.
+"""Tracks a query that the client has sent, and collects the members' replies.
 
-A query is a signed request with reads that bypass the log. One member, the *source*, is asked for
-the results. The others may send only a signed hash. Each valid reply is a *vote*, and reads.py
-decides when enough votes agree. A query is of one of three kinds: "fast" (linearizable),
-"serializable" (possibly stale), or "page" (a part of a range at a fixed revision).
+A *query* is a signed request that contains only reads, and bypasses the log. The client asks one
+member, the *source*, for the full results. The other members may send only a signed hash of the
+results. Some members may lie, so each valid reply is just a *vote*. reads.py accepts an answer when
+enough votes agree.
+
+There are three kinds of query: "fast" (linearizable), "serializable" (possibly stale), and "page"
+(a part of a range at a fixed revision).
 """
 
 from __future__ import annotations
@@ -31,13 +34,13 @@ from dwcp.wire.query import Query, QueryReply
 
 ReadKind = Literal["fast", "serializable", "page"]
 Content = tuple[int, bytes]
-"""What must match: the revision, and the hash of the results."""
+"""The parts on which replies must agree: the revision, and the hash of the results."""
 
 _Read = TypeVar("_Read")
 
 
 class Copy(Struct, frozen=True):
-    """Encoded results, the member that sent them first, and when they arrived."""
+    """One copy of the encoded results, with its sender and its time of arrival."""
 
     results: bytes
     member: int
@@ -45,11 +48,14 @@ class Copy(Struct, frozen=True):
 
 
 class PendingQuery(Struct, kw_only=True):
-    """A query in flight, and its digest.
+    """A query in flight.
 
-    Equal reads are asked once, and `order` gives the position of each read's result.
-    `others` are members that can still be asked, from `widen_ms` on. `waits_for` are those that
-    have not answered yet. `withdrawn` are cancelled tickets.
+    - `request` is the query's digest.
+    - `groups` holds the reads of each call. Duplicate reads are sent only once, so `order` maps
+      each read to the position of its result.
+    - `waits_for` holds the members that were asked and have not answered yet.
+    - `others` holds further members, which will be asked at the time `widen_ms`.
+    - `withdrawn` holds the numbers (tickets) of cancelled calls.
     """
 
     query: Query
@@ -69,21 +75,24 @@ class PendingQuery(Struct, kw_only=True):
     timeout_ms: int
     deadline_ms: int
     seen: Position
-    """What the client had verified when it signed the query."""
+    """The newest point in the cluster's history that the client knew when it signed."""
     votes: dict[int, list[QueryReply]] = field(default_factory=dict)
     copies: dict[bytes, Copy] = field(default_factory=dict)
     """The results received so far, by the hash that this client has computed for them."""
     busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
     outdated: dict[int, int] = field(default_factory=dict)
-    """The members that have answered in an epoch before `seen`, and that epoch."""
+    """Maps a member to the epoch of its reply, if that epoch is older than `seen.epoch`.
+
+    An epoch is a version of the cluster's membership.
+    """
     rounds: int = 1
     accepted: tuple[QueryReply, ...] = ()
     index: int = 0
-    """An honest member among the `accepted` had executed this entry."""
+    """A log index that at least one honest signer of the accepted replies had reached."""
     download: Download | None = None
     fetch: Query | None = None
-    """Asks for the accepted results, if the source has not sent them."""
+    """A second query that fetches the accepted results, if the source has not sent them."""
 
     @property
     def due_ms(self) -> int:
@@ -97,12 +106,17 @@ class PendingQuery(Struct, kw_only=True):
         """The revision of the accepted answer."""
         if self.page is None:
             return self.accepted[0].revision
-        # An honest member has reached both the lowest reported revision and the requested one.
+        # The replies for a page may report different revisions, and a liar's may be too high. Two
+        # values are safe, because an honest member has reached them: the lowest reported revision
+        # and the requested revision.
         lowest = min(reply.revision for reply in self.accepted)
         return max(lowest, self.page.revision)
 
     def with_hash(self, reply: QueryReply) -> QueryReply:
-        """The reply with the real hash of its results, if it has any."""
+        """Return the reply with a hash that this client has computed from the reply's results.
+
+        A reply that contains only a hash is returned unchanged.
+        """
         if reply.is_hash_only:
             return reply
         # Most replies are equal, and comparing is much faster than hashing.
@@ -112,7 +126,7 @@ class PendingQuery(Struct, kw_only=True):
         return replace(reply, hash=results_hash(reply.results))
 
     def with_results(self, reply: QueryReply) -> QueryReply:
-        """The reply with its results, if any member has sent them."""
+        """Fill in a reply's missing results, if some member has sent results with that hash."""
         if reply.results or reply.hash not in self.copies:
             return reply
         return replace(reply, results=self.copies[reply.hash].results)
@@ -123,15 +137,18 @@ class PendingQuery(Struct, kw_only=True):
             self.copies[reply.hash] = Copy(reply.results, member, now_ms)
 
     def accepted_copy(self) -> Copy | None:
-        """The results whose hash the accepted replies have signed."""
+        """Return the results that match the accepted hash, or None if they have not arrived."""
         return self.copies.get(self.accepted[0].hash)
 
     def content(self, reply: QueryReply) -> Content:
-        """The part of a reply that must match. A page does not depend on the member's revision."""
+        """Return the parts of a reply on which the members must agree.
+
+        A page is read at a fixed revision, so the member's current revision is ignored for pages.
+        """
         return (reply.revision if self.page is None else self.page.revision, reply.hash)
 
     def equal_replies(self) -> Iterable[tuple[QueryReply, ...]]:
-        """The replies, grouped by their content. A member has at most one in each group."""
+        """Group the replies by content. Each group has at most one reply from each member."""
         by_content: dict[Content, list[QueryReply]] = {}
         for own in self.votes.values():
             for vote in own:
@@ -139,10 +156,14 @@ class PendingQuery(Struct, kw_only=True):
         return map(tuple, by_content.values())
 
     def supporters(self, reply: QueryReply, index: int) -> set[int]:
-        """The members that agree with `reply`. An honest member gave it at `index` or later.
+        """Return the members whose votes support `reply`.
 
-        In a fast read, a member with an older state agrees that the reply is new enough. An equal
-        revision alone does not show that: leases and rights change without a new one.
+        The caller must know that an honest member gave this reply at log index `index` or later.
+
+        A vote with the same content always supports the reply. In a fast read, a vote from an older
+        state does too, because it shows that the voter knew of nothing newer than the reply. A
+        state is older if its revision or its index is lower. An equal revision is not enough,
+        because leases and rights can change while the revision stays the same.
         """
         content = self.content(reply)
         return {
@@ -161,19 +182,21 @@ class PendingQuery(Struct, kw_only=True):
         }
 
     def contradict(self, first: QueryReply, second: QueryReply) -> bool:
-        """True if one of two replies must be a lie: same state, different contents.
+        """True if two replies give different results for the same state, so that one is a lie.
 
-        A failure or a deferral may depend on more than the keys (how far the history is kept), and
-        proves nothing. Neither do leases, accounts and all else that changes without a new
-        revision.
+        Only successful reads of keys can prove a lie. Other results may differ between honest
+        members at the same revision. For example, a read may fail or be postponed on just one
+        member, perhaps because that member has already compacted its history. Leases and accounts
+        can also change while the revision stays the same.
         """
         if first.hash == second.hash or (self.page is None and first.revision != second.revision):
             return False
         first = self.with_results(first)
         second = self.with_results(second)
         results = (*(results_of(first.results) or ()), *(results_of(second.results) or ()))
-        # If the query has several reads, a hash may hide the failure of one of them. The failure of
-        # a single read is so short that it is never sent as a hash.
+        # If we have only the hash of a reply to several reads, one of those reads may have failed.
+        # Such a reply proves no lie. With a single read, a hash always stands for a success,
+        # because a failure is short enough to be sent in full.
         lacks_results = first.is_hash_only or second.is_hash_only
         has_several_reads = max(self.order) > 0
         if lacks_results and (has_several_reads or not results):
@@ -182,7 +205,10 @@ class PendingQuery(Struct, kw_only=True):
 
 
 def at_revision(read: _Read, revision: int) -> _Read:
-    """The same read of keys as of `revision`. Other reads and comparisons cannot look back."""
+    """Return a copy of the operation that reads its keys at `revision`.
+
+    Comparisons and other kinds of reads stay unchanged, because they cannot use a past revision.
+    """
     if isinstance(read, TxnRequest):
         success = tuple(at_revision(inner, revision) for inner in read.success)
         failure = tuple(at_revision(inner, revision) for inner in read.failure)

@@ -1,38 +1,51 @@
-"""Reads that bypass the log. They succeed if enough members agree.
+"""Performs a client's reads by asking the members directly, which is cheaper than using the log.
 
-The reads of concurrent calls are *folded* into one signed request, a *query*. Up to f members may
-lie, so the client compares the replies of several.
+The reads of one call form a *group*, which is identified by a number called its *ticket*. Several
+groups are combined (*folded*) into one signed request, a *query*. Up to f members may lie, so the
+client compares the replies of several members. The current members are listed in a signed *record*.
+Each new record starts a new *epoch*.
 
     add ──> waiting ──fold──> asked ──enough equal replies──> Answered
-                                 └──too few can be equal, or too late──> through the log
+                                 └──no agreement, or timeout──> through the log
 
-*A fast read* is linearizable. It needs f+1 equal replies, so the result is true. And it needs a
-quorum whose replies show that state or an older one. A member replies only after executing all that
-it had voted to commit. Whatever anybody saw before the read began was committed by a quorum, and
-two quorums share an honest member. So the result includes it.
+*A fast read* is linearizable. Its result must meet two conditions:
 
-Under Crash trust nobody lies, so one reply is enough. The leader answers after a quorum has
-confirmed that it still leads (the read index; Ongaro 2014, section 6.4). Other members say Busy.
+- f+1 members have sent this result. One of them is honest, so the result is genuine.
+- A quorum of members have replied from the same state or an older state. This shows that the result
+  is up to date.
 
-*A serializable read* takes f+1 replies: one honest replica held this state. It may be old.
+To see why, take any write that was visible before the read began. A quorum has voted to commit that
+write. Any two quorums share an honest member, and an honest member replies only after executing
+every entry that it has voted to commit. That member's state thus includes the write, and the result
+is at least as new.
 
-*A serializable page at a fixed revision* takes f+1 replies too, whatever their own revisions. A
-failure is never accepted: members that are behind would agree that the revision is in the future,
-so only the log can tell. They may also have missed a compaction or a change of rights. To see
-those, begin with a small linearizable page, as `Scan` and the gateway do.
+A cluster with *Crash trust* assumes that no member lies, so one reply is enough. The leader answers
+after a quorum has confirmed its leadership (the read index; Ongaro 2014, section 6.4). The other
+members answer with `BusyReply`.
 
-Replies are compared by the hash of their results, and only one member is asked for large results
-(sources.py). Its copy serves even if it was read at another revision, as long as the hash is right.
-If a write has changed the results meanwhile, they are fetched as of the accepted revision.
+*A serializable read* needs only f+1 equal replies. Its result is genuine, but may be stale.
 
-Usually only as many members are asked as must reply: those that were quickest lately. If they are
-slow, all are asked. Replies can differ during concurrent writes. Then all are asked again, and the
-earlier replies still count. As a last resort, the read goes through the log.
+*A page* is a serializable read of part of a range at a fixed revision. It also needs f+1 equal
+replies, but the members' current revisions may differ. If the replies report an error, the read is
+repeated through the log. The reason is that lagging members could wrongly agree that the revision
+does not exist yet. Lagging members may also have missed a compaction or a change of rights. To
+detect such changes, `Scan` and the gateway start with a small linearizable read.
 
-A member counts as silent only once all but f have replied. Until then, the delay comes from our own
-link or from the size of the replies, and the log would send the same bytes again.
+Replies are compared by the hash of their results. Only one member, the *source*, is asked to send
+large results in full (sources.py). The client uses the source's results if they have the accepted
+hash, even if the source read them at another revision. If a concurrent write has made them differ,
+the client fetches the results again at the accepted revision.
 
-This module does no I/O. Its owner, `SessionCore`, supplies the time and passes on the queries.
+At first, the client asks only as many members as it needs, and picks those that were recently the
+fastest. If they are slow, it asks all members. If concurrent writes make the replies differ, it
+asks all members again, and keeps the earlier replies too. As a last resort, the read goes through
+the log.
+
+The short timeout for slow members applies only when at most f replies are missing. If more are
+missing, the cause is probably the client's own link or the size of the replies. Going through the
+log would not help then, because the same bytes would have to be sent again.
+
+This module does no I/O. Its owner, `SessionCore`, supplies the time and forwards the queries.
 """
 
 from __future__ import annotations
@@ -86,22 +99,26 @@ NONCE_BYTES: Final = 16
 READS_BYTES_MAX: Final = MAX_QUERY_BYTES - 64
 """The room for operations in a query's body."""
 ROUNDS_MAX: Final = 4
-"""How often a member is asked for one query, and so how many of its replies are kept."""
+"""How many times a query may be sent to one member. Also limits the replies kept per member."""
 ASK_ALL_EVERY: Final = 16
 """After this many queries of one kind, all members are asked again to find the fastest."""
 WIDEN_SHARE: Final = 4
-"""After this share of a read's timeout, the other members are asked too."""
+"""The remaining members are asked after `Limits.read_ms` divided by this number."""
 SETTLED_MAX: Final = 64
 SETTLED_BYTES_MAX: Final = 64 * 1024
-"""Larger answers are not kept, so late lies about them go unreported."""
+"""Answers up to this size are kept for a while, so that a lie in a late reply is detected."""
 COPIES_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Equal reads share one result. This limits the copies, which a gateway must encode all at once."""
+"""The limit for the total size of duplicated results in one query.
+
+Identical reads are sent only once, but each caller gets a copy of the result. A gateway has to
+encode all these copies at the same time.
+"""
 
 _KINDS: Final[tuple[ReadKind, ...]] = ("page", "serializable", "fast")
 
 
 class ReadOutput(Struct):
-    """The owner's work: queries to send, outcomes to deliver, and groups to put in the log."""
+    """Work for `SessionCore`. The groups in `ordered` must be sent through the log."""
 
     send: list[tuple[int, Query]] = field(default_factory=list)
     answers: list[tuple[int, TicketOutcome]] = field(default_factory=list)
@@ -122,7 +139,10 @@ class Reads:
     ) -> None:
         assert len(seed) == SEED_BYTES, f"a seed has {SEED_BYTES} bytes"
         self.counts: Counter[str] = Counter()
-        """How reads ended: "fast", "serializable", or the reason why they went through the log."""
+        """The number of reads for each outcome.
+
+        An outcome is "fast", "serializable", or the reason why the read had to go through the log.
+        """
         self._genesis_hash = genesis.hash()
         self._is_crash_trust = genesis.trust == "Crash"
         self._sources = sources
@@ -138,7 +158,10 @@ class Reads:
         self._seed = seed
         self._queries = 0
         self._quickest: dict[ReadKind, set[int]] = {kind: set() for kind in _KINDS}
-        """For each kind, the members whose replies were enough when all were asked."""
+        """For each kind of read, the members whose replies decided the last query.
+
+        The next query goes to these members first.
+        """
         self._sent: Counter[ReadKind] = Counter()
         limits = replace(limits, envelope_bytes_max=min(limits.envelope_bytes_max, READS_BYTES_MAX))
         self._waiting = {kind: OperationQueue(limits) for kind in _KINDS}
@@ -146,14 +169,14 @@ class Reads:
         self._pacers["page"] = RequestPacer(0, FULL_QUERY)  # pages never share a query
         self._asked: dict[bytes, PendingQuery] = {}
         self._fetches: dict[bytes, PendingQuery] = {}
-        """The queries that have a `fetch`, by its digest."""
+        """The queries whose results are being fetched again, keyed by `fetch.digest()`."""
         self._settled: OrderedDict[bytes, PendingQuery] = OrderedDict()
         self._answered: list[PendingQuery] = []
-        """Answered since the last poll. The next poll supplies the time."""
+        """The queries answered since the last `poll`. The next `poll` measures their duration."""
         self._out = ReadOutput()
         self._page_size = PageSize(limits.read_ms)
 
-    # --- what the owner asks -------------------------------------------------------------------
+    # --- status ---------------------------------------------------------------------------------
 
     @property
     def idle(self) -> bool:
@@ -162,12 +185,12 @@ class Reads:
 
     @property
     def callers(self) -> int:
-        """How many calls are queued for a query or in flight, apart from pages."""
+        """The number of calls that are queued or in flight. Pages are not included."""
         queued = len(self._waiting["fast"].groups) + len(self._waiting["serializable"].groups)
         return queued + sum([len(asked.groups) for asked in self._asked.values() if not asked.page])
 
     def deadline_ms(self) -> int | None:
-        """The time at which the next `tick` matters."""
+        """The time at which `tick` must be called next."""
         if self.idle:
             return None
         times = [asked.due_ms for asked in self._asked.values()]
@@ -218,7 +241,7 @@ class Reads:
         self._signer = signer
 
     def connected(self, member: int) -> None:
-        """This member can be asked too, if the others are not enough."""
+        """Make a newly connected member available to the queries in flight."""
         for asked in self._asked.values():
             asked.others.add(member)
 
@@ -231,13 +254,14 @@ class Reads:
             self._judge(asked)
 
     def tick(self, now_ms: int) -> None:
-        """Send slow queries to more members, and give up those that have timed out."""
+        """Send slow queries to more members. If a query has timed out, fall back to the log."""
         for asked in list(self._asked.values()):
             if asked.accepted:
                 continue
             if asked.others and now_ms >= asked.widen_ms:
                 self._widen(asked)
-            # Under Crash trust only the leader sends the result, so the others' speed says nothing.
+            # Under Crash trust, only the leader sends results, so the leader may take much longer
+            # than the other members. Extend the deadline while data is still arriving.
             if self._is_crash_trust and any(map(self._sources.is_sending, asked.waits_for)):
                 asked.deadline_ms = now_ms + self._read_ms
             elif now_ms >= asked.deadline_ms:
@@ -256,7 +280,8 @@ class Reads:
         if member in asked.senders:
             self._take_from_sender(asked, member, message)
         finding = self._count(asked, member, message) if request == asked.request else NOTHING
-        # After the agreement only the results matter, whatever else is wrong with their message.
+        # After a hash is accepted, we only need results with that hash. It does not matter if the
+        # message that carries them is invalid in some other way.
         if finding.refused and asked.download is not None:
             finding = NOTHING
         if asked.request in self._asked and not finding.refused:
@@ -264,10 +289,13 @@ class Reads:
         return finding
 
     def _take_from_sender(self, asked: PendingQuery, member: int, message: ReplicaMessage) -> None:
-        """Keep a sender's results. They need no signature, because their hash decides."""
+        """Store the results from a member that was asked to send them.
+
+        No signature is checked here. The results are used only if they have the accepted hash.
+        """
         if isinstance(message, QueryReply):
             if message.is_hash_only:
-                return  # it announces the results
+                return  # the results will come in a later message
             asked.keep_results(member, message, self._sources.now_ms)
         asked.senders.remove(member)
 
@@ -326,24 +354,29 @@ class Reads:
     # --- inside --------------------------------------------------------------------------------
 
     def _may_send(self, queue: OperationQueue) -> bool:
-        # Each kind may always have one query in flight. Otherwise fast reads that wait for a silent
-        # quorum would block serializable reads. Pages are counted separately.
+        # Each kind may always have one query in flight. Otherwise, without a quorum, unanswered
+        # fast reads would use up the limit and block serializable reads. Pages have a separate
+        # limit.
         pages = self._waiting["page"]
         in_flight = sum([asked.page is None for asked in self._asked.values()])
         has_room = queue is pages or in_flight < self._limits.in_flight_max or not queue.window.sent
-        # A new client waits for its connections, or its first read would go through the log.
+        # Send nothing until a member is connected. Otherwise the first read of a new client would
+        # always fall back to the log.
         return bool(self._members) and (has_room or queue.has_vital) and queue.may_send
 
     def _replies_needed(self, *, kind: ReadKind) -> int:
-        """How many replies a query needs. The newest record decides, also for queries in flight."""
+        """The number of replies that a query needs under the newest record.
+
+        The number can change while a query is in flight.
+        """
         needs_quorum = kind == "fast" and not self._is_crash_trust
         return self._checker.quorum if needs_quorum else self._checker.f + 1
 
     def _forget_outdated(self, asked: PendingQuery) -> None:
-        """Drop the replies that do not count under the newest record.
+        """Drop the replies of removed members. For a fast read, also drop those of old epochs.
 
-        Any epoch's reply shows a true state. But only a member that has entered the newest epoch
-        is sure to have executed all earlier ones, as a fast read requires.
+        A reply from an old epoch is genuine, but may be stale. Only a member in the newest epoch is
+        sure to have executed all entries of the earlier epochs.
         """
         asked.votes = self._checker.counted(asked.votes)
         epoch = self._checker.epoch
@@ -361,10 +394,10 @@ class Reads:
     def _sign(self, operations: Iterable[bytes]) -> Query:
         """Make a query of these encoded reads."""
         self._queries += 1
-        # A fresh nonce: otherwise a liar could answer with honest replies to an earlier, equal
-        # query, which show an old state.
+        # Use a fresh nonce. Otherwise a liar could replay the honest replies to an earlier,
+        # identical query, and the client would accept an old state.
         nonce = digest("query-nonce", self._seed, self._queries.to_bytes(8, "big"))[:NONCE_BYTES]
-        # a QueryBody: its fields are an array
+        # This is the encoding of a `QueryBody`, which is an array of its fields.
         body = msgspec.msgpack.encode((nonce, list(map(msgspec.Raw, operations))))
         sig = self._signer.sign(query_signing_bytes(self._genesis_hash, body))
         return Query(self._signer.public_key, body, sig)
@@ -384,7 +417,7 @@ class Reads:
         self._pacers[kind].sent(now_ms)
         self._sent[kind] += 1
         targets = self._quickest[kind].intersection(members)
-        # Under Crash trust only the leader answers a fast read, wherever it is.
+        # Under Crash trust, only the leader answers a fast read, even if another member is nearer.
         is_for_leader = kind == "fast" and self._is_crash_trust
         candidates = targets if is_for_leader and targets else members
         source = self._sources.choose(candidates, preferred=targets)
@@ -453,10 +486,14 @@ class Reads:
         return NOTHING
 
     def _note_outdated(self, asked: PendingQuery, member: int, epoch: int) -> None:
-        """Check the history if a quorum still serves an epoch that had ended before the query."""
+        """Note a reply from an epoch that had already ended when the query was signed.
+
+        A quorum of such replies proves that the cluster has lost history (history_guard.py).
+        """
         checker = self._checker
         record = checker.records.record(epoch)
-        # With other members, the old record may have more liars than it tolerates.
+        # If the members have changed, the replies prove nothing. There may now be more liars among
+        # the old members than the old record tolerates.
         if record is None or record.members != checker.records.current.members:
             return
         asked.outdated[member] = epoch
@@ -464,7 +501,7 @@ class Reads:
             checker.history.check_epoch(asked.seen, epoch)
 
     def _judge(self, asked: PendingQuery) -> None:
-        """Answer when enough members agree, give up when they no longer can."""
+        """Accept an answer if enough members agree. If they cannot, fall back to the log."""
         if asked.accepted:
             self._settle_if_complete(asked)
             return
@@ -473,13 +510,15 @@ class Reads:
         f = self._checker.f
         if len(asked.votes) >= needed:
             for equal in asked.equal_replies():
-                # f+1 members, including an honest one, had executed at least this far
+                # At least f+1 members have reported this index or a higher one, so an honest member
+                # has reached it.
                 index = agreed_highest((reply.index for reply in equal), f, 0)
                 if len(equal) > f and len(members := asked.supporters(equal[0], index)) >= needed:
                     self._quickest[asked.kind] = members
                     self._accept(asked, equal, index)
                     return
-            # The missing replies may never come, and those that were behind may have caught up.
+            # Ask the members again instead of waiting. The missing replies may never come, and
+            # lagging members may have caught up by now.
             if asked.rounds < ROUNDS_MAX and self._checker.may_be_faulty(asked.waits_for):
                 asked.rounds += 1
                 asked.others |= set(self._members).intersection(asked.votes) - asked.waits_for
@@ -487,7 +526,8 @@ class Reads:
         if not asked.waits_for or len(asked.waits_for.union(asked.votes)) < needed:
             if asked.others:
                 self._widen(asked)
-            # The missing replies may still prove that the history went back.
+            # Keep waiting if the missing replies could complete a quorum from an old epoch. See
+            # `_note_outdated`.
             elif len(asked.waits_for.union(asked.outdated)) < needed or not asked.waits_for:
                 self._fall_back(asked, "different")
 
@@ -502,8 +542,9 @@ class Reads:
             self._settle_if_complete(asked)
 
     def _fetch(self, asked: PendingQuery, download: Download) -> None:
-        """Ask another member for the accepted results, if it is time for that."""
-        # The source may only have answered too early, and it is the cheapest to ask.
+        """Ask for the accepted results again, if they are overdue or nobody is sending them."""
+        # The original source stays a candidate, because it is the cheapest member to ask. Its
+        # results may have differed only because it had not executed the latest write yet.
         candidates = {asked.source, *asked.holders()}.intersection(self._members)
         source = download.next_source(asked.senders, candidates, self._checker.faulty_max)
         if source is not None:
@@ -549,7 +590,7 @@ class Reads:
         ]
 
     def _measure(self, asked: PendingQuery, copy: Copy) -> None:
-        """Learn from the time that the results have taken."""
+        """Use the transfer time to adjust the page size and the future choice of sources."""
         if asked.download is not None:
             asked.download.finish(copy.member, len(copy.results))
         if asked.page is not None:
@@ -557,7 +598,7 @@ class Reads:
             self._page_size.arrived(asked.page, len(copy.results), took_ms)
 
     def _share_out(self, asked: PendingQuery, results: tuple[Result, ...]) -> None:
-        """Give each group its results, and queue the deferred reads again."""
+        """Give each group its results. Requeue the reads that the members have postponed."""
         is_cut = type(results[-1]) is Deferred
         results = tuple(map(results.__getitem__, asked.order))
         end = 0
@@ -580,7 +621,7 @@ class Reads:
         self.counts[outcome] += len(asked.groups) - len(deferred)
 
     def _remember(self, asked: PendingQuery) -> None:
-        """Remember a settled query for a while, so that late lies are detected."""
+        """Keep an answered query for a while, to detect lies in replies that arrive later."""
         self._settled[asked.request] = asked
         if len(self._settled) > SETTLED_MAX:
             self._settled.popitem(last=False)
@@ -605,7 +646,10 @@ class Reads:
 
 
 def _may_be_page(reply: QueryReply) -> bool:
-    """False if the reply is a failure. Failures are small, so honest members never hash them."""
+    """False if the reply holds an error instead of a page.
+
+    Errors are small, so an honest member never replaces an error with a hash.
+    """
     if reply.is_hash_only or len(reply.results) > SMALL_RESULTS_BYTES:
         return True
     return [type(result) for result in results_of(reply.results) or ()] == [PageResponse]
@@ -614,7 +658,8 @@ def _may_be_page(reply: QueryReply) -> bool:
 def _aged(result: Result, age_s: int) -> Result:
     """Subtract the age of the last log entry from a lease's remaining time.
 
-    Members report that time as of their last entry, because their replies must be equal.
+    Members compute the remaining time from the timestamp of their last entry. If they used their
+    own clocks, their replies would not match.
     """
     if type(result) is LeaseTimeToLiveResponse and result.ttl > 0:
         return replace(result, ttl=max(1, result.ttl - age_s))
@@ -622,7 +667,10 @@ def _aged(result: Result, age_s: int) -> Result:
 
 
 def _is_multiplied(results: Sequence[Result], size_bytes: int, order: Sequence[int]) -> bool:
-    """True if the copies of results, which have `size_bytes` together, would be too large."""
+    """True if duplicating the results for identical reads would exceed `COPIES_BYTES_MAX`.
+
+    `size_bytes` is the total size of `results` without duplicates.
+    """
     if size_bytes * (len(order) - len(results)) <= COPIES_BYTES_MAX:
         return False
     sizes = [len(msgspec.msgpack.encode(result)) for result in results]

@@ -1,35 +1,42 @@
-"""Checks replies, and accepts an answer once f+1 replicas have signed the same one.
+"""Checks the members' replies, and accepts an answer when f+1 members have signed it.
 
-At most f of the replicas lie, so among f+1 that agree at least one is honest, and an
-honest replica answers only after the request's log entry is final. A reply from the primary alone
-is not enough, and neither is a majority of the replies so far. Replies with invalid signatures are
-ignored. Up to d members (`refusals_max`) may refuse a request that the others execute.
+At most f members lie. If f+1 members agree, at least one of them is honest. An honest member
+answers only after the request's log entry can no longer be undone. The primary's reply alone is not
+enough, and neither is a majority of the replies received so far. Replies with invalid signatures
+are ignored.
+
+A second limit, d (`refusals_max`), applies to refusals. Up to d members may refuse a request even
+though the rest of the cluster executes it.
 
 Each version of the cluster's membership is an *epoch*, and is described by a signed *record*.
 
-The newest verified record alone decides whose signatures count and how many are needed. The epoch
-that a message names only says how to check its signature. Otherwise a sender could choose an old
-record with fewer members, or one whose keys were stolen later.
+Only the newest verified record determines who may sign, and how many signatures are needed. Each
+message also names an epoch, but that epoch is used only to verify the message's signature.
+Otherwise an attacker could name an old epoch that had fewer members, or whose signing keys have
+since been stolen.
 
-    reply   signed; one vote per member for (index, revision, results). `epoch` and `view`
-            take no part in matching: all epochs share one history, and the view is a hint.
-    lie     a signed reply that contradicts the accepted answer, whenever it arrives, or
-            another signed reply of the same member. See `contradict`.
-    busy    signed; says nothing about the request's outcome.
-    rejected
-            signed; one is not enough. The request is given up when d+1 give the same
-            reason, so that an honest one is among them, or when a quorum rejects it.
-            Without signatures, an attacker between client and replicas could end requests.
+A member can answer a request (an *envelope*) with one of three signed messages:
 
-Under Crash trust nobody lies: one reply counts, if it comes with the certificate by which a
-majority holds its entry (`Committed`).
+    - `Reply` is a *vote* for one combination of index, revision and results. Its epoch is not
+      compared, because all epochs share one log. Its view is only a hint, and is not compared
+      either.
+    - `BusyReply` says nothing about the request's outcome.
+    - `Rejected` refuses the request. The client gives up when d+1 members give the same reason,
+      because one of them must be honest. It also gives up when a quorum rejects the request for any
+      reasons. Rejections are signed so that an attacker on the network cannot make requests fail.
 
-An honest replica may sign two different answers to one request, one after the other: when a
-repeated envelope's results are no longer kept, or when an envelope is refused because its
-session is gone. So members may have a few votes each (every
-content still needs f+1 members), and not every difference is a lie.
+    A reply is a *lie* if it contradicts the accepted answer or another reply from the same member.
+    This includes replies that arrive after the answer was accepted. See `contradict`.
 
-Pure: no clock, no randomness, no I/O.
+A cluster with *Crash trust* assumes that no member lies, so one reply is enough. That reply must
+come with a certificate (`Committed`), which proves that a majority has stored the log entry.
+
+Not every difference is a lie. If an envelope is sent twice, an honest member may answer differently
+the second time. It may have discarded the results by then, or the client's session may have ended.
+Each member may therefore vote for a few different answers. An answer still needs the votes of f+1
+different members.
+
+This module uses no clock, no randomness and no I/O.
 """
 
 from __future__ import annotations
@@ -66,7 +73,7 @@ ReplicaMessage = Reply | Committed | QueryReply | BusyReply | Rejected
 """What a replica sends to a client."""
 
 Content = tuple[int, int, bytes]
-"""What must match: index, revision, results."""
+"""The parts on which replies must agree: (index, revision, results)."""
 
 RefusedReason = Literal[
     "not-a-member",
@@ -82,7 +89,7 @@ _T = TypeVar("_T")
 _ANSWERS: Final = (Reply, Committed)
 VOTES_PER_MEMBER_MAX: Final = 4
 MIXED: Final = "mixed"
-"""The reason given for a rejection if no d+1 members agree on one."""
+"""The reason of a `Rejection` if fewer than d+1 members gave the same reason."""
 
 
 class Answer(Struct, frozen=True):
@@ -95,7 +102,7 @@ class Answer(Struct, frozen=True):
 
 
 class Rejection(Struct, frozen=True):
-    """The request will not be answered; `reason` is MIXED when members gave different ones."""
+    """A request was rejected. `reason` is `MIXED` if the members did not agree on a reason."""
 
     reason: str
     message: str
@@ -126,7 +133,10 @@ class Lie(Struct, frozen=True):
 
 
 class Finding(Struct, frozen=True):
-    """A message's effect besides a vote: why it was dropped, or the lies that it proved."""
+    """The result of checking a message.
+
+    `refused` says why the message was dropped, if it was. `lies` holds any newly proven lies.
+    """
 
     refused: RefusedReason | None = None
     lies: tuple[Lie, ...] = ()
@@ -136,11 +146,12 @@ NOTHING: Final = Finding()
 
 
 class ReplyChecker:
-    """Knows the epoch records that were verified, and checks what their members sign.
+    """Holds the verified epoch records, and uses them to check the members' signatures.
 
-    `peers` are the members of the records that the client has used, in the order in which it met
-    them. A member's position in it is its number. `members`, `f`, `quorum` and `needed` come from
-    the newest record. A request through the log needs `needed` equal replies.
+    `peers` lists all members that the client has known, including former members. New members are
+    appended, and a member's *number* is its position in this list. `members`, `f`, `quorum` and
+    `needed` come from the newest record. `needed` is the number of equal replies required for a
+    request that goes through the log.
     """
 
     def __init__(self, genesis: EpochRecord, verifier: Verifier) -> None:
@@ -160,7 +171,7 @@ class ReplyChecker:
         self.f = liars(members, record.trust)
         self.faulty_max = faulty_max(members, record.trust)
         self.refusals_max = self.faulty_max if self.f else 0
-        """How many members may refuse a request that others execute: liars, or an isolated zone."""
+        """The limit d. A refusing member may be lying, or may be in a zone that is cut off."""
         self.quorum = quorum(members, record.trust)
         self.wants_proof = record.trust == "Crash"
         self.needed = self.f + 1
@@ -183,7 +194,7 @@ class ReplyChecker:
 
     @property
     def current(self) -> tuple[int, ...]:
-        """The numbers of the newest record's members, in its order."""
+        """The numbers of the current members, in the order in which the record lists them."""
         return self._current
 
     @property
@@ -203,16 +214,19 @@ class ReplyChecker:
 
     @property
     def claimants(self) -> set[int | None]:
-        """The members that have named an unknown epoch. None stands for any other source."""
+        """The members that have reported an unknown epoch.
+
+        The set contains None if such a report did not come from a particular member.
+        """
         return {member for member, epoch in self._epoch_claims.items() if epoch > self.epoch}
 
     def heard_of(self, epoch: int, member: int | None) -> None:
-        """Note that a member has named an epoch, which may not exist."""
+        """Note that a member has reported an epoch. The report may be a lie."""
         self._epoch_claims[member] = max(self._epoch_claims.get(member, 0), epoch)
         self._epoch_claim_max = max(self._epoch_claim_max, epoch)
 
     def learn(self, certified: Iterable[CertifiedRecord]) -> str | None:
-        """Add later epoch records. Returns why one is invalid, or None."""
+        """Add later epoch records. Returns an error message if a record is invalid, else None."""
         before = self.records.current.epoch
         fault = self.records.extend(certified)
         if self.epoch > before:
@@ -220,13 +234,13 @@ class ReplyChecker:
         return fault
 
     def counted(self, by_member: dict[int, _T]) -> dict[int, _T]:
-        """Leave out the entries of members that have been removed since they sent them."""
+        """Return only the items of `by_member` that belong to current members."""
         if by_member.keys() <= self.members:
             return by_member
         return {member: value for member, value in by_member.items() if member in self.members}
 
     def may_be_faulty(self, members: set[int]) -> bool:
-        """True if these members are so few that they may all have failed."""
+        """True if the cluster could tolerate the failure of all these members."""
         return len(members) <= len(self._current) - self.quorum
 
     def refuse(
@@ -234,8 +248,9 @@ class ReplyChecker:
     ) -> RefusedReason | None:
         """Why this message is not a valid answer from the member, or None if it is valid.
 
-        `envelope_sig` is the request's signature. A refusal is bound to it. `hashed` is the
-        `results_hash` of a QueryReply, if the caller has computed it.
+        `envelope_sig` is the client's signature on the request. It is part of the bytes that a
+        member signs in a refusal. `hashed` is the `results_hash` of a `QueryReply`, if the caller
+        has already computed that hash.
         """
         record = self.records.record(message.epoch)
         if record is None:
@@ -247,8 +262,8 @@ class ReplyChecker:
             return "not-a-member"
         identity = self.peers[member].identity
         members = record.members
-        # Votes are counted per connection. A liar that relayed another member's reply would
-        # otherwise make one signature count twice.
+        # The signer must be the member on this connection. Votes are counted per connection, so a
+        # liar could otherwise forward another member's reply and have it counted twice.
         if message.member >= len(members) or members[message.member].identity != identity:
             return "another-member"
         scope = self._scope(record)
@@ -264,22 +279,26 @@ class ReplyChecker:
             case Page():
                 signed_bytes = page_signing_bytes(scope, message)
             case BusyReply() | Rejected():
-                # Bound to our signature: a liar could send honest members a copy of the envelope
-                # with a broken one, and show us their rejections.
+                # A refusal must cover our own signature. Otherwise a liar could send honest members
+                # a copy of our envelope with a damaged signature, and then forward their rejections
+                # to us.
                 signed_bytes = refusal_signing_bytes(scope, message, envelope_sig)
         if signed_bytes is None or not self._verifier.verify(identity, signed_bytes, message.sig):
             return "signature"
         return None
 
     def _scope(self, record: EpochRecord) -> Scope:
-        """The scope of a record's signatures. It is cached, because it takes two hashes."""
+        """Return the `Scope`, which ties a signature to this cluster and this record.
+
+        The scope is cached to avoid computing two hashes for every message.
+        """
         scope = self._scopes.get(record.epoch)
         if scope is None:
             scope = self._scopes[record.epoch] = scope_of(self.records.genesis, record)
         return scope
 
     def is_proven(self, committed: Committed) -> bool:
-        """True when a quorum has signed for the entry of this reply."""
+        """True if the reply's certificate shows that a quorum has stored the log entry."""
         record = self.records.record(committed.epoch)
         if record is None:
             return False
@@ -305,7 +324,7 @@ def contradict(first: Reply, second: Reply) -> bool:
 
     An envelope is executed only once, but honest answers can still differ:
 
-    - A copy of the envelope can be refused at another index than the one where it was executed.
+    - The envelope can appear in the log twice. One copy may be executed, and the other refused.
     - A member may no longer keep some or all of the results.
     - A user's state machine may not be deterministic. Its results may then differ, and so may its
       error messages. For that reason only the code of a failure is compared.
@@ -364,7 +383,7 @@ class Collector:
         """Handle a message from `member`. Invalid messages change nothing."""
         if not 0 <= member < self._checker.n:
             return Finding(refused="not-a-member")
-        # A signed reply to an earlier request could be replayed otherwise.
+        # Without this check, an attacker could replay a signed reply to an earlier request.
         if message.request != self.request:
             return Finding(refused="another-request")
         if isinstance(message, _ANSWERS):
@@ -390,7 +409,10 @@ class Collector:
 
     @property
     def rejection(self) -> Rejection | None:
-        """Why the request is given up: d+1 members with one reason, or a quorum with any."""
+        """The cluster's rejection of the request, or None if too few members have rejected it.
+
+        It takes either d+1 members that give the same reason, or a quorum of members.
+        """
         if self.answer is not None or not self._rejected:
             return None
         self._rejected = self._checker.counted(self._rejected)
@@ -407,8 +429,9 @@ class Collector:
 
     @property
     def busy_ms(self) -> int | None:
-        """How long to back off when d+1 members are busy: the (d+1)-th longest time they ask."""
-        # At least one honest member asked for this long, so liars cannot stretch the pause.
+        """How long to wait before a retry, or None if fewer than d+1 members are busy."""
+        # Take the (d+1)-th longest of the requested pauses. An honest member has asked for at least
+        # this much time, so liars cannot stretch the pause.
         asked_ms = self._checker.counted(self._busy).values()
         return agreed_highest(asked_ms, self._checker.refusals_max, None)
 
@@ -427,14 +450,15 @@ class Collector:
         self._busy.clear()
 
     def _add_answer(self, member: int, message: Reply | Committed) -> Finding:
-        """Count a reply. Crash trust requires a certificate with it, and Byzantine trust none."""
+        """Count a reply. It must be a `Committed` under Crash trust, and a `Reply` otherwise."""
         # Under Crash trust one reply decides, so it must show that a majority holds the entry.
         if isinstance(message, Reply) == self._checker.wants_proof:
             return Finding(refused="unproven")
         if isinstance(message, Reply):
             return self._add_reply(member, message)
         if self.answer is None and not self._checker.is_proven(message):
-            # `refuse` notes an unknown epoch. Its replies count once the record is fetched.
+            # The proof may have failed because the epoch is unknown. In that case, `_refuse` notes
+            # the epoch, so that the client fetches the missing record.
             return Finding(refused=self._refuse(member, message) or "unproven")
         return self._add_reply(member, message.reply)
 
@@ -447,9 +471,10 @@ class Collector:
             self.heard.add(member)
             return NOTHING
         own = self._votes.get(member, [])
-        # A repeated reply may be the only sign of a new epoch. `refuse` notes that.
+        # Skip the checks for a repeated reply, but only if its epoch is known. A newer epoch must
+        # reach `_refuse`, because the client may not hear of that epoch in any other way.
         if reply.epoch <= self._checker.epoch and any(content_of(vote) == content for vote in own):
-            # a record with fewer members may have arrived since
+            # Count again: the cluster may have shrunk, so that fewer votes are needed now.
             return self._decide(reply) if self.answer is None else NOTHING
         if (reason := self._refuse(member, reply)) is not None:
             return Finding(refused=reason)
@@ -460,7 +485,7 @@ class Collector:
                 return Finding(lies=(self._convict(member, (vote, reply), ()),))
         self._busy.pop(member, None)
         self._rejected.pop(member, None)
-        # Only the newest few, so that a liar cannot fill our memory with replies.
+        # Keep only the newest few votes, so that a liar cannot fill our memory with replies.
         self._votes[member] = [*own[1 - VOTES_PER_MEMBER_MAX :], reply]
         return self._decide(reply) if self.answer is None else self._compare([member])
 
@@ -499,20 +524,21 @@ class Collector:
 
 
 def most_common(texts: Iterable[str]) -> str:
-    """The text that occurs most often, or the first of several."""
+    """Return the most frequent text. In a tie, return the text that came first."""
     return Counter(texts).most_common(1)[0][0]
 
 
 def message_for(reason: str, rejections: Iterable[Rejected]) -> str:
-    """How most members word this reason. In a tie, it may be a liar's text."""
+    """Return the most common error message for this reason. In a tie, a liar's text may win."""
     messages = (rejected.message for rejected in rejections if rejected.reason == reason)
     return plain(most_common(messages), length_max=500)
 
 
 class SettledRequests:
-    """The collectors of settled requests, kept for a while so that late lies are detected.
+    """Keeps the collectors of finished requests for a while, to detect lies in late replies.
 
-    Bounded by requests and by the bytes of the replies that were held when one was added.
+    Both the number of collectors and their total size are limited. A collector's size is measured
+    only once, when the collector is added.
     """
 
     def __init__(self, requests_max: int = 256, bytes_max: int = 8 * 1024 * 1024) -> None:
@@ -522,12 +548,12 @@ class SettledRequests:
         self._bytes = 0
 
     def get(self, request: bytes) -> Collector | None:
-        """The collector of a request that was settled recently."""
+        """Return the collector of a recently finished request, or None."""
         entry = self._collectors.get(request)
         return entry[0] if entry is not None else None
 
     def add(self, collector: Collector) -> None:
-        """Keep a settled request's collector, and forget the oldest beyond the bounds."""
+        """Keep a finished request's collector. If a limit is exceeded, drop the oldest ones."""
         replies = collector.answer.replies if collector.answer is not None else ()
         size_bytes = sum(256 + len(reply.results) for reply in replies)
         self._collectors[collector.request] = (collector, size_bytes)

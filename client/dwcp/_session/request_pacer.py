@@ -1,24 +1,27 @@
 """Decides when to send waiting operations, so that many of them share one request.
 
-A request costs the replicas almost the same with one operation as with a thousand, so a client does
-best when all its callers share one. Callers in a loop come back together: a caller that got an
-answer usually asks again within a moment. After an answer to N callers the next request therefore
-waits for N operations, as long as they keep coming. A single caller never waits, because its next
-operation is the one that is awaited.
+A request with a thousand operations costs the replicas little more than a request with one
+operation. A client should therefore put the operations of all its callers into the same request.
 
-If most callers are reading, those that have written return later, after some reads of their own. A
-log entry costs several times as much as a query, so they are awaited for up to a round trip.
+Most callers run in a loop, and make their next call right after they get an answer. After answering
+N callers, the client therefore waits for N new calls before it sends the next request. It stops
+waiting if no call arrives for a moment. With a single caller, N is 1, so there is no delay.
 
-While a request is in flight, operations queue up for the next one, which is sent when the answer
-arrives. It is sent earlier in two cases. If the members are far away, several requests are in
-flight at a time, a quarter of the round trip apart. And a request that takes three times as long as
-usual no longer blocks the next one.
+If most callers are reading, a caller that has just written will probably do some reads before it
+writes again. The client then waits longer for further writes, up to one round trip. This pays off
+because a write request costs several times as much as a read request.
 
-A call may say that it can wait, as a gateway's lease renewals do. It then leaves with the next call
-that is due, or with a full request.
+While a request is in flight, new operations are queued. Normally they are sent when that request is
+answered. They are sent earlier in two cases:
 
-Very many callers are split over a few requests. The client then prepares one request while the
-replicas work on another, instead of both waiting for each other.
+- The replicas are far away. The client then starts a request every quarter of a round trip.
+- The request in flight has already taken three times as long as usual.
+
+A caller can mark its call as not urgent. The gateway does this for lease renewals. Such a call is
+sent together with the next call that is due, or when enough calls are waiting to fill a request.
+
+If there are very many callers, their operations are split over a few requests. The client can then
+prepare one request while the replicas work on another.
 
 This module does no I/O and reads no clock. session.py and reads.py supply the time.
 """
@@ -29,31 +32,38 @@ import math
 from typing import Final
 
 NEWEST_SHARE: Final = 8
-"""The newest sample has a weight of 1/8, as in TCP's round-trip estimate (RFC 6298)."""
+"""The newest round trip has a weight of 1/8 in the moving average, as in TCP (RFC 6298)."""
 PAUSE_SHARE: Final = 8
 PAUSE_MS_MAX: Final = 10
-"""Stop waiting for callers if none has returned for an eighth of the round trip, or for this long,
-whichever is shorter."""
+"""The client stops waiting for more calls after a pause in which no call arrives.
+
+That pause is the usual round trip divided by `PAUSE_SHARE`, but at most `PAUSE_MS_MAX`.
+"""
 READING_MS_MAX: Final = 20
 """The longest wait for callers that read between their writes."""
 APART_SHARE: Final = 4
 FAR_MS: Final = 50
-"""A leader counts as far away if its fastest answer took longer than this. Load also delays
-answers, but rarely the fastest one."""
+"""The leader is considered far away if even its fastest answer took longer than this.
+
+The fastest answer is a good measure of distance, because it is rarely affected by load.
+"""
 LATE: Final = 3
-"""A request that takes this many times as long as usual no longer blocks the next one."""
+"""A request stops holding back the next request after this multiple of the usual round trip."""
 FULL_ENVELOPE: Final = 320
 FULL_QUERY: Final = 96
-"""With this many callers, a request's overhead is small beside the cost of its operations."""
+"""The number of calls that fill a write request (an envelope) or a read request (a query).
+
+With that many calls, a request's overhead is small compared with the cost of its operations.
+"""
 OVERLAP_MAX: Final = 3
 """A full request is sent at once while fewer than this many requests are in flight."""
 
 
 class RequestPacer:
-    """Paces the requests of one kind. Times are milliseconds of the caller's clock.
+    """Paces the requests of one kind, such as writes. All times are in milliseconds.
 
-    A request in flight delays the next one by at least `apart_ms`. 0 turns pacing off. A request of
-    `full` callers waits for no further ones.
+    With a nearby leader, an unanswered request holds back the next request for at least `apart_ms`.
+    An `apart_ms` of 0 turns pacing off. `full` is the number of calls that fill a request.
     """
 
     def __init__(self, apart_ms: int, full: int) -> None:
@@ -81,7 +91,10 @@ class RequestPacer:
         self._expected = 0
 
     def answered(self, callers: int, waiting: int, took_ms: int, now_ms: int) -> None:
-        """A request of this many callers was answered. Expect them, plus those already waiting."""
+        """Note that a request was answered, and expect each of its callers to call again.
+
+        `waiting` is the number of calls that are already queued.
+        """
         self._usual_ms += (took_ms - self._usual_ms) / NEWEST_SHARE
         self._quickest_ms = min(self._quickest_ms, took_ms)
         self._expected = max(self._expected, waiting) + callers
@@ -93,13 +106,16 @@ class RequestPacer:
             self._until_ms = now_ms + min(READING_MS_MAX, round(self._usual_ms))
 
     def note_waiting(self, waiting: int, now_ms: int) -> None:
-        """Note whether more operations wait than when this was last called."""
+        """Note the number of queued calls. If it has grown, wait a little longer for more."""
         if waiting > self._seen:
             self._extend_wait(now_ms)
         self._seen = waiting
 
     def due_ms(self, waiting: float, out: int, earliest_ms: int = 0) -> int:
-        """When to send `waiting` operations while `out` requests are in flight."""
+        """Return the time at which to send the next request.
+
+        `waiting` is the number of queued calls, and `out` is the number of requests in flight.
+        """
         if not self._apart_ms or (waiting >= self._full and out < OVERLAP_MAX):
             return 0
         gathered_ms = 0 if waiting >= self._expected else self._until_ms

@@ -1,8 +1,11 @@
-"""Decides which requests go to all members at once, and not only to the leader.
+"""Decides which of a client's requests go to all members, instead of only to the leader.
 
-Backups can only judge the leader by requests that they have seen. So a sample of the requests goes
-to all members. A lying leader could serve those quickly, and delay or ignore the rest. If the rest
-takes much longer than the sample, all requests go to all members for a while.
+The other members can tell that the leader is slow only if they have seen a request themselves. The
+client therefore sends an occasional request, called a *sample*, to all members.
+
+A malicious leader could serve the samples quickly, and delay or ignore all other requests. To
+detect this, the client compares the latencies. If the other requests take much longer than the
+samples, the client sends every request to all members for a while.
 
 This module reads no clock. Times are in milliseconds.
 """
@@ -14,17 +17,23 @@ from typing import Final
 from dwcp.wire.envelope import SAMPLE_EVERY_MIN, SAMPLE_MS
 
 SAMPLE_BYTES_MAX: Final = 64 * 1024
-"""Larger requests are too expensive as a sample, and their times are not comparable."""
+"""The size limit for a sample.
+
+A larger request is expensive to send to all members, and its latency is not typical.
+"""
 FACTOR: Final = 1.5
 SLACK_MS: Final = 2
-"""A request may take FACTOR times as long as the sample, plus SLACK_MS. Any more is lost time."""
+"""A request is allowed `FACTOR` times the latency of the last sample, plus `SLACK_MS`.
+
+Any time beyond that is counted as *lost*.
+"""
 LOST_MS_MAX: Final = 750
-"""How much time a client loses, compared with the sample, before it sends everything to all."""
+"""When the total lost time exceeds this limit, the client sends every request to all members."""
 DISTRUST_MS: Final = 10_000
 
 
 class RequestSampler:
-    """Compares the latency of requests that went to all members with that of the others."""
+    """Chooses the samples, and compares their latency with the latency of other requests."""
 
     def __init__(self) -> None:
         self._sample_ms = 0
@@ -44,16 +53,17 @@ class RequestSampler:
         return now_ms < self._distrust_until_ms
 
     def broadcast_answered(self, took_ms: int) -> None:
-        """A request that went to all members was answered."""
+        """Note the latency of a request that was sent to all members."""
         self._sample_ms = took_ms
 
     def leader_only_answered(self, took_ms: int, now_ms: int) -> None:
-        """A request that first went only to the leader was answered."""
-        span_ms = min(took_ms, now_ms - self._answered_ms)  # requests overlap
+        """Note the latency of a request that was initially sent only to the leader."""
+        # Requests can overlap, so count only the time since the previous answer.
+        span_ms = min(took_ms, now_ms - self._answered_ms)
         self._answered_ms = now_ms
         self._waited_ms += span_ms
         allowed_ms = FACTOR * self._sample_ms + SLACK_MS
-        # The share is negative for a quick answer, which makes up for earlier slow answers.
+        # For a quick answer, `lost_share` is negative. Quick answers thus reduce the lost time.
         lost_share = max(-1.0, 1 - allowed_ms / max(took_ms, 1))
         self._lost_ms = max(0.0, self._lost_ms + span_ms * lost_share)
         if self._lost_ms > LOST_MS_MAX:

@@ -1,11 +1,12 @@
-"""Limits the work that a client has in flight, by how long answers take (docs/design/limits.md).
+"""Limits how many bytes of requests a client has in flight. This limit is the *window*.
 
-A signed request cannot be taken back, and nothing overtakes it. So a backlog must stay in the
-client, where it can be dropped. The members get only as much as they execute in a short time.
+After a request is sent, the client cannot cancel it, and later requests have to wait behind it. A
+backlog should therefore stay in the client, where calls can still be dropped. The members get only
+as much work as they can execute in a short time (docs/design/limits.md).
 
-The rule is that of FAST TCP (Wei, Jin, Low and Hegde 2006): scale what was in flight by the ratio
-of the allowed time to the measured one, and add a constant. The constant makes clients that
-compete end up with equal windows.
+After each answer, the window is adjusted as in FAST TCP (Wei, Jin, Low and Hegde 2006). The new
+size is `bytes in flight * allowed latency / measured latency`, plus a constant. Because of the
+constant, competing clients end up with equal windows.
 
 This module does no I/O and reads no clock. Each `OperationQueue` has one window.
 """
@@ -16,32 +17,41 @@ from typing import Final
 
 BYTES_MIN: Final = 4096
 INITIAL_BYTES: Final = 64 * 1024
-"""A client's first burst must not hold up others. A full window grows with each quick answer."""
+"""The window starts small, so that a client's first burst does not delay other clients.
+
+While the window is fully used, it grows with each quick answer.
+"""
 QUEUED_MS: Final = 250
-"""An answer may take this much longer than twice the quickest one."""
+"""The allowed latency is twice the lowest latency seen, plus this much time for queueing."""
 QUICKEST_MS_MAX: Final = 500
-"""Caps the quickest time, because a client that starts during an overload sees no quick answer."""
+"""An upper bound for the lowest latency.
+
+A client that starts during an overload sees only slow answers, and must not take them as normal.
+"""
 NEWEST_SHARE: Final = 4
 """The newest answer has a weight of 1/4 in the moving average `usual_ms`."""
 LARGE_BYTES: Final = 256 * 1024
 LARGE_IN_FLIGHT: Final = 4
 """This many requests may be in flight even if large values have filled the window.
 
-Otherwise the links would be idle while the members vote. An answer takes three exchanges among the
-members, so a fourth value must be on its way.
+Otherwise the network would be idle while the members vote on a large value. Voting takes three
+rounds of messages. With one request in each round, a fourth request keeps the network busy.
 """
 
 
 class SendWindow:
-    """The requests in flight, each under the ticket of its first call."""
+    """The window's size and the requests in flight.
+
+    A request can contain several calls. It is identified by the number (ticket) of its first call.
+    """
 
     def __init__(self) -> None:
         self.size_bytes: float = INITIAL_BYTES
         self.usual_ms = 0.0
         self.served_ms = 0.0
-        """A clock that runs only while the members answer, and so stops for a leader change."""
+        """A clock that runs only while the members are answering. It stops during an election."""
         self.sent: dict[int, tuple[int, int, int]] = {}
-        """For each request: its size, the bytes in flight including it, and when it was sent."""
+        """Maps each request to (size, total bytes in flight after sending, time of sending)."""
         self._used_bytes = 0
         self._answered_ms = 0
         self._quickest_ms = QUICKEST_MS_MAX
@@ -54,16 +64,17 @@ class SendWindow:
             left = max(left, BYTES_MIN)  # enough for one more call, and not for a batch
         if left < BYTES_MIN:
             return 0
-        # A request gets half of the window, so that the client and the members work in parallel.
+        # One request gets at most half of the window. The client can then prepare a second request
+        # while the members work on the first.
         return min(left, max(self.size_bytes / 2, BYTES_MIN))
 
     def add(self, ticket: int, size_bytes: int, now_ms: int) -> None:
-        """A request has left."""
+        """Note that a request was sent."""
         self._used_bytes += size_bytes
         self.sent[ticket] = size_bytes, self._used_bytes, now_ms
 
     def remove(self, ticket: int, answered_ms: int | None = None) -> None:
-        """Remove a request and adapt the window. `answered_ms` is None if it got no answer."""
+        """Remove a request and adapt the window. `answered_ms` is None if no answer came."""
         size_bytes, used_bytes, sent_ms = self.sent.pop(ticket)
         self._used_bytes -= size_bytes
         if answered_ms is None:
@@ -72,7 +83,8 @@ class SendWindow:
         self.served_ms += min(answered_ms - self._answered_ms, took_ms, 2 * self.usual_ms)
         self.usual_ms += (took_ms - self.usual_ms) / NEWEST_SHARE
         self._answered_ms = answered_ms
-        # If even a small window is slow, a disk or a link may have become slower for good.
+        # If answers are slow even with a small window, a disk or a link may have become permanently
+        # slower. In that case, let the lowest latency rise gradually.
         forgotten_ms = 1 if self.size_bytes < 4 * BYTES_MIN else 0
         self._quickest_ms = min(self._quickest_ms + forgotten_ms, took_ms, QUICKEST_MS_MAX)
         ratio = (2 * self._quickest_ms + QUEUED_MS) / took_ms

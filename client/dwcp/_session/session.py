@@ -1,50 +1,68 @@
 """Turns a client's operations into signed requests, and the replies into verified answers.
 
-Each call gets a *ticket*, a number under which its outcome is reported. Its operations form a
-*group*, and several groups are *folded* into one signed request, an *envelope*. Up to f members may
-lie, and up to d may refuse a request that the others execute (`ReplyChecker.refusals_max`).
+Each call gets a number, its *ticket*, under which the outcome is reported. The call's operations
+form a *group*. Several groups are combined (*folded*) into one signed request, an *envelope*.
+
+Up to f members may lie. Up to d members may refuse a request even though the rest of the cluster
+executes it (`ReplyChecker.refusals_max`). The current members are listed in a signed *record*, and
+each new record starts a new *epoch*.
 
     submit ──> waiting ──fold──> in flight ──f+1 matching──> Answered
                   │                  ├──d+1 rejected, never executed──> Declined
                   │                  └──d+1 rejected otherwise──> Unknown, session given up
                   └──cancel──> gone, never sent
 
-An envelope is (session, sequence, acked, operations), signed once. It is repeated byte for byte
-until its outcome is known, so that replicas execute it at most once. `acked` is the sequence number
-up to which every outcome is known. An operation moves to another envelope in only three cases: the
-replicas deferred it, its session was evicted before it ran, or it is a read whose answer was lost.
+Besides the operations, an envelope contains a session number, a sequence number and `acked`.
+`acked` is the sequence number up to which the client knows every outcome. A retry sends exactly the
+same bytes, so the replicas recognize the envelope and execute it at most once. An operation moves
+to a new envelope in only three cases:
 
-An operation leaves at once when no envelope is out. While one is, operations gather and share the
-next envelope and its signature (request_pacer.py); send_window.py limits how many. Envelopes of
-one session may be executed in any order: a caller that needs one operation after another waits for
-the first.
+- The replicas have postponed (deferred) the operation.
+- The replicas evicted the session before the operation ran.
+- The operation is a read, and its answer was lost.
 
-An envelope goes to the believed primary first; every replica answers the connection of the
-session. After a time-out or a refusal it goes to all, so that backups watch the primary. Some go
-to all at once, so that backups also notice a slow primary (request_sampler.py). The believed
-primary is that of the (f+1)-th highest view seen: at least one honest replica has reached it.
+If no envelope is in flight, an operation is normally sent at once. Otherwise operations are
+collected, so that they can share the next envelope and its signature (request_pacer.py).
+send_window.py limits how much is in flight. The envelopes of a session may be executed in any
+order. If the order of two operations matters, the caller must wait for the first to finish.
 
-A large envelope gets more time, and travels once on a connection. It is repeated only if the member
-refused it, if its reply was unusable, or if even the slowest link must have delivered it. A small
-envelope keeps its short time-out, so it overtakes large ones through the other members.
-Large results come from one member, and as hashes from the others (large_reply.py).
+At first, an envelope is sent only to the primary (the leader). Every replica still sends its reply
+directly to the client. After a timeout or a refusal, the envelope is sent to all members, so that
+the backups can notice if the primary ignores it. A few envelopes go to all members from the start,
+so that the backups can also notice a slow primary (request_sampler.py).
 
-A session is opened through the log when there is something to send. Opening is safe to repeat,
-because a nonce opens at most one session. The client replaces its session after a long idle time,
-or when the replicas reject it. It also does so if a lease renewal is stuck because one late answer
-keeps the window of sequence numbers (`Limits.window`) from moving.
+The client finds the primary from the views that the members report. It uses the (f+1)-th highest
+view, because at least one honest member has reached that view.
 
-A session belongs to one key. When that key ends, no member reports the outcomes of its envelopes
-any more. Their writes end as Unknown, because a copy with the next key could be executed too.
+A large envelope gets a longer timeout, and is normally sent to each member only once. A member gets
+a second copy after a refusal or an unusable reply. It also gets one when enough time has passed for
+even the slowest link. A small envelope keeps its short timeout. If it is stuck behind large
+envelopes on the link to the primary, its retry gets through via the other members.
 
-Once an answer proves that the cluster's history went back (history_guard.py), `poll` gives no
-output any more, not even that answer. The shell then fails all calls.
+Only one member sends large results in full. The other members send a hash (large_reply.py).
 
-This module does no I/O. Its caller, the *shell*, is `Driver` or the simulator, and supplies time
-and randomness. After any input the shell calls `open` if `wants_session` says so, and then `poll`.
+The client opens a session when it first has something to send. The request to open a session goes
+through the log. It is safe to repeat, because it carries a nonce, and each nonce opens at most one
+session. The client replaces its session in three cases:
 
-Reads may skip the log: `Reads` (reads.py) handles them, and returns those that need the log after
-all.
+- The session has been idle for a long time.
+- The replicas reject the session.
+- A lease renewal is waiting, but the session is blocked by a late answer. This can happen because
+  sequence numbers may be at most `Limits.window` ahead of `acked`.
+
+A session is tied to the client's signing key. After that key is rotated, the members no longer
+answer the session's envelopes. Writes in flight then get the outcome `Unknown`. Sending them again
+with the new key could execute them twice.
+
+An answer may prove that the cluster has lost writes (history_guard.py). `poll` then withholds that
+answer and all further output, and `Driver` ends all calls with an error.
+
+This module does no I/O. Its caller, the *shell*, does the I/O and supplies time and randomness. The
+shell is either `Driver` or the simulator. After any input, the shell calls `open` if
+`wants_session` returns True. It then calls `poll`.
+
+Most reads bypass the log, and are handled by `Reads` (reads.py). If that fails, `Reads` hands the
+read back to this module, which sends it in an envelope.
 """
 
 from __future__ import annotations
@@ -122,7 +140,8 @@ _Operations = tuple[Operation, ...] | tuple[msgspec.Raw, ...]
 class SessionCore:
     """The state of one client. It has one session at a time, and opens a new one when needed.
 
-    `seed` is 16 random bytes for the nonces of queries. Without it, all reads go through the log.
+    `seed` is 16 random bytes, from which `Reads` derives its nonces. Without a seed, all reads go
+    through the log.
     """
 
     def __init__(
@@ -162,14 +181,15 @@ class SessionCore:
         """The highest (epoch, view) that each member has reported."""
         self._stamps_ms: dict[int, int] = {}
 
-    # --- what the shell asks ---------------------------------------------------------------
+    # --- status -----------------------------------------------------------------------------
 
     @property
     def view(self) -> int:
-        """The current epoch's view, as the members' replies have named it."""
+        """The current view in the current epoch, according to the members' replies."""
         checker = self.checker
         seen = [self._views.get(member, (0, 1)) for member in checker.current]
-        # The (f+1)-th highest view: f liars could name any view to attract our requests.
+        # Take the (f+1)-th highest view. The f highest could come from liars that want to receive
+        # our requests.
         epoch, view = agreed_highest(seen, checker.f, (0, 1))
         return max(view, 1) if epoch == checker.records.current.epoch else 1
 
@@ -179,12 +199,15 @@ class SessionCore:
         return self.checker.current[self.checker.records.current.primary(self.view)]
 
     def learn(self, certified: Sequence[CertifiedRecord], now_ms: int) -> str | None:
-        """Follow epochs, or return why a record is invalid. Pending requests are resent to all."""
+        """Add new epoch records. Returns an error message if a record is invalid, else None.
+
+        If the epoch changes, all envelopes in flight are sent again to all members.
+        """
         before = self.checker.epoch
         for pending in self._in_flight.values():
             if (
                 pending.session and pending.groups[0].wants_receipt
-            ):  # the chain may now drop records
+            ):  # the receipt may need old records, which `checker.learn` can discard
                 pending.records |= {
                     known.record.epoch: known for known in self.checker.records.certified
                 }
@@ -196,9 +219,10 @@ class SessionCore:
 
     @property
     def stamp_ms(self) -> int:
-        """A recent agreed time: the (f+1)-th highest that members have named.
+        """A recent value of the cluster's shared clock.
 
-        An honest member has reached it, and f liars cannot hold it back.
+        This is the (f+1)-th highest time that the members have reported. With that choice, f liars
+        can make the value neither too high nor too low.
         """
         named = (self._stamps_ms.get(member, 0) for member in self.checker.current)
         return agreed_highest(named, self.checker.f, 0)
@@ -218,14 +242,14 @@ class SessionCore:
         """True if `open` must be called before queued operations can be sent."""
         return (
             bool(self._waiting.groups)
-            and bool(self._connected)  # members name the agreed time when they connect
+            and bool(self._connected)  # `open` needs the time, which members report on connecting
             and not self._usable(now_ms)
             and not any(pending.session == 0 for pending in self._in_flight.values())
             and (self._session.reopen_at_ms is None or now_ms >= self._session.reopen_at_ms)
         )
 
     def deadline_ms(self) -> int | None:
-        """The time at which the next `tick` matters."""
+        """The time at which `tick` must be called next."""
         times = [pending.due_ms for pending in self._in_flight.values()]
         if self._waiting.groups and self._connected and self._session.reopen_at_ms is not None:
             times.append(self._session.reopen_at_ms)
@@ -251,7 +275,7 @@ class SessionCore:
         return TicketProgress(sent=True, needed=needed)
 
     def tickets_of(self, request: bytes) -> list[int]:
-        """The tickets in the envelope with this digest, while it is in flight."""
+        """Return the tickets in an envelope in flight. `request` is the envelope's digest."""
         pending = self._in_flight.get(request)
         return [] if pending is None else [group.ticket for group in pending.groups]
 
@@ -268,7 +292,8 @@ class SessionCore:
         receipt: bool = False,
     ) -> int:
         """Queue operations for one envelope. Returns a ticket. Raises Busy, Refused, TypeError."""
-        # Refuse a transaction before encoding it, because encoding can be most of the work.
+        # For a transaction, check for overload first. Encoding can be most of the work, and would
+        # be wasted if the call is then refused.
         if operations and type(operations[0]) is TxnRequest:
             self.check_room(owner, now_ms)
         group = group_of(self._next_ticket, operations, timeout_ms)
@@ -291,7 +316,7 @@ class SessionCore:
         return withdrawn or self._waiting.withdraw(ticket)
 
     def heard_time(self, member: int, stamp_ms: int) -> None:
-        """A member has named a recent agreed time."""
+        """Note the value of the cluster's shared clock that a member has reported."""
         self._stamps_ms[member] = stamp_ms
 
     def open(self, nonce: bytes, now_ms: int) -> None:
@@ -301,7 +326,7 @@ class SessionCore:
         self._send_new(0, 0, 0, (OpenSession(nonce, self.stamp_ms),), (), now_ms)
 
     def close(self) -> None:
-        """Close the session at the replicas, if nothing is in flight; the answer is not awaited."""
+        """If the client is idle, ask the replicas to close the session. Don't wait for them."""
         session = self._session.number
         if session is None or not self.idle:
             return
@@ -312,7 +337,7 @@ class SessionCore:
         self._out.send.extend((member, envelope) for member in sorted(self._connected))
 
     def end_key(self, why: str) -> None:
-        """The members no longer accept the key. Give up its session and its envelopes."""
+        """Abandon the session and its envelopes, because the signing key is no longer valid."""
         self._session.give_up()
         for pending in self._in_flight.values():
             if pending.session:
@@ -321,14 +346,17 @@ class SessionCore:
         self._in_flight.clear()
 
     def use_key(self, signer: Signer) -> None:
-        """Continue with another key, after `end_key`."""
+        """Continue with a new signing key. Call `end_key` first."""
         assert self._session.number is None, "a session belongs to one key"
         self._signer = signer
         if self.reads is not None:
             self.reads.use_key(signer)
 
     def connected(self, member: int) -> None:
-        """A member has connected. Send it the broadcast requests, and those not yet sent."""
+        """Handle a new connection to a member.
+
+        Send the member all broadcast envelopes, and any envelopes that could not be sent so far.
+        """
         self._connected.add(member)
         if self.reads is not None:
             self.reads.connected(member)
@@ -337,7 +365,7 @@ class SessionCore:
                 self._send_to(pending, (member,))
 
     def disconnected(self, member: int, now_ms: int) -> None:
-        """A member has disconnected. Send the requests that went only to it to all others."""
+        """Handle a lost connection. Broadcast any envelope that was sent only to this member."""
         self._connected.discard(member)
         self.sources.now_ms = now_ms
         if self.reads is not None:
@@ -361,7 +389,7 @@ class SessionCore:
             self._resend(pending, now_ms)
 
     def received(self, member: int, message: ReplicaMessage | ReplyHash, now_ms: int) -> bool:
-        """Take a message from the connection to `member`. False if it needs no `poll`."""
+        """Handle a message from `member`. Returns True if the shell must call `poll`."""
         self.sources.now_ms = now_ms
         if isinstance(message, ReplyHash):
             self._take_large(member, message.reply.request, message, now_ms)
@@ -378,7 +406,8 @@ class SessionCore:
             if pending.large_reply is None:
                 source = self.sources.choose(self._connected | {member})
                 pending.large_reply = LargeReply(self.sources, source, pending.timeout_ms)
-            # If our request for the results was lost, the member would keep them forever.
+            # Ask for the results again, in case our first request was lost. Otherwise the member
+            # would keep the results forever.
             if isinstance(message, ReplyHash) and pending.large_reply.has_asked(member):
                 self._out.releases.append((member, ReleaseReply(request, is_wanted=True)))
             for signer, reply in pending.large_reply.add(member, message):
@@ -403,7 +432,8 @@ class SessionCore:
             self.refused["unknown-request"] += 1
             return False
         if pending is not None and (finding.refused or not isinstance(message, _CARRY_VIEW)):
-            pending.repeat_at_ms.pop(member, None)  # only another copy can bring an answer
+            # This member will not answer again unless we resend the envelope, so allow that.
+            pending.repeat_at_ms.pop(member, None)
         if finding.refused is not None:
             self.refused[finding.refused] += 1
             return False
@@ -422,7 +452,9 @@ class SessionCore:
         self._poll_reads(now_ms)
         self._fetch_large_replies()
         if self._is_blocked() and self._waiting.has_vital:
-            self._session.give_up()  # its envelopes stay in flight, and are repeated as before
+            # Switch to a new session, so that vital calls such as lease renewals can be sent. The
+            # old session's envelopes stay in flight, and are still retried.
+            self._session.give_up()
         waiting = self._waiting.groups
         self._pacer.note_waiting(len(waiting), now_ms)
         is_due = waiting and self._pacer.due_ms(*self._waiting.load) <= now_ms
@@ -437,7 +469,7 @@ class SessionCore:
             self.envelopes += 1
             self._pacer.sent(now_ms)
             self._send_new(session.number, sequence, session.acked, operations, groups, now_ms)
-        # a read that falls back to the log may be the first request that needs a session
+        # Check this last: `_poll_reads` may just have queued a read that needs a session.
         self._session_wanted_ms = now_ms if self.wants_session(now_ms) else None
         out, self._out = self._out, Output()
         return out
@@ -468,7 +500,7 @@ class SessionCore:
             self._out.lies.append(lie)
 
     def _queue(self, group: Group) -> None:
-        """Put reads into the next envelope."""
+        """Queue reads that have to go through the log."""
         try:
             self._waiting.add(group)
         except Busy as busy:
@@ -477,12 +509,13 @@ class SessionCore:
     # --- sending ---------------------------------------------------------------------------
 
     def _has_room(self) -> bool:
-        # Replicas keep only so many replies for each session, and refuse envelopes beyond.
+        # Replicas keep a limited number of unacknowledged replies for each session. They refuse any
+        # envelope that would exceed this limit.
         unacked = self._session.sequence - self._session.acked
         return self._waiting.may_send and unacked < self.limits.window
 
     def _is_blocked(self) -> bool:
-        """True if only a late answer, such as a large one, keeps the session from continuing."""
+        """True if the session cannot send more envelopes until an overdue answer arrives."""
         unacked = self._session.sequence - self._session.acked
         if unacked < self.limits.window or not self._waiting.may_send:
             return False
@@ -541,7 +574,8 @@ class SessionCore:
         self._pacer.note_leader(primary)
         may_lie = self.checker.records.genesis.trust != "Crash"
         wants_all = may_lie and self._sampler.should_broadcast(len(envelope.body), now_ms)
-        # A member answers an opening only on the connection that asked.
+        # A request to open a session (session 0) goes to all members. A member replies to such a
+        # request only if it got the request directly from the client.
         if session and primary in self._connected and not wants_all:
             pending.sent_first_to = primary
             pending.allow_for_transfer(now_ms)
@@ -564,7 +598,8 @@ class SessionCore:
             if self._now_ms >= pending.repeat_at_ms.get(member, 0):
                 self._out.send.append((member, pending.envelope))
                 if transfer_ms(pending.size_bytes) > self.limits.retry_ms:
-                    # It travels twice: to the leader, and from there to the other members.
+                    # Allow for two transfers: one to the leader, and one from the leader to the
+                    # other members.
                     pending.repeat_at_ms[member] = self._now_ms + 2 * transfer_ms(
                         pending.size_bytes
                     )
@@ -572,7 +607,7 @@ class SessionCore:
     # --- outcomes --------------------------------------------------------------------------
 
     def _settle_if_decided(self, pending: InFlight, now_ms: int) -> bool:
-        """Settle a request if its outcome is known. Returns True if it is."""
+        """Finish a request if its outcome is known. Returns True if the request was finished."""
         if (answer := pending.collector.answer) is not None:
             self._settle(pending, now_ms)
             results = results_of(answer.results)
@@ -596,7 +631,10 @@ class SessionCore:
         return True
 
     def _settle(self, pending: InFlight, now_ms: int) -> None:
-        """Complete a request: free its place, acknowledge it, and keep its collector."""
+        """Stop tracking a request whose outcome is known, and update the latency statistics.
+
+        The request's collector is kept for a while, to detect lies in late replies.
+        """
         del self._in_flight[pending.collector.request]
         if pending.large_reply is not None:
             release = ReleaseReply(pending.collector.request)
@@ -610,11 +648,14 @@ class SessionCore:
             callers = [group.due_ms for group in pending.groups].count(0)
             self._pacer.answered(callers, len(self._waiting.groups), took_ms, now_ms)
             self._pacer.note_readers(self.reads.callers if self.reads else 0, now_ms)
-            # A slow link is not the leader's fault. But the link is not slow if a large envelope is
-            # answered as soon as the backups have it.
+            # The sampler judges the leader by this latency, so leave out delays that a slow link
+            # may have caused. A small envelope is used only if no large envelope was ahead of it. A
+            # large envelope is used only if it was answered after exactly one retry. The link was
+            # then fast enough, but the leader did not act until the backups had the envelope too.
             is_small = pending.size_bytes <= SAMPLE_BYTES_MAX
             is_comparable = not pending.is_behind_bulk if is_small else pending.retries == 1
-            # Real overload is no reason to distrust the leader, and to send everything to all.
+            # If more than d members were busy, the cluster is really overloaded. That is not the
+            # leader's fault either.
             is_comparable &= len(pending.was_busy) <= self.checker.refusals_max
             if pending.sent_first_to is None:
                 self._sampler.broadcast_answered(took_ms)
@@ -624,9 +665,9 @@ class SessionCore:
         self._history.add(pending.collector)
         for other in self._in_flight.values():
             if not other.broadcast and other.sent_first_to != self.primary:
-                self._resend(other, now_ms)  # its leader was replaced
+                self._resend(other, now_ms)  # `other` was sent to a former leader
             elif other.sequence > pending.sequence:
-                other.allow_for_transfer(now_ms)  # it had to wait for this one
+                other.allow_for_transfer(now_ms)  # `other` was waiting behind `pending`
 
     def _opened(self, results: tuple[Result, ...] | None, now_ms: int) -> None:
         match results:
@@ -639,7 +680,10 @@ class SessionCore:
                 self._fail_waiting(Broken(f"opening a session was answered by {results!r:.200}"))
 
     def _open_failed(self, outcome: Declined, now_ms: int) -> None:
-        """Retry a few times, because a delayed request may have had an outdated timestamp."""
+        """Try again to open a session, and fail the waiting calls after a few attempts.
+
+        A retry can help, because the request may have been delayed until its timestamp was too old.
+        """
         if not self._session.schedule_reopening(now_ms):
             self._fail_waiting(outcome)
 
@@ -658,7 +702,7 @@ class SessionCore:
                 chain = self.checker.records
                 if pending.groups[
                     0
-                ].wants_receipt:  # now, because the next record may lack a signer
+                ].wants_receipt:  # build it now: the next record may no longer list a signer
                     receipt = make_receipt(chain, pending.records, pending.envelope, answer.replies)
                 outcomes, deferred = share_out(pending.groups, answer, results, receipt)
                 self._out.outcomes += outcomes
@@ -675,14 +719,18 @@ class SessionCore:
                 self._finish(pending, Broken(f"{count} operations were answered by {description}"))
 
     def _envelope_failed(self, pending: InFlight, failure: EnvelopeFailure, now_ms: int) -> None:
-        """The envelope was refused at this index. It may have been executed at another one."""
+        """Handle an envelope that reached the log, but was refused there.
+
+        Another copy of the envelope may have been executed at a different log index.
+        """
         code = failure.code
         message = failure.message
         if code == ANSWER_DROPPED:
             return self._read_again(pending, message)
         if code == SESSION_EVICTED:
             return self._evicted(pending, now_ms)
-        # Reporting "not executed" wrongly would make the caller repeat a write.
+        # When in doubt, report `Unknown`. After `Declined`, the caller might repeat a write that
+        # was in fact executed.
         known = code not in INDETERMINATE
         self._finish(
             pending, Declined(code, message, failure.reason) if known else Unknown(message)
@@ -690,7 +738,7 @@ class SessionCore:
         return self._give_up_session(pending, now_ms)
 
     def _read_again(self, pending: InFlight, message: str) -> None:
-        """The answer was lost, and the replicas no longer keep it: reads can be repeated."""
+        """Handle a permanently lost answer: requeue the reads, and report writes as `Unknown`."""
         reads = []
         for group in pending.groups:
             if not all(map(reads_only, group.operations)):
@@ -706,7 +754,11 @@ class SessionCore:
         self._give_up_session(pending, now_ms)
 
     def _evicted(self, pending: InFlight, now_ms: int) -> None:
-        """An honest member knows that the envelope was not executed, and never will be."""
+        """Requeue an envelope's calls, because the members have evicted its session.
+
+        This is safe: an honest member has confirmed that the envelope was not executed, and never
+        will be.
+        """
         self._waiting.put_back(
             [group for group in pending.groups if group.ticket not in pending.withdrawn]
         )
@@ -715,8 +767,9 @@ class SessionCore:
     def _give_up_session(self, pending: InFlight, now_ms: int) -> None:
         """Continue in a new session, and resend the other envelopes to learn their outcomes.
 
-        This is also needed if only one envelope was refused. Acknowledgements never pass a sequence
-        number that was not executed, so the old session would fill its window.
+        A single refused envelope is enough to make this necessary. Its sequence number is never
+        executed, and the replicas accept no acknowledgement beyond such a gap. The old session
+        would soon reach its limit of unacknowledged envelopes.
         """
         if pending.session != self._session.number:
             return
@@ -728,7 +781,11 @@ class SessionCore:
         self._out.outcomes.extend(ended(group, outcome) for group in pending.groups)
 
     def _on_refusal(self, pending: InFlight, member: int, now_ms: int) -> None:
-        """Wait only if d+1 members are busy. If the leader alone refuses, ask the others once."""
+        """Handle a member that is busy or has rejected the envelope.
+
+        If d+1 members are busy, wait before the next retry. If only the leader had the envelope and
+        has refused it, send it to the other members at once.
+        """
         collector = pending.collector
         pending.was_busy |= collector.busy
         if (busy_ms := collector.busy_ms) is not None:

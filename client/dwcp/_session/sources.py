@@ -1,21 +1,27 @@
-"""Chooses the member that sends large data. The others send only its signed hash.
+"""Chooses which member sends a large answer in full. The other members send only a signed hash.
 
-Up to f members may lie, so f+1 must vouch for an answer. But the client needs the bytes only once
-(Castro and Liskov 1999, section 5.1). It asks the nearest member, the *source*, for the data, and
-the others for the hash. Data counts only if it has the hash that f+1 members signed. So nothing
-here affects safety: a bad choice costs only time and traffic.
+Up to f members may lie, so f+1 members must vouch for an answer. But the client needs the data only
+once (Castro and Liskov 1999, section 5.1). It requests the data from the nearest member, which is
+called the *source*. The data is accepted only if f+1 members have signed its hash. This module
+therefore cannot affect safety: a bad choice costs only time and traffic.
 
-Usually the data arrives before the hashes. Otherwise a `Download` begins:
+Usually the data arrives before the hashes. If it does not, a `Download` decides when to ask another
+member:
 
     the source is gone, or sent other data ──at once──────────────┐
     the source is silent ──after `read_ms` and two round trips────┼──> ask one more member
     the source is still sending ──after `retry_ms` or more────────┘
 
-Earlier sources may still finish, because the slow link may be the client's own. A source that
-failed is avoided for a while, so it cannot delay every answer. One that was slow counts as farther
-away: a busy neighbour may still be quicker than another region.
+The earlier transfers are not cancelled. The bottleneck may be the client's own link, and then a new
+source would be no faster.
 
-Reads, replies from the log and watches all use this module. It does no I/O and reads no clock.
+If a source fails to deliver, the client avoids it for a while, so that one member cannot delay
+every answer. If a source is merely slow, the client treats it as farther away than it is. That
+source can still be chosen, because a busy member nearby may be quicker than a member in another
+region.
+
+This module is used for direct reads, for watches, and for requests that go through the log. It does
+no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -28,24 +34,27 @@ from dwcp._session.operation_queue import Limits
 
 AVOIDED_MS: Final = 10_000
 SLOW_MEMORY_FACTOR: Final = 20
-"""After a slow delivery, the source counts as slow for the waiting time multiplied by this."""
+"""How long a slow delivery is remembered, as a multiple of the time that the client waited."""
 SLOW_MS_MIN: Final = 20
 SLOW_BYTES_PER_MS: Final = 20_000
-"""A source is slow if it needs SLOW_MS_MIN more than this rate allows."""
+"""A delivery is slow if it takes longer than `SLOW_MS_MIN + size / SLOW_BYTES_PER_MS`."""
 ROUND_TRIPS_MIN: Final = 3
 FIRST_WINDOW_BYTES: Final = 16 * 1024
-"""A transfer takes one more round trip each time that TCP has to double this."""
+"""TCP's initial congestion window. Each doubling of the window costs one round trip."""
 EQUALLY_NEAR_MS: Final = 5
 
 
 class Sources:
-    """How near each member is, and which ones are avoided. Its users keep `now_ms` up to date."""
+    """Tracks the distance to each member, and which members to avoid.
+
+    Callers must keep `now_ms` up to date.
+    """
 
     def __init__(self, limits: Limits | None = None) -> None:
         self.limits = limits or Limits()
         self.now_ms = 0
         self.is_sending: Callable[[int], bool] = lambda _member: False
-        """Tells whether a part of a member's next message has arrived. The shell sets it."""
+        """Returns True if a message from this member has partly arrived. Set by `Driver`."""
         self.last_download_ms = 0
         self._round_trips_ms: dict[int, float] = {}
         self._avoided_until_ms: dict[int, int] = {}
@@ -53,11 +62,11 @@ class Sources:
         self._slowness_ms: dict[int, float] = {}
 
     def round_trip_ms(self, member: int) -> float:
-        """The quickest exchange on the member's connection, or `read_ms` if there was none."""
+        """The shortest round trip to this member, or `read_ms` if none was measured yet."""
         return self._round_trips_ms.get(member, self.limits.read_ms)
 
     def connected(self, member: int, round_trip_ms: float) -> None:
-        """Measure a new connection from the start, because it may take another route."""
+        """Reset the member's round-trip time, because a new connection may take another route."""
         self._round_trips_ms[member] = round_trip_ms
 
     def replied(self, member: int, took_ms: int) -> None:
@@ -66,7 +75,10 @@ class Sources:
             self._round_trips_ms[member] = took_ms
 
     def choose(self, members: Iterable[int], preferred: Collection[int] = ()) -> int:
-        """The nearest of `members` that is not avoided, or a `preferred` one that is as good."""
+        """Return the nearest of `members`. Avoided members are the last choice.
+
+        A member in `preferred` wins if it is almost as near and is not being avoided.
+        """
         nearest = min(members, key=self._rank)
         if not preferred or nearest in preferred:
             return nearest
@@ -80,7 +92,7 @@ class Sources:
         self._avoided_until_ms[member] = self.now_ms + AVOIDED_MS
 
     def delivered(self, member: int, size_bytes: int, waited_ms: int) -> None:
-        """Judge a source whose data came `waited_ms` after it was due."""
+        """Note a delivery for which the client waited `waited_ms`, and penalize a slow source."""
         self.last_download_ms = waited_ms
         self._avoided_until_ms.pop(member, None)
         excess_ms = waited_ms - SLOW_MS_MIN - size_bytes / SLOW_BYTES_PER_MS
@@ -101,7 +113,10 @@ class Sources:
 
 
 class Download:
-    """The wait for data whose hash is agreed. `first` are the members that should have sent it."""
+    """Tracks the wait for data after enough members have signed the data's hash.
+
+    `first` holds the members that were originally asked for the data.
+    """
 
     def __init__(self, sources: Sources, first: Iterable[int], timeout_ms: int = 0) -> None:
         self.asked: set[int] = set()
@@ -112,23 +127,28 @@ class Download:
         """True if the data is late, and nobody is left to ask."""
         self._sources = sources
         self._since_ms = dict.fromkeys(first, sources.now_ms)
-        """Since when each source's data is due, in the order in which they were first asked."""
+        """When the client began to wait for each source. The source asked first comes first."""
         self._last_asked_ms = sources.now_ms
         usual_ms = max(sources.limits.retry_ms, 2 * sources.last_download_ms)
-        # A liar that trickles looks like a slow link, so most of the time is kept for the others.
+        # A liar that sends very slowly cannot be told from a slow link. So give a source at most a
+        # third of the timeout, and keep the rest for other members.
         sending_ms_max = timeout_ms // 3
         if not sending_ms_max:
             sending_ms_max = sources.limits.retry_ms_max
         self._sending_ms = min(usual_ms, sending_ms_max)
 
     def next_source(self, awaited: set[int], candidates: set[int], faulty_max: int) -> int | None:
-        """The candidate to ask for the data now, if any. `awaited` members may still send it."""
+        """Return the next member to ask for the data, or None if nobody should be asked now.
+
+        `awaited` holds the members that were already asked, and may still deliver.
+        """
         sources = self._sources
         self.due_ms = sources.now_ms + sources.limits.read_ms
         self.is_exhausted = False
         sending = sum(map(sources.is_sending, awaited))
-        # A member that has failed within a message looks as if it were still sending.
-        if sending > faulty_max:  # one of them works, and another copy would only slow it down
+        # A member that crashed in the middle of a message appears to be still sending. But if more
+        # than `faulty_max` members are sending, at least one transfer is really running.
+        if sending > faulty_max:  # another copy would only slow down that transfer
             return None
         is_arriving = sending > 0
         if awaited:
@@ -142,7 +162,8 @@ class Download:
         if not remaining:
             self.is_exhausted = True
             return None
-        # If a distant source is too slow, an avoided neighbour is the better hope.
+        # If data is arriving too slowly, distance may be the cause. Then try the nearest member,
+        # even if that member is being avoided.
         nearest = min(remaining, key=sources.round_trip_ms)
         source = nearest if is_arriving else sources.choose(remaining)
         self.asked.add(source)
@@ -150,7 +171,7 @@ class Download:
         return source
 
     def finish(self, source: int, size_bytes: int) -> None:
-        """The data has come from `source`. Avoid the members that it has overtaken."""
+        """Note that `source` has delivered. Avoid the members that were asked before `source`."""
         if source not in self._since_ms:
             return
         for member in self._since_ms:
@@ -163,5 +184,5 @@ class Download:
     def _patience_ms(self, awaited: set[int], *, is_arriving: bool) -> int:
         round_trip_ms = max(map(self._sources.round_trip_ms, awaited))
         silent_ms = self._sources.limits.read_ms + round(2 * round_trip_ms)
-        # Each further copy slows down the others if they share the client's link.
+        # Wait longer if several transfers are running, because they may share the client's link.
         return max(silent_ms, self._sending_ms * len(awaited)) if is_arriving else silent_ms

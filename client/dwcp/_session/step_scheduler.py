@@ -1,8 +1,9 @@
-"""Decides when `Driver` runs the next step of its session.
+"""Decides when a client's `Driver` runs its next *step*.
 
-A step sends queued requests and delivers answers. It is needed after each input, and when one of
-the session's timeouts is due. All inputs in one turn of the event loop share a step, so that
-concurrent calls can share a signed request.
+In a step, the driver sends the queued requests and delivers answers to the callers. A step is
+needed after each input, such as a new call or a reply, and whenever a timeout expires. One step
+handles all inputs from the same iteration of the event loop. This lets concurrent calls share a
+signed request.
 """
 
 from __future__ import annotations
@@ -23,14 +24,15 @@ class StepScheduler:
         self._timer_ms = math.inf
 
     def wake(self) -> None:
-        """Run a step after everything else that happens in this turn of the loop."""
+        """Run a step after the current iteration of the event loop."""
         if not self._is_scheduled:
             self._is_scheduled = True
             self._loop.call_soon(self._run)
 
     def wake_by(self, deadline_ms: int) -> None:
-        """Run a step at this time of the loop's clock, or earlier."""
-        # A timer that fires too early costs less than moving the timer at every step.
+        """Run a step no later than `deadline_ms`, which is a time on the event loop's clock."""
+        # Never move the timer to a later time. An occasional needless step is cheaper than
+        # resetting the timer after every step.
         if deadline_ms < self._timer_ms:
             self.cancel_timer()
             self._timer = self._loop.call_at(deadline_ms / 1000, self._on_timer)
