@@ -1,8 +1,9 @@
 """Checks that a user's state machine is deterministic, for `dwcp.testing.check_determinism`.
 
-All members of a cluster must get the same answers and writes from the same commands. So this module
-runs the commands in several processes (trial.py), and compares the effects. Each process differs
-from the first in one respect, such as its clock. A mismatch therefore also shows the likely cause.
+A command's *effect* is its answer together with the data that it writes. Each command must have the
+same effect on all members of a cluster. This module therefore runs the commands in several
+processes (trial.py), and compares the effects. Each process differs from the first in one respect,
+such as its clock. If the effects don't match, that difference is the likely cause.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from dwcp.machine import Machine, Moment
 
 TRIAL_S_MAX: Final = 60
 HASH_SEEDS: Final = range(1, 7)
-"""Several seeds, because a single one has a 50% chance of leaving two set elements in order."""
+"""Several seeds are needed: a set of two elements keeps its order under half of all seeds."""
 _NEEDED_BY_PYTHON: Final = ("PYTHON", "SYSTEMROOT", "LD_", "DYLD_")
 
 
@@ -94,7 +95,10 @@ def _steps(commands: list[bytes | tuple[bytes, Moment]], versions: Iterable[int]
 def _variations(
     first: _Process, expected: list[Effect], scratch: str
 ) -> Iterator[tuple[str, _Process]]:
-    """Yield each variation of the first process, after the cause that a mismatch would suggest."""
+    """Yield (cause, process) for each variation of the first process.
+
+    `cause` is the explanation to report if that process produces different effects.
+    """
     yield "the clock, random numbers, a file or its process", first
     yield "the clock", replace(first, trial=structs.replace(first.trial, shifts_clocks=True))
     backwards = structs.replace(first.trial, known_effects=expected)

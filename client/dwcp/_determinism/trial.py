@@ -1,8 +1,8 @@
 """Executes the commands of a user's state machine once, under given conditions.
 
-check.py starts this module in several processes, and compares their effects to find out whether the
-machine is deterministic. Each process reads a `Trial` from standard input, and writes the effects
-to the file that the trial names.
+check.py starts this module in several processes, and compares the results to find out whether the
+machine is deterministic. Each process reads a `Trial` from standard input. It then writes the
+`Effect` of each command to the file `Trial.output`.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ class Step(Struct, frozen=True):
 
 
 class Effect(Struct, frozen=True):
-    """What a step has answered and written."""
+    """A step's answer, and the records that the step has written."""
 
     answer: str
     written: dict[bytes, bytes | None]
 
 
 class Trial(Struct, frozen=True):
-    """The machine as MODULE:CLASS, its steps, and the conditions that the process sets itself.
+    """The input of one process: the machine (as MODULE:CLASS), the steps, and how to run them.
 
-    With `known_effects`, the steps run in reverse order. Each step starts from the state that the
-    known effects of the earlier steps produce.
+    If `known_effects` is given, the steps run in reverse order. Each step still sees the same state
+    as in a forward run. That state is rebuilt from the known effects of the preceding steps.
     """
 
     machine: str
@@ -55,7 +55,7 @@ class Trial(Struct, frozen=True):
 
 
 class _StepRecords(Records):
-    """A copy of the state that notes what one step writes."""
+    """A copy of the machine's state. It collects the writes of one step in `changes`."""
 
     def __init__(self, state: dict[bytes, bytes | None]) -> None:
         super().__init__()
@@ -68,7 +68,11 @@ class _StepRecords(Records):
 
 
 def _execute(kind: type[Machine], step: Step, state: dict[bytes, bytes | None]) -> Effect:
-    """Execute a step as a member would. A refusal undoes the command, but not the migration."""
+    """Execute a step in the same way as a member of a cluster.
+
+    If the machine refuses the command, the command's writes are dropped. The writes of a migration
+    are kept.
+    """
     records = _StepRecords(state)
     if step.previous_version != step.version:
         kind(records, step.version).migrate(step.previous_version)
@@ -92,7 +96,7 @@ def _forwards(kind: type[Machine], steps: list[Step]) -> list[Effect]:
 
 
 def _backwards(kind: type[Machine], steps: list[Step], known: list[Effect]) -> list[Effect]:
-    """Run the steps in reverse, to expose variables that one command leaves for the next."""
+    """Run the steps in reverse. This exposes a machine that keeps state in global variables."""
     effects = []
     for number in reversed(range(len(steps))):
         state: dict[bytes, bytes | None] = {}
@@ -103,7 +107,7 @@ def _backwards(kind: type[Machine], steps: list[Step], known: list[Effect]) -> l
 
 
 class _ShiftedDatetime(dt.datetime):
-    """A `datetime` that follows the shifted clock. The original asks the system directly."""
+    """A `datetime` that uses the shifted clock. The standard class bypasses `time.time`."""
 
     @classmethod
     def now(cls, tz: dt.tzinfo | None = None) -> Self:
@@ -115,7 +119,10 @@ class _ShiftedDatetime(dt.datetime):
 
 
 class _ShiftedDate(dt.date):
-    """A `date` that follows the shifted clock. In any subclass, `today` calls `time.time`."""
+    """A `date` that uses the shifted clock.
+
+    No override is needed, because `date.today` calls `time.time` when it is used on a subclass.
+    """
 
 
 def _shifted(clock: Callable[[], float], shift: int) -> Callable[[], float]:
@@ -127,7 +134,7 @@ def _at_shifted_time(convert: Callable[[float], object]) -> Callable[..., object
 
 
 def _shift_clocks() -> None:
-    """Move all clocks far ahead, to expose even a machine that stores only the date."""
+    """Move all clocks far ahead, so that even code that reads only the date is affected."""
     functions = vars(time)
     for name in ("time", "monotonic", "perf_counter"):
         functions[name] = _shifted(functions[name], CLOCK_SHIFT_S)
@@ -142,7 +149,9 @@ def _shift_clocks() -> None:
 def _main() -> None:
     trial = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=Trial)
     if trial.shifts_clocks:
-        _shift_clocks()  # before the machine's module can bind the real ones
+        # Do this before importing the machine. Otherwise `from time import time` in its module
+        # would get the real clock.
+        _shift_clocks()
     module, _, name = trial.machine.partition(":")
     kind = getattr(import_module(module), name)
     if trial.known_effects is None:
