@@ -1,1 +1,5 @@
-"""What `dwcp.Client` is made of: its methods, and a driver for each process and event loop."""
+"""The internal parts of `dwcp.Client`.
+
+calls.py has the methods that send requests, such as `get` and `put`. drivers.py gives the client a
+separate set of connections in each process and event loop that uses it.
+"""

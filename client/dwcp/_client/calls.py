@@ -1,6 +1,9 @@
 """The methods of `Client` for keys, transactions, leases and administration.
 
-Tests run the examples in these docstrings, and `make reference` publishes them.
+Most methods build one request and pass it to the client's `Driver`. The driver sends the request to
+the cluster's members, and verifies their replies.
+
+Tests run the examples in these docstrings, and `make reference` publishes the docstrings.
 """
 
 from __future__ import annotations
@@ -67,7 +70,7 @@ from dwcp.wire.operations import (
 
 @checked
 class Calls:
-    """The calls that send requests to the store. `Client` inherits them."""
+    """The methods that send requests to the store. `Client` inherits them."""
 
     def __init__(self, drivers: Drivers) -> None:
         self._drivers = drivers
@@ -93,8 +96,8 @@ class Calls:
         Args:
             key: The key, 1 byte to 16 KiB. A string is encoded as UTF-8.
             value: The value. A string is encoded as UTF-8.
-            lease: The ID of a lease. The key is deleted when the lease ends. 0 means no lease,
-                and detaches the key from its current one.
+            lease: The ID of a lease. The key is deleted when the lease ends. With 0, the key has no
+                lease afterwards, even if it had a lease before.
             prev_kv: Whether to return the key's previous version.
             receipt: Whether to return a proof that anyone can check with `verify_receipt`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
@@ -154,12 +157,12 @@ class Calls:
             prefix: Instead of `key`: read all keys that start with this. "" means all keys.
             revision: Read the keys as they were at this revision. 0 means the newest.
             serializable: Whether to accept a value that may be stale. See `range`.
-            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`,
-                which applies to each page if you read a prefix.
+            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`. A
+                prefix is read in pages, and `deadline_ms` applies to each page separately.
 
         Returns:
             The key's `KeyValue`, or None if the key does not exist. For a prefix, a list of
-            `KeyValue` in ascending order, all from one revision. If they may not fit in memory, use
+            `KeyValue` in ascending order, all from one revision. For a very large result, use
             `scan`.
 
         Raises:
@@ -194,10 +197,10 @@ class Calls:
         serializable: bool = False,
         timeout_ms: int | None = None,
     ) -> Scan:
-        """Iterate over any number of keys, in ascending order. All come from one revision.
+        """Iterate over any number of keys in ascending order, all read at the same revision.
 
         Args:
-            key: The first key. It requires `range_end`.
+            key: The first key of the range. If you give `key`, you must also give `range_end`.
             range_end: The first key after the range, as in `range`.
             prefix: Instead of `key`: read all keys that start with this. "" means all keys.
             revision: Read the keys as they were at this revision. 0 means the newest.
@@ -221,7 +224,9 @@ class Calls:
             b'users/ann' b'active'
             b'users/bob' b'active'
         """
-        if key is not None and not range_end:  # it would read one key, and look like an empty range
+        # `scan("users/")` would read only the key "users/", and the caller would wrongly conclude
+        # that there are no users.
+        if key is not None and not range_end:
             raise TypeError('give either a key and range_end, or a prefix, such as prefix="users/"')
         span = key_range(key, range_end, prefix)
         request = RangeRequest(
@@ -256,17 +261,17 @@ class Calls:
             revision: Read the keys as they were at this revision. 0 means the newest.
             keys_only: Whether to leave out the values.
             count_only: Whether to return only the number of keys.
-            serializable: Whether to accept a result that may be stale. f+1 members still confirm
-                it, but no quorum is needed.
+            serializable: Whether to accept a result that may be stale. Such a read works without a
+                quorum. Enough members still confirm the result to rule out a lie.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
             A `RangeResult` with the keys in ascending byte order.
 
         Raises:
-            Refused: If `key` is empty, `revision` is compacted or in the future (both have the
-                code `OUT_OF_RANGE`), the result is too large, or this client may not read the
-                whole range.
+            Refused: If `key` is empty, the result is too large, or this client may not read the
+                whole range. Also raised, with the code `OUT_OF_RANGE`, if `revision` is compacted
+                or in the future.
             DWCPError: If there is no valid answer in time, or the client is not running.
 
         Example:
@@ -360,7 +365,8 @@ class Calls:
     ) -> ExecuteResult:
         """Send several operations together. They run in order, but not as a transaction.
 
-        Other clients' operations may run between them. If one is refused, the others still run.
+        Other clients' operations may run in between. If one of your operations is refused, the
+        remaining operations still run.
 
         Args:
             *operations: 1 to 4,096 operations: `Put`, `Get`, `Delete`, `Txn`, or etcd's requests.
@@ -405,18 +411,19 @@ class Calls:
 
         Args:
             when: The conditions, such as `Key("colour").value == "blue"`.
-            then: The operations to execute if all conditions hold, or there are none: up to 128 of
-                `Put`, `Get`, `Delete` and `Txn`, or of etcd's requests.
+            then: The operations to execute if all conditions hold, or if `when` is empty. Give up
+                to 128 operations. Each is a `Put`, `Get`, `Delete`, `Txn` or an etcd request.
             otherwise: The operations to execute if a condition does not hold.
             receipt: Whether to return a proof that anyone can check with `verify_receipt`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
-            A `TxnResult` that says which branch ran, with the keys that it read.
+            A `TxnResult`. It says which branch ran, and contains the keys that were read.
 
         Raises:
-            Refused: If a branch changes a key twice or has too many operations, this client lacks
-                a right for either branch, or an operation is refused.
+            Refused: If a branch changes a key twice or has too many operations, or if an operation
+                is refused. Also raised if this client lacks the rights for any operation, even in
+                the branch that would not run.
             TooLarge: If the request is larger than 1.5 MiB.
             DWCPError: If there is no valid answer in time, or the client is not running.
 
@@ -440,13 +447,13 @@ class Calls:
         """Hold a lease while a block runs: grant it, keep it alive, and revoke it at the end.
 
         Args:
-            ttl_s: The time to live, in seconds. The cluster raises values below 2 to 2.
+            ttl_s: The time to live, in seconds. A value below 2 is treated as 2.
 
         Returns:
             A `Lease`, to be used in `async with`.
 
         Raises:
-            LockLost: When the block ends, if the lease has ended before.
+            LockLost: When the block ends, if the lease was lost while the block ran.
             DWCPError: When the block begins, any error of `lease_grant`.
 
         Example:
@@ -463,7 +470,7 @@ class Calls:
         """Create a lease. It ends unless you renew it with `lease_keep_alive`.
 
         Args:
-            ttl_s: The time to live, in seconds. The cluster raises values below 2 to 2.
+            ttl_s: The time to live, in seconds. A value below 2 is treated as 2.
             lease_id: The new lease's ID. 0 lets the cluster choose.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
@@ -471,8 +478,8 @@ class Calls:
             A `LeaseResult` with the ID and the granted time to live.
 
         Raises:
-            Refused: If the ID is in use, `ttl_s` is too large, there is no room for another
-                lease, or this client may not write any key.
+            Refused: If the ID is in use, `ttl_s` is too large, there is no room for another lease,
+                or this client has no write access at all.
             DWCPError: If there is no valid answer in time, or the client is not running.
 
         Example:
@@ -643,7 +650,7 @@ class Calls:
     # --- documents ---------------------------------------------------------------------------
 
     async def document_settings(self, *, timeout_ms: int | None = None) -> DocumentSettings:
-        """Get the settings of all documents: conflict strategies, retention and quota.
+        """Get the settings for shared documents: conflict strategies, retention and quota.
 
         Args:
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
@@ -666,8 +673,8 @@ class Calls:
     ) -> Header:
         """Replace the settings of all documents.
 
-        If the cluster's manifest has `spec.documents`, change that instead: the operator restores
-        its settings.
+        If the cluster's manifest has `spec.documents`, edit the manifest instead. Otherwise the
+        operator will overwrite your change with the settings from the manifest.
 
         Args:
             settings: The new settings.

@@ -1,8 +1,9 @@
 """Gives a client one `Driver` in each process and event loop that uses it.
 
-A driver owns everything that runs: the session, connections, leases, watches and documents. None of
-it can move to another loop. A forked child must not even close its copy, because that would end the
-parent's session. So drivers are kept by *place*: a process ID and an event loop.
+A driver owns the client's session, connections, leases, watches and documents. These objects work
+only on the event loop that created them. They also cannot be used after a fork. A child must not
+even close the driver that it has inherited, because that would end the parent's session. A client
+therefore has a separate driver for each *place*, which is a pair of process ID and event loop.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ EVERY: Final[WeakSet[Drivers]] = WeakSet()
 
 
 class Drivers:
-    """The drivers of one client. Any thread may ask for its own."""
+    """The drivers of one client. Any thread may call `current` to get the driver for its loop."""
 
     def __init__(
         self,
@@ -40,7 +41,8 @@ class Drivers:
         self.is_closed = False
         self.directory: Path | None = None
         self._create = create
-        # Create a driver now, so that a wrong key is reported at once. The first loop adopts it.
+        # Create a driver now, so that a wrong private key is reported at once. The first event loop
+        # that uses the client takes over this driver.
         self._latest = create(key, records=records)
         self._by_place: dict[Place, Driver] = {(os.getpid(), None): self._latest}
         EVERY.add(self)
@@ -52,7 +54,7 @@ class Drivers:
         )
 
     def current(self) -> Driver:
-        """The driver of this process and loop, which is created at the first use.
+        """Return the driver for this process and event loop, and create it if necessary.
 
         Outside a loop, this returns an existing driver, so that the caller can read its status.
         """
@@ -74,7 +76,10 @@ class Drivers:
         return driver
 
     async def release(self) -> None:
-        """Close this process's drivers. Unless `is_closed`, the next call gets a new one."""
+        """Close this process's drivers.
+
+        If `is_closed` is false, the client stays usable, and its next call creates a new driver.
+        """
         for loop, driver in self._own():
             if driver.place != here() and not loop.is_closed():
                 # Don't wait: that loop may be paused, or blocked.
@@ -85,7 +90,11 @@ class Drivers:
             self._forget(lambda _: True)
 
     def reset(self) -> None:
-        """Close every driver, and forget the cluster's history. No loop may run in this thread."""
+        """Close every driver, and forget which revisions the client has seen.
+
+        The test fixture calls this before it empties the cluster. Don't call it from a thread with
+        a running event loop.
+        """
         for loop, driver in self._own():
             if loop.is_running():
                 asyncio.run_coroutine_threadsafe(driver.close(), loop).result(CLOSE_S_MAX)
@@ -104,13 +113,17 @@ class Drivers:
                 self._by_place.pop((os.getpid(), loop), None)
 
     def _new_driver(self) -> Driver:
-        # Reuse the key in memory: a worker that runs as another user cannot read the directory.
+        # Reuse the private key from memory. A forked worker may run as another user, who cannot
+        # read the key file.
         driver = self._create(self._latest.key.signer, records=self._records())
         driver.history_guard = self._latest.history_guard
         return driver
 
     def _records(self) -> tuple[CertifiedRecord, ...]:
-        """The newest membership records. The original members may be gone when a worker forks."""
+        """Return the membership records from memory or from the directory, whichever are newer.
+
+        By the time a worker is forked, all the original members may have been replaced.
+        """
         chain = self._latest.chain
         with suppress(OSError, msgspec.DecodeError):  # a worker may run as another user
             stored = stored_records(self.directory) if self.directory else ()
