@@ -3,8 +3,8 @@
     async with dwcp.Client.from_directory(".dwcp") as client:
         await client.put("colour", "blue")
 
-Names are loaded when they are first used, so that the command line and the replicas, which
-need only a part of this package, start quickly.
+This module exports the public names, and imports each name at its first use. The command line and
+the replicas need only a part of this package, so they start faster this way.
 """
 
 from importlib import import_module as _import_module
@@ -117,7 +117,8 @@ _NAMES = {
 }
 _MODULE_OF = {name: module for module, names in _NAMES.items() for name in names.split()}
 
-if not TYPE_CHECKING:  # type checkers would accept any name, even a misspelled one
+# Hidden from type checkers. If they saw `__getattr__`, they would accept misspelled names.
+if not TYPE_CHECKING:
     __all__ = sorted(_MODULE_OF)  # noqa: PLE0605
 
     def __getattr__(name: str) -> object:

@@ -1,4 +1,4 @@
-"""Checks the arguments of public methods against their annotations, and raises TypeError.
+"""Checks the arguments of public methods at run time, and raises TypeError for a wrong type.
 
 The client's public classes use the decorator `checked`. Without it, a wrong type would fail later
 and far from its cause, or be silently misread. For example, a string that is passed instead of a
@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final, Literal, Protocol, TypeVar, Union, get
 
 _Class = TypeVar("_Class", bound=type)
 _ALSO: Final[dict[type, tuple[type, ...]]] = {bytes: (bytearray, memoryview), float: (int,)}
-"""The other types that are accepted where an annotation names one of these."""
+"""Extra types to accept. For example, a parameter of type `float` also accepts an `int`."""
 _PROTOCOL: Final[object] = Protocol
 _COLLECTIONS: Final = (abc.Sequence, abc.Collection, list, tuple, set, frozenset)
 
@@ -24,8 +24,8 @@ _COLLECTIONS: Final = (abc.Sequence, abc.Collection, list, tuple, set, frozenset
 def checked(cls: _Class) -> _Class:
     """Check the arguments of a class's constructor and public methods at every call.
 
-    The annotations of their parameters must be importable at run time. A coroutine raises the
-    TypeError when it is awaited, before it does anything.
+    The types in the parameters' annotations must be imported at run time, and not only for type
+    checkers. An `async` method raises the TypeError when it is awaited, before its body runs.
     """
     for name, member in list(vars(cls).items()):
         if name == "__init__" or not name.startswith("_"):
@@ -62,13 +62,17 @@ def _checking(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _checker(method: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str, Any]], None]:
-    """A function that checks a call's arguments. It leaves their names and number to Python."""
+    """Build a function that checks the types of a call's arguments.
+
+    Missing or unknown arguments are not checked here, because Python reports them.
+    """
     _, *parameters = inspect.signature(method).parameters.values()
     hints = {
         parameter.name: eval(parameter.annotation, method.__globals__)  # noqa: S307
         for parameter in parameters
     }
-    # Most arguments have exactly an annotated type. A set finds those without the slower `_fits`.
+    # The type of most arguments is listed in the annotation itself. A set lookup accepts these
+    # arguments without calling the slower `_fits`.
     plain = {name: frozenset(_choices(hint)) for name, hint in hints.items()}
     positional = [
         parameter.name
@@ -111,13 +115,14 @@ def _fits(value: Any, hint: Any) -> bool:
         return type(value) in parts or any(_fits(value, part) for part in parts)
     if origin is Annotated:
         return _fits(value, parts[0])
-    if origin is Literal:  # an unknown name is a wrong value, which the method reports
+    # Check only the type. The method itself reports a value that it does not support.
+    if origin is Literal:
         return isinstance(value, type(parts[0]))
     if origin in _COLLECTIONS:
         return _fits_collection(value, origin, parts)
     kind = origin or hint
     if kind is Any or not isinstance(kind, type) or _PROTOCOL in kind.__bases__:
-        return True  # such as a type variable
+        return True  # this hint cannot be checked, for example because it is a type variable
     if isinstance(value, bool) and kind in (int, float):
         return False
     return isinstance(value, (kind, *_ALSO.get(kind, ())))

@@ -1,11 +1,12 @@
 """Turns asynchronous objects into blocking ones, with the same signatures and documentation.
 
 sync.py builds `SyncClient` from this module. The asynchronous objects live on an event loop in a
-background thread. A *twin* is a blocking proxy for such an object. It hands every call to that
-loop, even the read of an attribute, and waits for the result.
+background thread. A *twin* is a blocking proxy for such an object. The twin runs every method call
+and every attribute read on that loop, and waits for the result.
 
-Callers share only the lock that protects documents. It is reentrant, because a signal handler may
-interrupt the holder. Each process has its own, because a forked child could inherit a held lock.
+The calling threads share only one lock, which protects the client's documents during an edit. The
+lock is reentrant, because a signal handler may use a document while its thread holds the lock. Each
+process has a separate lock. Otherwise a forked child could inherit the lock in a locked state.
 
 The classes of `queue` and `threading` are looked up at each use, because gevent may replace them
 after the import.
@@ -33,9 +34,12 @@ from dwcp.net.place import CLOSED, ELSEWHERE
 THREAD_NAME: Final = "dwcp-client-loop"
 JOIN_S_MAX: Final = 10.0
 CHECK_S: Final = 0.25
-"""How often a waiting caller checks the loop. On Windows, Ctrl-C takes effect only then."""
+"""How often a waiting caller wakes up to check that the loop still responds.
+
+On Windows, Ctrl-C takes effect only when the caller wakes up.
+"""
 BUSY_S_MAX: Final = 1.0
-"""How long a busy loop may delay a fork, or the report of a timeout."""
+"""How long to wait for a busy loop, either before a fork or after a call's timeout."""
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -54,10 +58,14 @@ def _complete(future: Future[_T], function: Callable[[], _T]) -> None:
 
 
 def _loop() -> asyncio.AbstractEventLoop:
-    """This process's loop. All clients share it, because only one can run under gevent."""
+    """Return the background event loop of this process, and start the loop if necessary.
+
+    All clients share the loop, because gevent allows only one running loop.
+    """
 
     def serve() -> None:
-        # SystemExit and KeyboardInterrupt stop a loop, even if only a logging handler raises them.
+        # Restart the loop after SystemExit or KeyboardInterrupt. These exceptions stop a loop even
+        # if they come from a logging handler.
         while _loops.setdefault(pid, new) is new:
             with suppress(SystemExit, KeyboardInterrupt):
                 new.run_forever()
@@ -71,9 +79,13 @@ def _loop() -> asyncio.AbstractEventLoop:
 
 
 def _pause_for_fork() -> None:
-    """Pause the loop between callbacks, where it holds no import, OpenSSL or SQLite lock.
+    """Pause the loop between two callbacks, so that the process can fork safely.
 
-    In the child it stays paused. That matters under gevent, whose threads survive a fork.
+    At that point, the loop's thread holds none of the locks of the import system, OpenSSL or
+    SQLite.
+
+    The loop stays paused in the child process. That matters under gevent, where threads keep
+    running after a fork.
     """
     paused = threading.Event()
     forked = threading.Event()
@@ -96,7 +108,7 @@ system.at_fork(before=_pause_for_fork, after_in_parent=_resume_after_fork)
 
 
 class LoopThread:
-    """One client's access to the thread that runs the event loop. Any other thread may use it."""
+    """Runs one client's calls on the background event loop, on behalf of other threads."""
 
     def __init__(self, deadline_ms: int = DEADLINE_MS) -> None:
         self.deadline_ms = deadline_ms
@@ -113,21 +125,21 @@ class LoopThread:
         return not self._is_stopped and os.getpid() in _loops
 
     def start(self) -> asyncio.AbstractEventLoop:
-        """Start the thread, unless this process has done so. Raises ClientClosed after `stop`."""
+        """Start this process's loop thread if necessary. Raises ClientClosed after `stop`."""
         if self._is_stopped:
             raise errors.ClientClosed(CLOSED)
         return _loop()
 
     def stop(self) -> None:
-        """Accept no more work. Calls that still wait raise ClientClosed."""
+        """Accept no more work. Any call that is still waiting will raise ClientClosed."""
         self._check_is_free()
         self._is_stopped = True
 
     def run(self, function: Callable[..., Awaitable[_T]], /, *args: Any, **kwargs: Any) -> _T:
-        """Await a function on the loop. If the caller is interrupted, it is cancelled.
+        """Run an async function on the loop. Cancel the function if the caller is interrupted.
 
-        Callbacks among the arguments run in the caller's thread, so that they may block and use the
-        client. The function gets them as `async def`.
+        If an argument is a callback, that callback runs in the caller's thread, where it may block
+        and use the client. `function` receives an async wrapper in place of the callback.
         """
         self._check_is_free()
         jobs: _Jobs = queue.SimpleQueue()
@@ -141,7 +153,9 @@ class LoopThread:
             done.set_running_or_notify_cancel()  # so that it cannot be cancelled
             outcome.add_done_callback(lambda _: done.set_result(None))
             jobs.put(partial(_complete, outcome, partial(callback, *values)))
-            await asyncio.wrap_future(done)  # asyncio's futures cannot hold every exception
+            # Wait for `done` instead of `outcome`, because an asyncio future cannot hold some
+            # exceptions, such as StopIteration.
+            await asyncio.wrap_future(done)
             return outcome.result()
 
         def passed(value: Any) -> Any:
@@ -156,7 +170,7 @@ class LoopThread:
         try:
             return self._wait(future, jobs, kwargs.get("timeout_ms") or self.deadline_ms)
         except errors.DWCPError:
-            future.cancel()  # a blocked loop cannot clean up now
+            future.cancel()  # don't wait for the call to clean up: the loop may be blocked
             raise
         except BaseException:
             # Let the cancelled call clean up before the caller closes the client. For example, a
@@ -166,7 +180,10 @@ class LoopThread:
             raise
 
     def call(self, function: Callable[..., _T], /, *args: Any, **kwargs: Any) -> _T:
-        """Call a function on the loop. After `stop`, it is safe to call it in this thread."""
+        """Call an ordinary function on the loop, and return the result.
+
+        After `stop`, the loop no longer uses this client, so the function is called directly.
+        """
         if self._is_stopped or threading.current_thread().name == THREAD_NAME:
             return function(*args, **kwargs)
         future = Future[_T]()
@@ -175,7 +192,7 @@ class LoopThread:
 
     @contextmanager
     def using_documents(self) -> Iterator[None]:
-        """Keep other threads away from the documents while a block runs. The loop continues."""
+        """Lock the documents against other calling threads. The event loop keeps running."""
         lock = self._document_locks.setdefault(os.getpid(), threading.RLock())
         if not lock.acquire(timeout=min(self.deadline_ms / 1000, threading.TIMEOUT_MAX)):
             raise errors.TimedOut("another thread is still inside `doc.edit()`: keep that short")
@@ -190,7 +207,8 @@ class LoopThread:
     def _wait(self, future: Future[_T], jobs: _Jobs, timeout_ms: float) -> _T:
         """Run the caller's callbacks until the result arrives. Give up if the loop is stuck."""
         future.add_done_callback(lambda _: jobs.put(None))
-        # Count the waits instead of reading a clock, which also runs while the process is paused.
+        # Add up the waits instead of reading a clock. A clock keeps running while the process is
+        # suspended, so the loop would appear to be stuck afterwards.
         pid = os.getpid()
         silent_s = 0.0
         while True:
@@ -221,8 +239,9 @@ class LoopThread:
 class Twin:
     """The base of blocking proxies, which are declared as `class SyncLock(Twin, of=Lock)`.
 
-    Each annotated name in a subclass becomes a property that reads the original's attribute.
-    A forked child must not touch its parent's object. It calls `again` to create its own.
+    Each annotated name in a subclass becomes a property that reads the same attribute of the
+    wrapped object. A forked child must not touch its parent's wrapped object, so the twin calls
+    `again` to create a new object for the child.
     """
 
     _by_class: ClassVar[dict[type, type[Twin]]] = {}
@@ -244,14 +263,15 @@ class Twin:
         thread.twins.add(self)
 
     def _reset(self) -> None:
-        """Get a new object at the next use, as a forked child does."""
+        """Drop the wrapped object, so that the next use creates a new object."""
         if self._again is not None and self._entered_in is None:
             self._by_pid.pop(os.getpid(), None)
 
     @property
     def _inner(self) -> Any:
         if (pid := os.getpid()) not in self._by_pid:
-            # A new lock would not count as lost, although the child does not hold it.
+            # Refuse if the fork happened inside this object's `with` block. For example, the child
+            # does not hold its parent's `Lock`, but a new `Lock` object would not report a loss.
             if self._again is None or self._entered_in is not None:
                 raise errors.ClientClosed(ELSEWHERE)
             self._by_pid.setdefault(pid, self._again())
@@ -263,7 +283,7 @@ class Twin:
         twin = next(twins, None)
         if twin is None:
             return value
-        # An iterator that started again would repeat its items.
+        # Don't recreate an iterator after a fork, because it would repeat its items.
         is_iterator = hasattr(twin, "__next__") and not hasattr(twin, "__enter__")
         return twin(value, self._thread, None if is_iterator else again)
 
@@ -272,7 +292,9 @@ class ContextTwin(Twin):
     """The twin of an asynchronous context manager."""
 
     def __enter__(self) -> Self:
-        if self._entered_in not in (None, os.getpid()):  # never undo another thread's entry
+        # Clear the marker only if it comes from the parent process. Otherwise it may belong to
+        # another thread that is inside the block.
+        if self._entered_in not in (None, os.getpid()):
             self._entered_in = None
         entered = threading.Event()
 
@@ -284,16 +306,19 @@ class ContextTwin(Twin):
         try:
             self._thread.run(enter)
         except BaseException as error:
-            if entered.is_set():  # Ctrl-C came too late to cancel it, and `with` will not exit
+            # If Ctrl-C came after `__aenter__` had finished, undo the entry here. Python does not
+            # call `__exit__` when `__enter__` raises.
+            if entered.is_set():
                 self.__exit__(type(error), error, None)
             raise
         return self
 
     def __exit__(self, *error: object) -> None:
         if self._entered_in != os.getpid():
-            return  # a child leaves its parent's block
+            return  # a forked child is leaving a block that its parent entered
         self._entered_in = None
-        # `_thread` refuses work once the client is closed, but a lock must still report its loss.
+        # Use a new `LoopThread`, because `_thread` refuses work after the client is closed. Even
+        # then, a `Lock` must be able to raise `LockLost` here.
         LoopThread().run(lambda: self._inner.__aexit__(*error))
 
 
@@ -325,7 +350,10 @@ def plain(method: Callable[Concatenate[Any, _P], _T]) -> Callable[Concatenate[An
 def returning(
     _twin: type[_T], method: Callable[Concatenate[Any, _P], object]
 ) -> Callable[Concatenate[Any, _P], _T]:
-    """The twin of a method whose result has a twin, too. Only type checkers need its class."""
+    """The twin of a method that returns an asynchronous object.
+
+    `_twin` is the twin class of that object. Only type checkers use this argument.
+    """
     return cast("Callable[Concatenate[Any, _P], _T]", _forwarding(method))
 
 

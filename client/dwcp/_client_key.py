@@ -1,15 +1,16 @@
 """Tracks whether a client's private key is still valid, and picks up a new key after a rotation.
 
 The cluster lists each client's name and public key in signed *epoch records*, which form a chain.
-`Driver` compares its key with each new record:
+Whenever a new record arrives, the client looks itself up in that record. After a rotation, the
+client reads its new private key from a *source*, which is usually a file. The key has three states:
 
     current ──its name has another key──> rotated ──the source has that key──> current
        └──────────its name is gone──────────┴──> revoked
 
-Only verified records decide, so a lying member can neither stop a client nor change its key. The
-source, usually a file, decides nothing: a key is taken from it only if the newest record lists that
-key for the same client. So a file that changes early, or that has the key of another client or
-cluster, has no effect.
+The state depends only on verified records, so a lying member can neither stop a client nor change
+its key. The source is not trusted either. The client accepts a key from the source only if the
+newest record lists that key for this client. It is therefore harmless if the file is updated before
+the rotation, or if the file contains the wrong key.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class ClientKey:
     def __init__(self, signer: Ed25519Signer, source: KeySource | None, chain: RecordChain) -> None:
         self.signer = signer
         self.refusal: errors.Refused | None = None
-        """Why the client cannot continue."""
+        """The error that explains why the client cannot continue, or None if it can."""
         self._source = source
         self._chain = chain
         self._awaited: ClientIdentity | None = None
@@ -79,7 +80,7 @@ class ClientKey:
         )
 
     def problem(self) -> str:
-        """Why the key does not work, and what its user can do. Empty if it works."""
+        """Explain why the key does not work and what to do. Returns "" if the key works."""
         if not self.is_rotated:
             return str(self.refusal or "")
         assert self._source is not None, "only a client with a source waits"
@@ -99,12 +100,13 @@ class ClientKey:
         start_task: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]],
         on_new_key: Callable[[], None],
     ) -> None:
-        """Look for the new key in the background. Call `on_new_key` once `signer` is that key."""
+        """Wait for the new key in the background, switch to it, and then call `on_new_key`."""
 
         async def read() -> None:
             await self.read_new_key()
             on_new_key()
-            self.stop_reading()  # a task that ends without being cancelled fails the client
+            # Cancel this task. The client treats any other end of a background task as a failure.
+            self.stop_reading()
 
         self._reader = start_task(read(), "dwcp-key")
 
@@ -133,10 +135,10 @@ class ClientKey:
             await asyncio.sleep(READ_EVERY_S)
 
     def author(self) -> tuple[Ed25519Signer, int]:
-        """The key and the epoch for a new edit of a document.
+        """Return the signing key and the epoch to use for a new edit of a shared document.
 
-        Until the new key arrives, edits are signed like those of a client that is offline: for the
-        last epoch of the old key.
+        While the client waits for its new key, it signs edits with the old key. These edits name
+        the last epoch in which the old key was valid. An offline client's edits look the same.
         """
         signer = self.signer  # read once, because a `SyncClient` edits in another thread
         epoch = self._chain.current.epoch
@@ -149,7 +151,7 @@ class ClientKey:
 
 
 def _last_listed(chain: RecordChain, key: bytes) -> tuple[EpochRecord, str] | None:
-    """The last record that lists a key, and the client's name there."""
+    """Find the last record that lists this key. Return that record and the client's name."""
     for record in reversed(chain.records):
         for client in record.clients:
             if client.key == key:
@@ -169,9 +171,10 @@ def _successor(chain: RecordChain, key: bytes) -> ClientIdentity | None:
 
 
 def _why_gone(chain: RecordChain, key: bytes) -> str | None:
-    """Why the newest record lacks a key, or None if it was only rotated."""
+    """Explain why the newest record lacks this key. Returns None if the key was just rotated."""
     if (listed := _last_listed(chain, key)) is None:
-        # An evicted site gives its clients new keys, which no record names.
+        # Several organizations (sites) can share a cluster. If the others evict a site, that site
+        # gives its clients new keys. These keys appear in no record.
         site = "its site was evicted or has not joined, " if chain.current.has_sites else ""
         return (
             f"{site}it belongs to another cluster, or epochs.msgpack in its directory is outdated. "
@@ -186,7 +189,7 @@ def _why_gone(chain: RecordChain, key: bytes) -> str | None:
 
 
 def _eviction(last_record: EpochRecord, current: EpochRecord, key: bytes) -> str | None:
-    """In a cluster of several sites, say if the key's site was evicted or changed its own key."""
+    """Return a message if the client's site was evicted or has replaced the site key."""
     last = sites_of(last_record)
     now = sites_of(current)
     if last is None or now is None:

@@ -1,8 +1,9 @@
 """Starts a client's support for shared documents when the program opens its first document.
 
 A `Synchronizer` exchanges the edits of all open documents with the cluster's members. Most programs
-never use documents, and should not pay for importing that code. `Driver` therefore talks to
-`LazyDocuments`, whose methods do nothing until `open` has created the synchronizer.
+never use documents, and should not spend time importing that code. The client's `Driver` therefore
+calls `LazyDocuments` instead. Its `open` method creates the synchronizer. Until then, the other
+methods do nothing.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ if TYPE_CHECKING:
 
 
 class LazyDocuments:
-    """Creates and stops the synchronizer of one driver, and passes `file` and `via` to it."""
+    """Creates and stops the synchronizer of one driver.
+
+    `file` stores the documents on disk, and `via` names the members to synchronize with.
+    """
 
     def __init__(
         self, make_hooks: Callable[[], Hooks], file: Path | None, via: Collection[str] | None
@@ -50,17 +54,17 @@ class LazyDocuments:
             self._synchronizer.discard(name)
 
     def update_members(self) -> None:
-        """Follow a change of the cluster's members."""
+        """Tell the synchronizer that the cluster's members may have changed."""
         if self._synchronizer is not None:
             self._synchronizer.update_members()
 
     def reconnect(self) -> None:
-        """Connect again, because the client has a new key."""
+        """Connect again, because the client has a new signing key."""
         if self._synchronizer is not None:
             self._synchronizer.reconnect()
 
     async def flush(self) -> None:
-        """Wait briefly until the edits that are only in memory are safe."""
+        """If some edits exist only in memory, wait briefly for the members to store them."""
         if self._synchronizer is not None:
             await self._synchronizer.flush()
 

@@ -1,11 +1,13 @@
-"""Tracks whether a client's `Driver` runs, and owns the driver's background tasks.
+"""Tracks the state and the background tasks of a `Driver`, which does a client's I/O.
 
     new ──first call──> running ──refuse_calls──> closing ──stop──> stopped
 
-A closing driver refuses new calls, but still waits for answers, such as those to its last unlocks.
+A closing driver refuses new calls, but can still receive answers. For example, it waits for the
+cluster to confirm that the client's locks were released.
 
-Background tasks, such as the connections, run until they are cancelled. If a task ends by itself,
-calls could wait for it in vain, so the whole driver *fails*. A failed driver never recovers.
+Background tasks, such as the connections, must run until they are cancelled. If a task ends by
+itself, the calls that depend on it would never be answered. In that case the whole driver *fails*.
+A failed driver never recovers.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ _log = logging.getLogger("dwcp")
 
 
 class Lifecycle:
-    """The state and the tasks of one driver. `on_failure` must fail all waiting calls."""
+    """The state and the tasks of one driver.
+
+    The callback `on_failure` must end all waiting calls with an error.
+    """
 
     def __init__(self, on_failure: Callable[[], None]) -> None:
         self.is_running = False
@@ -31,7 +36,7 @@ class Lifecycle:
         self._closing: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
-        """Note that the driver runs."""
+        """Mark the driver as running."""
         self.is_running = True
 
     def start_task(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
@@ -42,14 +47,15 @@ class Lifecycle:
         return task
 
     def fail(self, part: str, failure: BaseException) -> None:
-        """Fail the driver for good. `part` tells the reader of the log what has failed."""
+        """Mark the driver as permanently failed. `part` names the failed component in the log."""
         self.failure = failure
         _log.critical("the client failed in %s", part, exc_info=failure)
         self._on_failure()
 
     def close_in_background(self, close: Coroutine[Any, Any, None]) -> None:
         """Run the driver's `close` in a task that `stop` does not cancel."""
-        # The event loop keeps only a weak reference to a task.
+        # Store the task so that it is not garbage-collected. The event loop keeps only a weak
+        # reference.
         self._closing = asyncio.create_task(close)
 
     def refuse_calls(self) -> None:
@@ -71,4 +77,4 @@ class Lifecycle:
         if not task.cancelled():
             self.fail(task.get_name(), task.exception() or RuntimeError("it stopped"))
         elif self.is_running:
-            self._tasks.remove(task)  # such as the connection to a former member
+            self._tasks.remove(task)  # for example, the connection to a removed member

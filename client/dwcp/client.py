@@ -1,11 +1,12 @@
 """`Client`, the asyncio client through which applications use a DWCP cluster.
 
-Up to f of the cluster's members may lie, so the client accepts only answers that f+1 have signed.
-It learns the members' keys from *epoch records*: signed lists of the members and clients, of which
-the first is the *genesis*.
+Up to f of the cluster's members may lie, so the client accepts an answer only if f+1 members have
+signed it. The client learns the members' public keys from *epoch records*, which are signed lists
+of the members and clients. The first record is called the *genesis*.
 
-This module creates clients, and has the methods for watches, locks, mirrors and documents. The
-plain requests are in _client/calls.py. A `Driver` does the work behind both.
+This module has the methods for creating a client, and for watches, locks, mirrors and documents.
+Simple methods such as `get` and `put` are inherited from _client/calls.py. All methods use a
+`Driver`, which manages the connections.
 """
 
 from __future__ import annotations
@@ -51,11 +52,12 @@ DOCUMENTS_FILE: Final = "documents.db"
 class Client(Calls):
     """A connection to a whole cluster. It accepts only answers that enough members have signed.
 
-    Create a client with `from_directory` or `connect`, in `async with` or at module level. It
-    connects at its first use in each process and event loop. A forked child inherits no lock or
-    lease. It reconnects and retries by itself, and the cluster executes each call at most once.
+    Create a client with `from_directory` or `connect`. You can use it in `async with`, or keep it
+    in a module-level variable. The client connects at its first use in each process and event loop.
+    It reconnects and retries by itself, and the cluster executes each call at most once. A forked
+    child does not inherit the parent's locks or leases.
 
-    Every method that sends a request can raise these errors, besides those that it lists:
+    In addition to its own errors, every method that sends a request can raise the following:
 
     - `TimedOut`, `Busy` or `Refused`: nothing was executed.
     - `Indeterminate`: the request was sent, and may have been executed. Read before you retry.
@@ -73,7 +75,7 @@ class Client(Calls):
     """
 
     def __new__(cls, *arguments: object, **_named: object) -> Self:
-        """Raises TypeError unless `connect` or `from_directory` calls it."""
+        """Raise TypeError for a direct call. Use `connect` or `from_directory` instead."""
         check_created(cls, arguments, Drivers)
         return super().__new__(cls)
 
@@ -99,22 +101,22 @@ class Client(Calls):
             key: The private key of one of the cluster's clients.
             deadline_ms: How long each call waits for its answer by default, in milliseconds.
             limits: The sizes of the client's queues, and its retry times. None uses the defaults.
-            authority: A TLS context that verifies the members' certificates. With None, each
-                member must show the certificate that its record names.
+            authority: A TLS context that verifies the members' certificates. With None, each member
+                must present the certificate that is listed in the epoch record.
             documents_dir: A folder that stores documents, for offline work. It is created if
                 necessary. Only one client at a time can use it. None keeps documents in memory.
             via: The names of the members to sync documents with. None means all members.
-            records: The records of later epochs, which are verified. They are needed if the key
-                was added after genesis, or the first members have been replaced.
-            short_lived: Whether to start about 0.3 s faster. The client then pauses for that long
-                at the first change of epoch.
+            records: The epoch records after the genesis. The client verifies them. They are needed
+                if `key` was added later, or if the original members have been replaced.
+            short_lived: Whether to postpone a slow import. The client then starts about 0.3 s
+                faster, but pauses for 0.3 s when it first has to fetch an epoch record.
 
         Returns:
             A client that has not connected yet.
 
         Raises:
-            BadCluster: If `genesis` or `records` are invalid, or `key` is not a client's key in
-                the newest of them.
+            BadCluster: If `genesis` or `records` are invalid, or if the newest record does not list
+                `key` as a client's key.
 
         Example:
             >>> key = dwcp.Ed25519Signer.load(".dwcp/client.key")
@@ -151,22 +153,23 @@ class Client(Calls):
     ) -> Self:
         """Create a client from the files in a directory. It connects at its first use.
 
-        If its key is rotated, the client reads the new key from the directory and continues. Until
-        the key is there, calls wait. A write that was in flight raises `Indeterminate`.
+        If the client's key is rotated, the client reads the new key from the directory and
+        continues. Calls wait until the new key is there. A write that was in flight during the
+        rotation raises `Indeterminate`.
 
         Args:
-            data_dir: The directory of `dwcp up`, or a mounted client Secret. It contains
-                `genesis.msgpack` and the key. It may also contain `ca.crt`, the authority for the
-                members' certificates, and `epochs.msgpack`, the records of later epochs. The
-                client never writes to it.
+            data_dir: The directory that `dwcp up` created, or a mounted client Secret. It contains
+                `genesis.msgpack` and the client's private key. It may also contain `ca.crt` (the CA
+                for the members' certificates) and `epochs.msgpack` (the later epoch records). The
+                client never writes to this directory.
             deadline_ms: How long each call waits for its answer by default, in milliseconds.
             limits: The sizes of the client's queues, and its retry times. None uses the defaults.
             documents_dir: A folder that stores documents, for offline work. It is created if
                 necessary. Only one client at a time can use it. None keeps documents in memory.
             via: The names of the members to sync documents with. None means all members.
             key_file: The file with the client's private key, relative to `data_dir`.
-            short_lived: Whether to start about 0.3 s faster. The client then pauses for that long
-                at the first change of epoch.
+            short_lived: Whether to postpone a slow import. The client then starts about 0.3 s
+                faster, but pauses for 0.3 s when it first has to fetch an epoch record.
 
         Returns:
             A client that has not connected yet.
@@ -204,14 +207,16 @@ class Client(Calls):
     async def close(self) -> None:
         """Close the session and all connections. The end of `async with` does this, too.
 
-        It releases the locks, elections and leases of running blocks, and waits up to 10 s for
-        that. Those blocks end with `LockLost`. Leases from `lease_grant` stay.
+        If code is still inside a `lock`, `election` or `lease` block, this method revokes the
+        block's lease and waits up to 10 s for confirmation. The block raises `LockLost` when it
+        ends. Leases from `lease_grant` are not revoked.
 
-        Waiting calls and open watches end with `ClientClosed`. A client cannot be started again.
-        Closing it twice does nothing. Other processes, such as the parent, are not affected.
+        Waiting calls and open watches end with `ClientClosed`. A closed client cannot be started
+        again, and a second `close` does nothing. After a fork, `close` affects only the calling
+        process.
 
-        Without `documents_dir`, it waits up to 3 s for edits of documents that are not safe yet,
-        and logs a warning if some remain.
+        Without `documents_dir`, unsent edits of documents exist only in memory. This method then
+        waits up to 3 s for the members to store these edits, and logs a warning on a timeout.
 
         Raises:
             DocumentFileError: If received edits of documents cannot be saved.
@@ -246,8 +251,8 @@ class Client(Calls):
             start_revision: The first revision to report. 0 starts with the next change.
             filters: The kinds of events to leave out: `"NOPUT"`, `"NODELETE"`.
             prev_kv: Whether events include the key's previous version, unless it is compacted.
-            progress: Whether to also get responses without events, about every 5 s. They say up
-                to which revision nothing has changed.
+            progress: Whether to also get a response without events about every 5 s. Such a response
+                confirms that there are no further changes up to its revision.
 
         Returns:
             A `Watch`. Start it with `async with`, and read it with `async for`.
@@ -279,19 +284,19 @@ class Client(Calls):
         Args:
             name: The lock's name. The lock uses all keys that start with `name/`, so store nothing
                 else there, not even other locks.
-            ttl_s: How long the lock outlasts a holder that has crashed, in seconds. At least 2.
+            ttl_s: How long the lock stays held if its holder crashes, in seconds. At least 2.
             timeout_ms: How long to wait for the lock, in milliseconds. None means no limit. With 0,
-                it asks the cluster once, and does not wait for another holder.
+                the client tries once, and gives up if the lock is held.
 
         Returns:
             A `Lock`, to be used in `async with`. If the wait fails or is cancelled, the caller
-            leaves the queue.
+            leaves the lock's queue of waiters.
 
         Raises:
             LockLost: When the block ends, if the lock was lost meanwhile.
             NotAcquired: When the block begins, if `timeout_ms` has passed.
-            Refused: When the block begins, if this client may not read and write the lock's keys,
-                or one of them has no lease.
+            Refused: When the block begins, if this client lacks the right to read and write the
+                lock's keys. Also raised if a key under `name/` has no lease.
             DWCPError: When the block begins, any error of `lease_grant`.
 
         Example:
@@ -314,8 +319,8 @@ class Client(Calls):
 
         Args:
             name: The election's name. It uses all keys that start with `name/`.
-            value: What others see while this candidate is the leader, such as its address.
-                Empty means its host and process ID.
+            value: The value to publish while this candidate is the leader, such as its address. If
+                empty, the candidate's host and process ID are published.
             ttl_s: How long a leader that has crashed stays the leader, in seconds. At least 2.
             timeout_ms: How long to wait until this candidate is elected, as in `lock`.
 
@@ -345,11 +350,13 @@ class Client(Calls):
 
         Args:
             keys: The key or keys to read, up to 127. They keep their leases.
-            modify: A function that gets a dict of the values of those `keys` that exist, and
-                returns a dict of the values to write. None deletes a key. It may run several times,
-                so it should have no other effects. If it raises an error, nothing is written.
-            guard: The `guard` of a lock or an election, without which nothing is written.
-            attempts: How often to try. The random pause between attempts grows up to 1 s.
+            modify: A function that computes the changes. It gets a dict of the current values, in
+                which missing keys are left out. It returns a dict of the values to write, where
+                None deletes a key. The function may run several times, so it should have no side
+                effects. If it raises an error, nothing is written.
+            guard: The `guard` of a lock or an election. If given, the write happens only while you
+                still hold the lock or the leadership.
+            attempts: How many times to try. The random pause between attempts grows to at most 1 s.
             timeout_ms: How long all attempts may take together, in milliseconds. None uses the
                 client's `deadline_ms` for each request.
 
@@ -358,7 +365,7 @@ class Client(Calls):
 
         Raises:
             Conflict: If other callers changed one of `keys` during every attempt.
-            LockLost: If `guard` does not hold. This call has written nothing.
+            LockLost: If the lock or leadership behind `guard` was lost. Nothing was written.
             Indeterminate: If a write got no answer. It is not retried, so it takes effect at most
                 once.
             DWCPError: Any other error of `txn`.
@@ -372,17 +379,18 @@ class Client(Calls):
         return await update(self, keys, modify, guard, attempts, timeout_ms)
 
     def mirror(self, prefix: str | bytes, *, max_age_ms: int = MAX_AGE_MS) -> Mirror:
-        """Keep a current copy of the keys with a prefix in memory while a block runs.
+        """Keep an up-to-date, in-memory copy of all keys under a prefix while a block runs.
 
         Args:
-            prefix: The start of the keys. "" means all keys.
-            max_age_ms: How outdated the copy may be before reading it raises `Stale`, in
-                milliseconds. The mirror sends three small reads in this time.
+            prefix: Copy all keys that start with this. "" means all keys.
+            max_age_ms: The maximum age of the copy, in milliseconds. Reading an older copy raises
+                `Stale`. To confirm that the copy is current, the mirror sends three small reads in
+                each such period.
 
         Returns:
             A `Mirror`, to be used in `async with`. The block begins when the copy is complete.
-            With `SyncClient`, you can also keep one at module level, without a block. Its first
-            use in each process then waits for the copy, up to `deadline_ms` for each page.
+            With `SyncClient`, a mirror also works at module level, without a block. Its first
+            use in each process then loads the keys, and waits up to `deadline_ms` for each page.
 
         Raises:
             DWCPError: When the block begins, any error of `range`.
@@ -434,7 +442,7 @@ class Client(Calls):
     ) -> DocumentList:
         """List the documents that this client may read, one page at a time.
 
-        This needs a quorum. Pages are not taken at one point in time.
+        This needs a quorum. The pages are not a snapshot: the list may change between two pages.
 
         Args:
             prefix: List only the names that start with this.
@@ -463,8 +471,8 @@ class Client(Calls):
     async def delete_document(self, name: str, *, timeout_ms: int | None = None) -> bool:
         """Delete a document, and free its name and its space. This needs a quorum.
 
-        Edits that are on their way or offline are deleted too. Each `Doc` that has the document
-        open raises `DocumentDeleted` once its client hears of it.
+        This also discards edits that are still in transit or on offline clients. When a client
+        learns of the deletion, its open `Doc` objects for this name raise `DocumentDeleted`.
 
         Args:
             name: The document's name.
@@ -488,12 +496,12 @@ class Client(Calls):
 
     @property
     def liars(self) -> Mapping[str, str]:
-        """The members that provably lied to this client: each name with a description."""
+        """Maps the name of each member that was caught lying to a description of the lie."""
         return self._driver.liars
 
     @property
     def connected(self) -> Mapping[str, bool]:
-        """The current members: each name with whether this client is connected to it."""
+        """Maps each current member's name to True if this client is connected to that member."""
         return self._driver.connected
 
     @property
@@ -513,7 +521,7 @@ class Client(Calls):
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
-            The current `ClientRights`. With sites, they include the limits of the policy.
+            The current `ClientRights`, including any limits from a multi-site cluster's policy.
 
         Raises:
             DWCPError: If there is no valid answer in time, or the client is not running.
@@ -522,7 +530,8 @@ class Client(Calls):
             >>> await client.rights()
             ClientRights(read=('',), write=('',), admin=True, audit=True)
         """
-        # Verifying any answer makes the client fetch the current record, which holds the rights.
+        # The rights are listed in the current epoch record. Send any request first: to verify the
+        # answer, the client has to fetch that record.
         await self.store_status(timeout_ms=timeout_ms)
         return rights_in(self.record).get(self.public_key, NO_RIGHTS)
 
@@ -540,7 +549,7 @@ def chain_of(client: Client) -> RecordChain:
 def client_of(
     files: ClientFiles, *, deadline_ms: int = DEADLINE_MS, short_lived: bool = False
 ) -> Client:
-    """A client for files that were read before. Raises BadCluster."""
+    """Create a client from files that are already in memory. Raises BadCluster."""
     drivers = _drivers(
         verified_genesis(files.genesis),
         files.key,

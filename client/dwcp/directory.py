@@ -5,7 +5,8 @@
     client.key        the client's private key
     ca.crt            the authority for the members' TLS certificates, if there is one
 
-The client and the command line share this module, including its advice for a wrong directory.
+Both the client and the command line use this module, so they give the same advice when a user names
+the wrong directory.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ EPOCHS_FILE: Final = "epochs.msgpack"
 class KeySource(Struct, frozen=True):
     """Where a client finds its new key after a rotation.
 
-    `name` is for messages. `read` may block, and raises errors.DWCPError or OSError.
+    `name` identifies the source in error messages. `read` may block, and may raise errors.DWCPError
+    or OSError.
     """
 
     name: str
@@ -53,7 +55,8 @@ class KeySource(Struct, frozen=True):
 class ClientFiles(Struct, frozen=True):
     """The files that a client needs from a directory.
 
-    `records` are the unverified records of later epochs: members may have changed since genesis.
+    `records` holds the epoch records after the genesis, which are not verified yet. The client
+    needs them because the members may have changed since the genesis.
     """
 
     genesis: SignedGenesis
@@ -64,12 +67,15 @@ class ClientFiles(Struct, frozen=True):
 
 
 def data_flag(directory: Path) -> str:
-    """The option that names this directory in a suggested command."""
+    """Return the `--data` option for this directory, for use in a suggested command."""
     return f"--data {shlex.quote(str(directory))}"
 
 
 def no_cluster(directory: Path) -> str:
-    """The error message for a directory that lacks a cluster's files, with advice that fits it."""
+    """Return the error message for a directory without a cluster.
+
+    The advice in the message depends on which files the directory contains.
+    """
     names = {path.name for path in directory.iterdir()} if directory.is_dir() else set()
     if "site.key" in names:
         advice = (
@@ -101,7 +107,8 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
         raise errors.BadCluster(no_cluster(directory)) from None
     except (msgspec.DecodeError, KeyFileError, OSError) as error:
         raise errors.BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
-    # Links must stay unresolved: Kubernetes updates a mounted Secret by replacing one.
+    # Don't resolve symlinks. Kubernetes updates a mounted Secret by replacing a symlink, so a
+    # resolved path would never show the new key.
     key_path = (directory / key_file).absolute()
     key_source = KeySource(str(key_path), partial(Ed25519Signer.load, key_path))
     return ClientFiles(genesis, key, authority, records, key_source)
@@ -110,7 +117,8 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
 def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
     """Read a client's files from the data of its Secret, in memory. Raises BadCluster."""
     try:
-        genesis = decode_genesis(files[GENESIS_FILE])  # first, because it shows the format
+        # Decode the genesis first, because it reveals whether the files have an unsupported format.
+        genesis = decode_genesis(files[GENESIS_FILE])
         authority = None
         if AUTHORITY_FILE in files:
             authority = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -126,7 +134,11 @@ def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
 
 
 def status_advice(directory: Path) -> str:
-    """How a client's user can check the cluster. `dwcp status` needs the cluster's directory."""
+    """Return advice on how to check the cluster.
+
+    `dwcp status` is suggested only if this is the cluster's own directory. That command does not
+    work with just a client's files.
+    """
     if os.access(directory / "cluster.json", os.R_OK):
         return f"Check `dwcp status {data_flag(directory)}`"
     return "Check the cluster's status, and the network between here and its members"
@@ -142,14 +154,18 @@ def stored_records(directory: Path) -> tuple[CertifiedRecord, ...]:
 
 
 def _authority(path: Path) -> ssl.SSLContext | None:
-    """A TLS context that trusts the file's certificates, if it exists. Raises ssl.SSLError."""
+    """Build a TLS context from a CA file, or return None if there is no such file.
+
+    Raises ssl.SSLError.
+    """
     return ReloadingAuthority.from_file(path) if path.exists() else None
 
 
 def trust_in(directory: Path) -> Trust:
     """Choose how to check the members' TLS certificates. Raises BadCluster.
 
-    If the directory has no ca.crt, each member must show the certificate that its record names.
+    If the directory has no ca.crt, each member must present the certificate that is listed in the
+    epoch record.
     """
     try:
         authority = _authority(directory / AUTHORITY_FILE)
@@ -161,7 +177,7 @@ def trust_in(directory: Path) -> Trust:
 
 
 def verified_genesis(signed: SignedGenesis) -> EpochRecord:
-    """Verify a complete genesis and return its record. Raises BadCluster."""
+    """Verify that all members signed the genesis, and return its record. Raises BadCluster."""
     # The genesis decides whose signatures the client trusts from now on.
     problem = check_genesis(signed, Ed25519Verifier())
     if problem is None and not is_complete(signed):

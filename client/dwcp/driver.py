@@ -6,10 +6,12 @@ I/O. A call takes this path:
     submit       queues the operations in the core, which returns a ticket (a number for the call)
     _step        asks the core for signed requests (envelopes), and sends them to the members
     _on_message  passes each member's reply to the core
-    _step        gives the outcome to the ticket's waiter, once enough replies agree
+    _step        delivers the outcome to the caller when enough replies agree
 
-An epoch record lists the cluster's members and clients. Up to f of those members may lie. When a
-new record arrives, the driver connects to its members and checks that the client's key is valid.
+An *epoch record* is a signed list of the cluster's members and clients. Up to f of those members
+may lie. When a new record arrives, the driver connects to the listed members, and checks that the
+client's signing key is still valid. A connected member is *usable* only after a quorum has
+confirmed that the client has the newest record.
 
 `dwcp.Client` offers the part of the driver that applications need. DWCP's own programs, such as the
 gateway, get the rest through `driver_of`.
@@ -97,7 +99,7 @@ class _HasDriver(Protocol):
 
 
 class _MemberAccess:
-    """How the client proves its identity to members, and how it checks theirs."""
+    """Authenticates the client to the members, and the members to the client."""
 
     def __init__(
         self, genesis_hash: bytes, key: ClientKey, authority: ssl.SSLContext | None
@@ -111,11 +113,11 @@ class _MemberAccess:
         return client_hello(self._genesis_hash, self._key.signer, hello)
 
     def trust(self, member: Member) -> aiohttp.Fingerprint | ssl.SSLContext:
-        """How to check a member's TLS certificate: by the authority, or by its fingerprint."""
+        """Return the CA for a member's TLS certificate. Without a CA, return the fingerprint."""
         return self.authority or pinned(member)
 
     async def records_of(self, member: Member, epoch: int) -> tuple[CertifiedRecord, ...]:
-        """Fetch a member's records after an epoch. Returns none if the request fails."""
+        """Ask a member for the records newer than `epoch`. Returns `()` if the request fails."""
         from dwcp.net.http import http_session
         from dwcp.net.member_client import MemberClient, MemberError
 
@@ -142,17 +144,22 @@ class Driver:
         records: tuple[CertifiedRecord, ...],
         short_lived: bool,
     ) -> None:
-        if not short_lived:  # aiohttp is slow to import, and would stall the first epoch change
+        # Import aiohttp now. The import is slow, and would otherwise stall the event loop at the
+        # first epoch change.
+        if not short_lived:
             import_module("dwcp.net.http")
         self.on_busy: Callable[[Owner | None], None] = lambda _owner: None
         """Called for each call that fails with errors.Busy."""
         self.on_members: Callable[[], None] = lambda: None
-        """Called when further members can be used."""
+        """Called whenever another member becomes usable."""
         self.on_notice: Callable[[bytes, GatewayNotice], None] = lambda _member, _notice: None
         self.place: place.Place = (os.getpid(), None)
         """The process and the event loop in which this driver may run. `Drivers` sets the loop."""
         self.releases: set[Callable[[], asyncio.Future[Answered]]] = set()
-        """Functions that give up held locks. `close` calls them and waits for their answers."""
+        """Functions that release the client's locks and leases.
+
+        `close` calls each function, and waits for the cluster's answers.
+        """
         self.status_advice = "Check `dwcp status`"
         self.genesis = genesis
         self._deadline_ms = deadline_ms
@@ -226,12 +233,14 @@ class Driver:
                 await self._documents.flush()
             if self._lifecycle.is_running and self.releases:
                 answers = [release() for release in self.releases]
-                # Refuse new calls. Otherwise a task that waits for a lock would queue up again.
+                # Refuse new calls. Otherwise a task that is waiting for a lock would rejoin the
+                # lock's queue.
                 self._lifecycle.refuse_calls()
                 await asyncio.wait(answers)
         finally:
             self._stop()
-        await self._lifecycle.wait_for_tasks()  # each connection sends what is left, and closes
+        # Each connection sends its remaining messages before it closes.
+        await self._lifecycle.wait_for_tasks()
 
     def close_soon(self) -> None:
         """Close in the background."""
@@ -264,10 +273,11 @@ class Driver:
         return self._documents.open(name)
 
     def close_documents(self) -> None:
-        """Drop all documents from memory. `doc` then starts again, as after a restart.
+        """Drop all documents from memory. The next call of `doc` behaves as after a restart.
 
-        A single document cannot be closed. Reopening it needs a new editing session, because its
-        edits could otherwise reuse the counters of earlier edits.
+        Documents can only be closed all together, because they share one editing session. Edits are
+        numbered within that session. If a document were reopened in the same session, new edits
+        could reuse the numbers of earlier edits.
         """
         self._documents.close()
 
@@ -311,7 +321,8 @@ class Driver:
         interval = watched(key, range_end)
         if interval is None:
             raise errors.Refused(Code.INVALID_ARGUMENT, "no key lies in this interval")
-        # Watches share streams and connections, which a malformed or oversized pull would break.
+        # Validate the watch's request (a `Pull`) now. An invalid or oversized request would break
+        # the streams and connections that other watches also use.
         if (size_bytes := sum(map(len, interval))) > GROUP_BYTES_MAX:
             raise errors.TooLarge(size_bytes, GROUP_BYTES_MAX)
         pull = Pull(0, *interval, (max(start_revision, 0), 0), tuple(filters), prev_kv)
@@ -335,7 +346,7 @@ class Driver:
         *,
         receipt: bool = False,
     ) -> tuple[Header, _Response]:
-        """Execute one operation. Raises BrokenAnswer if its result is not of this kind."""
+        """Execute one operation. Raises BrokenAnswer if the result is not of type `kind`."""
         answered = await self.execute((operation,), timeout_ms, owner, wait_ms, receipt=receipt)
         (result,) = answered.results
         if isinstance(result, Failure):
@@ -353,7 +364,10 @@ class Driver:
         *,
         receipt: bool = False,
     ) -> Answered:
-        """Execute operations in one envelope. They may wait `wait_ms` for others to share it."""
+        """Execute operations in one envelope.
+
+        Sending may be delayed by up to `wait_ms`, so that other calls can share the envelope.
+        """
         future: asyncio.Future[Answered] = asyncio.Future()
         ticket = self.submit(operations, future, timeout_ms, owner, wait_ms, receipt=receipt)
         if self._spans is not None:
@@ -380,13 +394,15 @@ class Driver:
     ) -> int:
         """Like `execute`, but pass the outcome to `waiter`, so that the caller needs no task.
 
-        Returns a ticket for `withdraw`. Raises errors.DWCPError or TypeError if nothing started.
+        Returns a ticket for `withdraw`. If the operations cannot be queued, this method raises
+        errors.DWCPError or TypeError.
         """
         self.start()
         if self.key.refusal is not None:
             raise self.key.refusal
         deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
-        if math.isnan(deadline_ms):  # also raises TypeError, before anything is queued
+        # For a wrong type, `isnan` raises TypeError here, before anything is queued.
+        if math.isnan(deadline_ms):
             raise ValueError("timeout_ms is not a number")
         try:
             ticket = self._core.submit(
@@ -401,7 +417,10 @@ class Driver:
         return ticket
 
     def check_room(self, owner: Owner | None) -> None:
-        """Raise errors.Busy if a write would be refused, so that the caller need not prepare it."""
+        """Raise errors.Busy if the queue would refuse a write from this owner now.
+
+        A caller can check this before it spends time preparing the write.
+        """
         try:
             self._core.check_room(owner, self._now_ms())
         except errors.Busy:
@@ -418,7 +437,7 @@ class Driver:
 
     @property
     def liars(self) -> Mapping[str, str]:
-        """The members proven to have lied to this client, and how, by name."""
+        """Maps the name of each member that was caught lying to a description of the lie."""
         peers = self._core.checker.peers
         lies = {member: f"{lie} (a watch)" for member, lie in self.watches.core.lies.items()}
         lies |= {member: lie.describe() for member, lie in self._core.lies.items()}
@@ -453,7 +472,10 @@ class Driver:
 
     @property
     def history_guard(self) -> HistoryGuard:
-        """The guard that notices lost history. Drivers of one cluster can share a guard."""
+        """The guard that detects if the cluster has lost writes that this client has seen.
+
+        Several drivers for the same cluster can share a guard.
+        """
         return self._core.checker.history
 
     @history_guard.setter
@@ -461,12 +483,15 @@ class Driver:
         self._core.checker.history = shared
 
     def heard_of(self, epoch: int) -> None:
-        """Fetch the records up to an epoch that f+1 members have reported."""
+        """Fetch the records up to `epoch`, after f+1 members have reported that epoch."""
         self._follower.heard_of(epoch)
 
     @property
     def stamp_ms(self) -> int | None:
-        """The agreed time, up to a minute old. None until enough members have named it."""
+        """A recent value of the cluster's shared clock, up to a minute old.
+
+        None until enough members have reported the time.
+        """
         return self._core.stamp_ms if self._usable or self._core.stamp_ms else None
 
     @property
@@ -476,7 +501,11 @@ class Driver:
 
     @property
     def reads(self) -> Mapping[str, int]:
-        """Read counts by outcome: "fast", "serializable", or why they fell back to the log."""
+        """The number of reads for each outcome.
+
+        Reads that bypassed the log have the outcome "fast" or "serializable". For any other read,
+        the outcome is the reason why it had to go through the log.
+        """
         assert self._core.reads is not None, "created with a seed"
         return dict(sorted(self._core.reads.counts.items()))
 
@@ -513,8 +542,8 @@ class Driver:
             progress += (
                 f"; no quorum has confirmed epoch {self._core.checker.epoch} ({missing} missing)"
             )
-        # Only a call that never left this client is safe to repeat. One that was sent can still be
-        # executed, however late.
+        # A call is safe to repeat only if it was never sent. After it was sent, the cluster may
+        # still execute it at any later time.
         if self._core.cancel(ticket):
             self._fail(ticket, errors.TimedOut(f"{progress}. Nothing was sent. {self.advice}"))
         else:
@@ -581,7 +610,7 @@ class Driver:
             self._steps.wake_by(deadline_ms)
 
     def _claim_session(self) -> None:
-        """Tell the members which session this connection uses, so that it gets the replies."""
+        """Tell the members our session number, so that they send us that session's replies."""
         session = self._core.session
         if session is None or not self._usable:
             return
@@ -589,7 +618,10 @@ class Driver:
         self._connections.claim(session, source)
 
     def tell_members(self, message: msgspec.Struct, only: bytes | None = None) -> None:
-        """Send an unsigned message to all connected members, or `only` to this public key."""
+        """Send an unsigned message to all connected members.
+
+        If `only` is given, just the member with that public key gets the message.
+        """
         for connection in self._connections:
             if only in (None, self._core.checker.peers[connection.member].identity):
                 connection.send(msgspec.msgpack.encode(message))
@@ -660,7 +692,7 @@ class Driver:
         )
 
     def _learn(self, records: tuple[CertifiedRecord, ...]) -> None:
-        """Add the valid records, and connect to the members that they name."""
+        """Add the valid epoch records to the chain, and connect to any new members."""
         before = self._core.checker.epoch
         fault = self._core.learn(records, self._now_ms())
         if fault is not None:
@@ -673,7 +705,10 @@ class Driver:
         self._use_members()
 
     def _follow_key(self) -> None:
-        """Wait for the new key if ours was rotated, and fail if the client was revoked."""
+        """Handle a rotation or revocation of the client's key.
+
+        After a rotation, wait for the new key. After a revocation, fail all waiting calls.
+        """
         self.key.check()
         if self.key.refusal is not None:
             self._fail_revoked(self.key.refusal)
@@ -686,8 +721,9 @@ class Driver:
     def _use_new_key(self) -> None:
         _log.warning("this client continues with its new key")
         self._core.use_key(self.key.signer)
-        # A member that lags may still be connected under the old key. None of these connections
-        # may become usable while the others are closed.
+        # A lagging member may still have a connection that was authenticated with the old key.
+        # Forget all confirmations first, so that such a member cannot become usable while the old
+        # connections are closed one by one.
         self._confirmations = Confirmations(self._core.checker)
         self._connections.reconnect("connecting with the new key")
         self._documents.reconnect()
@@ -715,12 +751,14 @@ class Driver:
     def _use_members(self) -> None:
         """Tell the session and the watches which members they may use."""
         before = self._usable
-        # Without members, calls stay in the queue and watches keep their places, as in an outage.
+        # No member is usable while we wait for a new key. This works like an outage: calls stay in
+        # the queue, and watches keep their positions.
         self._usable = frozenset() if self.key.is_rotated else self._confirmations.usable
         for member in sorted(before - self._usable):
             self.watches.changed(member, up=False)
             self._core.disconnected(member, self._now_ms())
-        # Add the nearest member first. Otherwise watches would ask several members for full events.
+        # Add the nearest member first. A watch asks the nearest known member for the events, and
+        # the other members for hashes. In another order, several members would send the events.
         for member in sorted(self._usable - before, key=self._core.sources.round_trip_ms):
             self.watches.changed(member, up=True)
             self._connections.forget_claim()
@@ -732,11 +770,12 @@ class Driver:
         if isinstance(message, EpochNotice):
             if message.certified is not None:
                 self._follower.received(message.certified, member)
-            # The record may have removed its sender, who would then count as connected forever.
+            # The new record may have removed the sender and closed its connection. In that case,
+            # `_on_epoch` would mark the sender as connected forever.
             if self._connections.by_number[member].up:
                 self._on_epoch(member, message.epoch, message.stamp_ms)
-        # Until a quorum has confirmed our record, it may be outdated, and more than f of its
-        # members may be liars. See Confirmations.
+        # Ignore all other messages until a quorum has confirmed our record. An unconfirmed record
+        # may be outdated, and may list more than f liars. See `Confirmations`.
         elif member not in self._usable:
             return
         elif isinstance(message, GatewayNotice):
@@ -754,7 +793,7 @@ class Driver:
 
 
 def driver_of(client: _HasDriver) -> Driver:
-    """A client's machinery, for DWCP's own programs. Applications must not rely on it."""
+    """Return a client's driver. This is for DWCP's own programs, and not for applications."""
     return client._driver
 
 

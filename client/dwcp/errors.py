@@ -3,7 +3,7 @@
 DWCPError
 ├── NotExecuted            the operation changed nothing
 │   ├── Refused            the cluster refused; `code` is a gRPC status `Code`, as etcd uses it
-│   │   ├── Compacted      the revision that a watch or a scan needs was compacted
+│   │   ├── Compacted      a watch or a scan needs a revision that was compacted
 │   │   └── TooLarge       the operation is larger than the cluster accepts
 │   ├── Busy               the cluster is overloaded, or this client's queue is full
 │   ├── NotAcquired        a lock or an election was not won in time
@@ -11,17 +11,18 @@ DWCPError
 │   └── TimedOut           the deadline passed before the operation left this client
 ├── Indeterminate          it may have been executed, or may be later
 │   └── NotEnoughReplies   it was sent, and fewer than f+1 replicas gave the same answer in time
-├── LockLost               a lock, a leadership or a lease ended before its block did
+├── LockLost               a lock, a leadership or a lease was lost during its `with` block
 ├── BrokenAnswer           f+1 replicas agree on an answer that does not match the request
 ├── HistoryWentBack        the cluster has lost writes that this client has seen
-├── Stale                  a mirror could not confirm for too long that it is current
+├── Stale                  a mirror (a local copy of some keys) may be out of date
 ├── DocumentDeleted        an open document was deleted, with all its edits
 ├── BadCluster             the genesis or the client key is not valid
 ├── BadReceipt             a receipt is damaged, forged or from another cluster
 ├── ClientClosed           the client was closed, or not started
 └── ClientFailed           a background task of the client ended: it cannot continue
 
-f is the number of replicas that may lie. An answer counts once f+1 replicas have signed it.
+f is the number of replicas that may lie. The client accepts an answer when f+1 replicas have signed
+it. The genesis is the cluster's first signed list of members and clients.
 """
 # The names are the ones users read in the documentation: they say what happened.
 # ruff: noqa: N818
@@ -35,8 +36,8 @@ from dwcp.wire.reasons import Reason, sentence
 class DWCPError(Exception):
     """The base of all errors of this package. Only `NotExecuted` promises that nothing changed."""
 
-    # A subclass's `args` must be the arguments of its constructor: pickle, copy and Celery create
-    # the error again from them.
+    # In every subclass, `args` must match the constructor's arguments. The reason is that `pickle`,
+    # `copy` and Celery rebuild an error by passing `args` to the constructor.
 
 
 class NotExecuted(DWCPError):
@@ -46,8 +47,9 @@ class NotExecuted(DWCPError):
 class Refused(NotExecuted):
     """The cluster refused the operation, which changed nothing; `code` is a gRPC status `Code`.
 
-    `message` is the text without the `explanation` that this client has added. Its wording may
-    change, so compare `reason`: a fixed word such as a `Reason`, or "" if there is none.
+    `message` is the cluster's text. The client may add an `explanation`, which appears in
+    `str(error)`. The wording of both may change, so programs should check `reason` instead.
+    `reason` is a stable identifier, usually a value of `Reason`. It is "" if none was given.
     """
 
     def __init__(self, code: int, message: str, explanation: str = "", reason: str = "") -> None:
@@ -62,12 +64,15 @@ class Refused(NotExecuted):
 
 
 class Compacted(Refused):
-    """A watch or a scan needs a compacted revision. The oldest one left is `compact_revision`."""
+    """A watch or a scan needs a revision that was compacted.
+
+    `compact_revision` is the oldest revision that is still available.
+    """
 
     def __init__(
         self,
         compact_revision: int,
-        advice: str = "read the keys again and watch from the revision of that answer on",
+        advice: str = "read the keys again, then start a watch at the revision of that read",
     ) -> None:
         super().__init__(
             Code.OUT_OF_RANGE,
@@ -117,7 +122,10 @@ class NotEnoughReplies(Indeterminate):
 
 
 class LockLost(DWCPError):
-    """A lock, a leadership or a lease was lost. What its block has done is not undone."""
+    """A lock, a leadership or a lease was lost while its `with` block was running.
+
+    The work that the block has already done is not undone.
+    """
 
 
 class BrokenAnswer(DWCPError):
@@ -128,20 +136,24 @@ class BrokenAnswer(DWCPError):
 
 
 class HistoryWentBack(DWCPError):
-    """The cluster has lost writes that this client has seen, as after a restore of old volumes.
+    """The cluster has lost writes that this client has seen.
 
-    All calls, watches and mirrors of this client fail from now on, and its locks and leases are
-    lost. A call that had begun may have been executed. Recover the cluster, then restart the
+    This happens, for example, if the members' volumes are restored from old snapshots. From now on,
+    every call, watch and mirror of this client fails. The client's locks and leases are lost. A
+    call that was already in progress may have been executed. Recover the cluster, then restart the
     program.
     """
 
 
 class Stale(DWCPError):
-    """A mirror may lack changes that are older than its `max_age_ms`. It recovers by itself."""
+    """A mirror (a local copy of some keys) may be out of date by more than its `max_age_ms`.
+
+    The mirror recovers by itself.
+    """
 
 
 class DocumentDeleted(DWCPError):
-    """An open document was deleted, with all its edits. `Client.doc` opens the name again."""
+    """An open document was deleted, with all its edits. To reuse its name, call `Client.doc`."""
 
 
 class BadCluster(DWCPError):
@@ -149,7 +161,7 @@ class BadCluster(DWCPError):
 
 
 class BadReceipt(DWCPError):
-    """A receipt proves nothing: it is damaged, forged or from another cluster."""
+    """The receipt for a write is not valid: it is damaged, forged or from another cluster."""
 
 
 class ClientClosed(DWCPError):
@@ -157,4 +169,7 @@ class ClientClosed(DWCPError):
 
 
 class ClientFailed(DWCPError):
-    """A background task of the client failed with `__cause__`. Create a new client."""
+    """A background task of the client failed. Create a new client.
+
+    `__cause__` holds the task's exception.
+    """

@@ -8,7 +8,8 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import Final
 
-# The advice installs from a path. Installing by name could fetch somebody else's package from PyPI.
+# The message tells users to install from a local path. Installing by name could fetch somebody
+# else's package from PyPI.
 SERVER_EXTRA_MISSING: Final = (
     "only DWCP's client is installed. The command line and the servers need the extra `server`, "
     "on Linux or macOS. Run `pip install '.[server]'` in a clone, or add `[server]` to the path "
@@ -17,6 +18,7 @@ SERVER_EXTRA_MISSING: Final = (
 
 
 def has_server_extra() -> bool:
-    """Return whether the libraries of the extra `server` are installed."""
-    # A sample is enough. Reading the metadata of all libraries would slow down every command.
+    """Return whether the optional `server` dependencies are installed."""
+    # Checking a few libraries is enough. Reading the metadata of all of them would slow down every
+    # command.
     return all(find_spec(name) for name in ("click", "kopf", "lmdb", "ngh2"))

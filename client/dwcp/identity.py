@@ -1,4 +1,8 @@
-"""Creates and stores Ed25519 keys, and signs and verifies with them (PyNaCl; RFC 8032)."""
+"""Creates and stores Ed25519 keys, signs messages, and verifies signatures.
+
+Every client and every member of a cluster is identified by such a key. Signatures prevent a
+compromised member from speaking for anybody else. The cryptography (RFC 8032) comes from PyNaCl.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ class Ed25519Signer:
         """Create a random key.
 
         Returns:
-            The new key. The cluster accepts it once its public key is added as a client.
+            The new key. To use it with a cluster, first add a client with its public key.
 
         Raises:
             Nothing.
@@ -85,9 +89,10 @@ class Ed25519Signer:
         return cls(seed)
 
     def save(self, path: Path | str) -> None:
-        """Write the private key to a new file that only its owner can read, and sync it to disk.
+        """Write the private key to a new file, and sync the file to disk.
 
-        On Windows, the file gets the permissions of its folder.
+        Only the file's owner can read the file. On Windows, the file gets the permissions of its
+        folder instead.
 
         Args:
             path: The file to create.
@@ -134,11 +139,12 @@ class Ed25519Signer:
 
 
 def _cache_key(public_key: bytes, message: bytes, signature: bytes) -> bytes:
-    """The cache key of a valid signature; empty if the lengths are wrong."""
+    """Return the hash under which a signature is cached, or b"" if a length is wrong."""
     if len(public_key) != PUBLIC_KEY_BYTES or len(signature) != SIGNATURE_BYTES:
         return b""
-    # The fixed lengths matter: otherwise a forger could move bytes between the three parts, and
-    # hit the entry of another, valid signature.
+    # The length check is needed because the three parts are simply concatenated. Without it, a
+    # forger could split the bytes of a cached entry differently, and get a cache hit for an invalid
+    # signature.
     return sha256(public_key + signature + message).digest()
 
 
@@ -150,13 +156,14 @@ class Ed25519Verifier:
     """
 
     def __init__(self, remembered_max: int = 65_536) -> None:
-        # a plain dict would scan all deleted entries each time it looks for its oldest one
+        # A plain dict would be slow here: to find its oldest entry, it scans past all deleted
+        # entries.
         self._valid: OrderedDict[bytes, None] = OrderedDict()
         self._remembered_max = remembered_max
 
     @staticmethod
     def check(public_key: bytes, message: bytes, signature: bytes) -> bool:
-        """True only if the signature is valid. Bypasses the cache, so any thread may call it."""
+        """Verify a signature without using the cache. Any thread may call this method."""
         if len(public_key) != PUBLIC_KEY_BYTES or len(signature) != SIGNATURE_BYTES:
             return False
         try:

@@ -1,8 +1,9 @@
-r"""The rules for keys and ranges of keys that clients, members and gateways share.
+r"""Helpers for the store's keys and key ranges, shared by clients, members and gateways.
 
-As in etcd, an interval is a pair of `key` and `range_end`, and does not include `range_end`. An
-empty `range_end` selects only `key`, and b"\0" means that there is no upper bound. This module
-builds such intervals, checks them against permissions, and filters and sorts the results of reads.
+As in etcd, an *interval* runs from `key` up to, but not including, `range_end`. An empty
+`range_end` selects only `key`. A `range_end` of b"\0" means that there is no upper bound. This
+module builds such intervals and checks them against permissions. It also filters and sorts the
+results of reads.
 """
 
 from __future__ import annotations
@@ -67,19 +68,24 @@ def prefix_end(prefix: str | bytes) -> bytes:
 
 
 def document_key(document: str) -> bytes:
-    """The key whose permissions apply to a document."""
+    """Return the key that controls access to a shared document.
+
+    A client has the same permissions for the document as for this key.
+    """
     return b"documents/" + document.encode()
 
 
 def intervals_used(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
     """Yield (key, range_end, is_write) for each interval that an operation uses.
 
-    This follows from the fields `key`, `range_end`, `prev_kv` and `document`.
+    The intervals are derived from the operation's fields, such as `key`, `range_end`, `prev_kv` and
+    `document`.
     """
     if type(operation) is TxnRequest:
         for comparison in operation.compare:
             yield comparison.key, comparison.range_end, False
-        # Both branches count: rights are checked before the comparisons choose one.
+        # Include both branches, because permissions are checked before it is known which branch
+        # will run.
         for part in (*operation.success, *operation.failure):
             yield from intervals_used(part)
     elif type(operation) is ListRequest:
@@ -97,7 +103,10 @@ def intervals_used(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
 
 
 def grants_of(rights: ClientRights) -> list[Grant]:
-    """A client's prefixes as intervals, like the permissions of etcd's roles."""
+    """Convert the prefixes that a client may read or write into grants.
+
+    A grant allows access to one interval, like a permission of an etcd role.
+    """
     grants = []
     for prefix in sorted({*rights.read, *rights.write}):
         key, range_end = key_range(None, b"", prefix)
@@ -106,16 +115,19 @@ def grants_of(rights: ClientRights) -> list[Grant]:
 
 
 class KeyRights:
-    """The keys that some grants allow. Members and gateways both check intervals with this.
+    """Checks intervals against a set of grants. Both members and gateways use this class.
 
-    As in etcd, grants that overlap or touch count together.
+    As in etcd, overlapping or adjacent grants are combined.
     """
 
     def __init__(self, grants: Iterable[Grant]) -> None:
         self.grants = sorted(grants, key=attrgetter("key"))
 
     def covers(self, key: bytes, range_end: bytes, *, write: bool) -> bool:
-        """True if the whole interval is allowed. As in etcd, an empty interval requires `key`."""
+        """True if the grants allow access to the whole interval.
+
+        As in etcd, even an empty interval requires access to `key`.
+        """
         key = key or b"\0"  # a watch on the empty key begins at the first key
         denied = self.first_denied(key, write=write)
         if denied is None:
@@ -124,7 +136,7 @@ class KeyRights:
         return key < denied and is_bounded and range_end <= denied
 
     def first_denied(self, key: bytes, *, write: bool) -> bytes | None:
-        """The first key from `key` on that is not allowed, or None if all are."""
+        """Return the first forbidden key at or after `key`, or None if there is no such key."""
         for grant in self.grants:
             if grant.key > key:
                 break
@@ -139,7 +151,7 @@ class KeyRights:
 
 
 def is_pruned(kv: KeyValue, request: RangeRequest) -> bool:
-    """True if the request's filters on revisions leave this version out."""
+    """True if the request's revision filters exclude `kv`."""
     return (
         (request.max_mod_revision != 0 and kv.mod_revision > request.max_mod_revision)
         or (request.min_mod_revision != 0 and kv.mod_revision < request.min_mod_revision)
@@ -149,7 +161,7 @@ def is_pruned(kv: KeyValue, request: RangeRequest) -> bool:
 
 
 def is_filtered(request: Any) -> bool:
-    """True if a RangeRequest, ours or etcd's, asks only for keys with certain revisions."""
+    """True if a RangeRequest has a revision filter. Accepts both DWCP's and etcd's class."""
     return bool(
         request.min_mod_revision
         or request.max_mod_revision
@@ -159,14 +171,17 @@ def is_filtered(request: Any) -> bool:
 
 
 def sorted_kvs(kvs: list[KeyValue], request: RangeRequest) -> list[KeyValue]:
-    """Sort the keys as requested. Equal ones stay in ascending key order, even if descending."""
+    """Sort the results as requested. Ties stay in ascending key order, in either direction."""
     if request.sort_order == "NONE" and request.sort_target == "KEY":
         return kvs
     return sorted(kvs, key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == "DESCEND")
 
 
 def as_bytes(text: str | bytes) -> bytes:
-    """Encode a key or value that is a string. Raises TypeError, or Refused for invalid Unicode."""
+    """Convert a key or value to bytes.
+
+    Raises TypeError for a wrong type, and Refused for a string that is not valid Unicode.
+    """
     if isinstance(text, str):
         try:
             return text.encode()
@@ -181,7 +196,10 @@ def as_bytes(text: str | bytes) -> bytes:
 def key_range(
     key: str | bytes | None, range_end: str | bytes, prefix: str | bytes | None
 ) -> tuple[bytes, bytes]:
-    """A request's `key` and `range_end`. Raises TypeError unless either key or prefix is given."""
+    """Return `key` and `range_end` for a request.
+
+    The caller must give either `key` or `prefix`. Otherwise this raises TypeError.
+    """
     if prefix is None and key is not None:
         return as_bytes(key), as_bytes(range_end)
     if prefix is None or key is not None or range_end:
@@ -200,8 +218,9 @@ def range_to_delete(
 
 
 def with_bytes(message: _T, depth: int = 0) -> _T:
-    """Encode the keys and values that are strings, in one of etcd's requests."""
-    if not isinstance(message, Struct) or depth > MAX_TXN_DEPTH:  # the session refuses these
+    """Return an etcd request with all its string keys and values converted to bytes."""
+    # Leave invalid requests unchanged. The client refuses them later, before sending.
+    if not isinstance(message, Struct) or depth > MAX_TXN_DEPTH:
         return message
     changes: dict[str, Any] = {}
     for name in message.__struct_fields__:

@@ -1,9 +1,11 @@
 """Keeps a lease alive while a block of code runs, and tells the holder if it may be lost.
 
-The cluster deletes a lease and its keys unless the lease is renewed within its time to live.
-`LeaseKeeper` grants, renews and revokes a lease, for both `Lease` and locks. A holder that is cut
-off cannot hear that its lease has ended. So each renewal also moves the deadline of a `LostSignal`,
-which fires shortly before the lease could expire.
+The cluster deletes a lease and its keys unless the lease is renewed within its time to live (TTL).
+`LeaseKeeper` does the granting, renewing and revoking. Both `Lease` and the client's locks use it.
+
+If the holder is cut off from the cluster, nobody can tell it that its lease has ended. The holder
+therefore has a local timer, `LostSignal`, which fires shortly before the lease could expire. Each
+successful renewal restarts that timer.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from dwcp.wire.operations import (
 
 RENEWALS_PER_TTL: Final = 3
 SAFE_SHARE: Final = 0.9
-"""The part of the time to live that a holder relies on. The rest allows for late timers."""
+"""`LostSignal` fires after this fraction of the TTL. The rest is a margin for late timers."""
 REVOKE_S_MAX: Final = 10
 RETRY_S: Final = 0.1
 
@@ -42,22 +44,26 @@ class _Deadline(NamedTuple):
     loop: asyncio.AbstractEventLoop
     timer: asyncio.Handle
     when_s: float
-    """Kept here because uvloop's timer has no `when` if the time has already passed."""
+    """The time of the deadline. Under uvloop, a timer set in the past has no `when()` method."""
 
 
 class LostSignal(asyncio.Event):
-    """An event with a deadline. `is_set` reads the clock, because a blocked loop runs no timers."""
+    """An event that sets itself at a deadline.
+
+    A timer alone is not enough, because timers do not fire while the event loop is blocked.
+    `is_set` therefore also reads the clock.
+    """
 
     _deadline: _Deadline | None = None
 
     def is_set(self) -> bool:
-        """True if it was set, or its deadline has passed."""
+        """True if the event was set, or if its deadline has passed."""
         deadline = self._deadline
         is_late = deadline is not None and deadline.loop.time() >= deadline.when_s
         return is_late or super().is_set()
 
     def set_at(self, when_s: float | None) -> None:
-        """Move the deadline to this time of the loop's clock. None removes it."""
+        """Set the deadline to `when_s` on the loop's clock. None removes the deadline."""
         # A deadline that has passed must stay in effect, even if its timer has not run yet.
         if self.is_set():
             self.set()
@@ -71,10 +77,11 @@ class LostSignal(asyncio.Event):
 
 
 class LeaseKeeper:
-    """Renews a lease, and sets `lost` as soon as it has ended or may be about to.
+    """Renews a lease, and sets the signal `lost` if the lease has ended or could expire soon.
 
-    Members start a lease's timer after the client has sent the renewal. So the lease lasts at least
-    one time to live from then, which the client can measure without hearing from anybody.
+    The members can only restart a lease's timer after the client has sent the renewal. A renewed
+    lease therefore lasts at least one TTL from the moment of sending. The client can measure that
+    time on its own clock.
     """
 
     def __init__(self, driver: Driver, ttl_s: int, lost: LostSignal, lock: str = "") -> None:
@@ -109,7 +116,7 @@ class LeaseKeeper:
         self._driver.releases.add(self._on_close)
 
     async def confirm_late_grant(self) -> None:
-        """Renew the lease if its grant took so long that `lost` is set, or soon would be."""
+        """Renew the lease at once if the grant took so long that the lease could expire soon."""
         if not self.is_fresh:
             await self.renew()
         if self.is_fresh:
@@ -132,7 +139,10 @@ class LeaseKeeper:
             self._revoked.set_exception(failed)
 
     async def stop(self) -> None:
-        """Revoke the lease, and wait for that. It continues if the caller is cancelled."""
+        """Revoke the lease, and wait for the answer.
+
+        The revocation continues even if the caller is cancelled.
+        """
         if self._task is not None:
             self.revoke()
             await asyncio.wait([self._revoked])
@@ -172,7 +182,8 @@ class LeaseKeeper:
         self._lost.set_at(sent_s + self.ttl_s * SAFE_SHARE)
 
     async def _keep_alive(self) -> None:
-        # This goes on after `lost`: an outage of the cluster does not end a lease.
+        # Keep renewing even after `lost` is set. The cluster may just be down, and leases survive
+        # an outage of the cluster.
         sent_s = self._renewed_s
         while True:
             await asyncio.sleep(sent_s + self.ttl_s / RENEWALS_PER_TTL - self._loop.time())
@@ -194,7 +205,8 @@ class LeaseKeeper:
             case LeaseRevokeResponse(deleted=0) if self._lock:
                 self._why_lost = "its key was deleted"
             case LeaseRevokeResponse():
-                if self._why_lost == _UNCONFIRMED:  # it has lasted, so `lost` was only a warning
+                # The lease still existed when it was revoked, so `lost` was a false alarm.
+                if self._why_lost == _UNCONFIRMED:
                     self._why_lost = ""
             case Failure(code=Code.NOT_FOUND):
                 self._why_lost = "the lease has expired or was revoked"
@@ -205,16 +217,18 @@ class LeaseKeeper:
 class Lease:
     """A lease that lives as long as an `async with` block. Get one from `Client.lease`.
 
-    It is renewed three times per time to live. A failed renewal is logged and retried. If the
-    revocation at the end fails, that is logged, too, and the lease expires by itself.
+    The lease is renewed whenever a third of its time to live has passed. A failed renewal is logged
+    and retried. At the end of the block, the lease is revoked. If the revocation fails, the client
+    logs a warning, and the lease expires by itself.
 
-    The end of the block raises `LockLost` if the lease was lost, as for a `Lock`.
+    If the lease was lost, leaving the block raises `LockLost`. A `Lock` behaves the same way.
 
     Attributes:
         id: The lease's ID, for `put`. It is 0 before the block begins.
         ttl_s: The granted time to live, in seconds.
         lost: An `asyncio.Event` that is set when a renewal finds that the lease has ended. If
-            no renewal succeeds, it is set before the lease can have expired. Renewals continue.
+            renewals keep failing, the event is also set shortly before the lease could expire. In
+            that case, the client still tries to renew the lease.
 
     Example:
         >>> async with client.lease(10) as lease:

@@ -1,7 +1,8 @@
-"""The base class for a state machine of your own, which a cluster runs beside its keys.
+"""The base class for custom state machines, which a cluster runs alongside its key-value store.
 
-Every member executes the same commands in the same order, each exactly once. Name your subclass in
-`spec.machine`, and send it commands with `Client.command`.
+Every member executes the same commands in the same order, and executes each command exactly once.
+Name your subclass under `spec.machine` in the cluster's manifest. Then send commands with
+`Client.command`.
 """
 
 from __future__ import annotations
@@ -21,9 +22,11 @@ class Moment:
 
     Attributes:
         index: The index of the log entry. It starts at 1 again after a restore.
-        stamp_ms: The agreed time: for how long the cluster has run. It never goes back.
-        client: The name of the client that sent the command. It stays the same after a new key
-            and after a restore. With sites, it is `NAME.SITE`.
+        stamp_ms: How long the cluster has been running, as agreed by the members. This value never
+            decreases.
+        client: The name of the client that sent the command. Neither a key rotation nor a restore
+            changes the name. If several organizations (sites) share the cluster, the name has the
+            form `NAME.SITE`.
     """
 
     index: int = 1
@@ -46,7 +49,8 @@ class CommandRefusedError(Exception):
 class Records:
     """A machine's state: an ordered map from bytes to bytes.
 
-    In a cluster it is on disk, and counts towards the quota. One that you create is in memory.
+    In a cluster, the state is stored on disk and counts towards the storage quota. If you create a
+    `Records` object yourself, for example in a test, the state is kept in memory.
     """
 
     def __init__(self) -> None:
@@ -57,7 +61,10 @@ class Records:
         return self._written.get(key)
 
     def set(self, key: bytes, value: bytes | None) -> None:
-        """Set a key, or delete it with None. A key can have up to 16 KiB, and a value 8 MiB."""
+        """Set a key's value. None deletes the key.
+
+        The size limit is 16 KiB for a key and 8 MiB for a value.
+        """
         if type(key) is not bytes or not isinstance(value, bytes | None):
             raise TypeError("a machine's keys and values must be bytes")
         self._written[key] = value
@@ -65,21 +72,21 @@ class Records:
     def scan(
         self, low: bytes = b"", high: bytes | None = None, limit: int | None = None
     ) -> list[tuple[bytes, bytes]]:
-        """Return the first `limit` keys from `low` up to but without `high`, with their values."""
+        """Return the first `limit` (key, value) pairs for which `low <= key < high`."""
         keys = sorted(key for key in self._written if low <= key and (high is None or key < high))
         existing = [(key, value) for key in keys if (value := self.get(key)) is not None]
         return existing[:limit]
 
 
 class Machine(ABC):
-    """A replicated service of your own. Write `apply`, and keep all state in `records`.
+    """A custom replicated service. Implement `apply`, and keep all state in `records`.
 
     Members create a new instance for each command. A test needs no cluster:
     `Ledger(version=1).apply(command, Moment())`.
 
     Attributes:
-        versions: All versions that this code can execute. Once a version has run in a cluster,
-            its answers and its writes must never change. Add a version instead.
+        versions: The versions of the machine's behavior that this class implements. After a version
+            has run in a cluster, never change what it answers or writes. Add a new version instead.
         version: The version to execute now. Old commands are replayed with their original version.
         records: The state.
     """
@@ -94,19 +101,22 @@ class Machine(ABC):
     def apply(self, command: bytes, moment: Moment) -> bytes:
         """Execute a command and return its answer.
 
-        It may depend only on the arguments, `records` and `version`: not on a clock, random
-        numbers, files or the order of a set. After an unexpected exception, the command is undone
-        and answered with `INTERNAL`.
+        The result must depend only on the arguments, `self.records` and `self.version`. Don't use a
+        clock, random numbers, files or the iteration order of a set. After an unexpected exception,
+        the command is undone, and the client gets the error code `INTERNAL`.
 
         Raises:
             CommandRefusedError: To answer with an error.
         """
 
     def migrate(self, previous: int) -> None:  # noqa: B027 - most versions need none
-        """Convert the records that version `previous` has left. By default, nothing changes.
+        """Convert the records from version `previous` to this version. By default, do nothing.
 
-        It runs before the first command of a new version. `previous` is the last version that
-        executed a command, or 0. After an exception, that command fails and the next tries again.
-        Replays run it for older versions too, including the first. So put the conversion to
-        version 2 under `if previous < 2 <= self.version:`.
+        This method runs before the first command of a new version. `previous` is the last version
+        that executed a command, or 0 if there was none. If this method raises an exception, the
+        command fails, and the migration is tried again before the next command.
+
+        When old commands are replayed, this method also runs for their versions, including version
+        1. So check both versions before you convert. For example, the code that converts to version
+        2 belongs under `if previous < 2 <= self.version:`.
         """

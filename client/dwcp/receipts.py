@@ -1,11 +1,14 @@
-"""Verifies the receipt of a write offline, with the code that checks live replies and records.
+"""Verifies a *receipt*, which proves to a third party that the cluster executed a write.
 
-A receipt holds a client's signed request and the signed replies of f+1 members, where f members may
-lie. It also holds the *epoch records*, which list the members of each period in the cluster's life.
+A receipt holds a client's signed request and the signed replies of f+1 members, where f is the
+number of members that may lie. It also holds *epoch records*, which list the members for each
+period (epoch) of the cluster's life. The first record is the *genesis*. Verification works offline,
+and uses the same code that checks live replies.
 
-Nothing in a receipt shows when it was signed. So anybody with f+1 keys of a past epoch can forge
-one. Only a recent record from a trusted source shows whether the signers are still members
-(trusted_history.py). That source is the cluster's directory, or a signed export called an *anchor*.
+Nothing in a receipt shows when it was signed. An attacker who steals the signing keys of f+1 former
+members can therefore forge a receipt for a past epoch. To see whether the signers are still
+members, the user needs a recent record from a trusted source (trusted_history.py). That source is
+either the cluster's directory or an *anchor*, which is a signed export of the records.
 """
 
 from __future__ import annotations
@@ -39,15 +42,18 @@ class VerifiedReceipt(Struct, frozen=True):
 
     Attributes:
         cluster: The cluster's name.
-        trust: "Byzantine" or "Crash". Under Crash trust, a receipt is the word of one member.
+        trust: The cluster's fault model, "Byzantine" or "Crash". A "Crash" cluster assumes that no
+            member lies, so its receipts need the signature of only one member.
         client: The name of the client that signed the request.
-        revision: The store's revision after the request. A request that changed keys created it.
-        executed: Each executed operation as etcd's request, with its response. A transaction
-            appears with only its conditions, followed by the operations of the branch that ran.
+        revision: The store's revision after the request. If the request changed any keys, this is
+            the revision of that change.
+        executed: A (request, response) pair for each executed operation, in etcd's format. The pair
+            for a transaction holds only the conditions. After that pair come the operations of the
+            branch that ran.
         signers: The names of the members that signed.
-        trusted_epoch: The newest epoch in `anchor` or `data_dir`. None without them.
-        verdict: "proven" if f+1 signers are members in `trusted_epoch`. Otherwise "unproven":
-            stolen keys of former members could have forged the receipt.
+        trusted_epoch: The newest epoch in `anchor` or `data_dir`. None if neither was given.
+        verdict: "proven" if f+1 signers are members in `trusted_epoch`. Otherwise the verdict is
+            "unproven", because an attacker could have signed with the keys of former members.
     """
 
     cluster: str
@@ -61,7 +67,7 @@ class VerifiedReceipt(Struct, frozen=True):
 
 
 class CheckedReceipt(NamedTuple):
-    """What a receipt says, whether that is proven, and the receipt's own records."""
+    """A receipt's content, the verdict on the receipt, and the epoch records that it contains."""
 
     content: VerifiedReceipt
     finding: Finding
@@ -75,10 +81,11 @@ def verify_receipt(
     anchor: bytes | None = None,
     data_dir: str | Path | None = None,
 ) -> VerifiedReceipt:
-    """Check the receipt of a write, without a key or a connection.
+    """Check the receipt of a write. This needs no private key and no connection.
 
-    Name the cluster with `genesis`, `anchor`, `data_dir`, or several. Get them from a source
-    that you trust, and not with the receipt. See [what a receipt proves](receipts.md).
+    Identify the cluster with at least one of `genesis`, `anchor` and `data_dir`. Get these from a
+    source that you trust, and not from the person who gave you the receipt.
+    See [what a receipt proves](receipts.md).
 
     Args:
         receipt: The `receipt` of a result, or the content of a file from `--receipt`.
@@ -87,10 +94,10 @@ def verify_receipt(
         data_dir: A directory with the cluster's `genesis.msgpack` and `epochs.msgpack`.
 
     Returns:
-        A `VerifiedReceipt`. Check its `verdict`, and that `executed` has the write that you expect.
+        A `VerifiedReceipt`. Check its `verdict`, and look for the expected write in `executed`.
 
     Raises:
-        BadReceipt: If the receipt is refuted: damaged, forged or from another cluster.
+        BadReceipt: If the receipt is damaged, forged or from another cluster.
         BadCluster: If `genesis`, `anchor` or `data_dir` cannot be used.
 
     Example:
@@ -118,7 +125,8 @@ def check_receipt(
 ) -> CheckedReceipt:
     """Check a receipt against what the user trusts.
 
-    Raises BadReceipt if it is refuted, or if the tag of an operation is not among `kinds`.
+    Raises BadReceipt if the receipt is not valid, or if it contains a kind of operation that is not
+    listed in `kinds`.
     """
     file, requests, responses = _decode(receipt)
     try:
@@ -126,8 +134,9 @@ def check_receipt(
         chain = verified_chain(file.genesis, file.records.unpacked())
         trusted.check_chain(chain)
         signers = _signers(file, chain)
-        # Members that were restored from snapshots continue an epoch that has ended, with clients
-        # that were revoked since. The holder can add records, but cannot change the signed epochs.
+        # Reject a write that was executed after its epoch had ended. Members that were restored
+        # from old snapshots could sign such a write, even for a client that is now revoked. Take
+        # the epoch from the signatures, because anybody can add newer records to a receipt.
         trusted.check_index(max(signed.epoch for signed in file.signatures), file.index)
     except RefutedError as error:
         raise BadReceipt(f"the receipt is not valid: {error}") from None
@@ -157,14 +166,15 @@ def _decode(receipt: bytes) -> tuple[ReceiptFile, Sequence[Operation], Sequence[
         responses = decode_results(file.results)
     except msgspec.DecodeError as error:
         raise BadReceipt(f"the receipt is damaged or incomplete: {str(error)!a:.200}") from None
-    # The signed revision is only that of an envelope's last operation.
+    # The members sign only the revision after a request's last operation. With several operations,
+    # the receipt would not state the revision of each.
     if len(requests) != 1:
         raise BadReceipt(f"the receipt has {len(requests)} operations instead of one")
     return file, requests, responses
 
 
 def _signers(file: ReceiptFile, chain: RecordChain) -> dict[bytes, str]:
-    """Check the members' signatures. Returns the signers' names by key."""
+    """Check the members' signatures. Returns a map from each signer's public key to its name."""
     checker = ReplyChecker(file.genesis, Ed25519Verifier())
     checker.records = chain
     checker.enter(chain.current)
@@ -182,7 +192,7 @@ def _signers(file: ReceiptFile, chain: RecordChain) -> dict[bytes, str]:
 
 
 def _client(file: ReceiptFile, chain: RecordChain) -> str:
-    """Check the client's signature. Returns the name that its key had at the time."""
+    """Check the client's signature. Returns the client's name at the time of the write."""
     envelope = file.envelope
     earlier_records = (record for record in chain.records if record.start_index < file.index)
     names = {client.key: client.name for record in earlier_records for client in record.clients}
@@ -196,8 +206,8 @@ def _client(file: ReceiptFile, chain: RecordChain) -> str:
 def _executed(
     requests: Sequence[Any], responses: Sequence[Any], allowed: Sequence[str]
 ) -> Iterator[tuple[Any, Any]]:
-    # Members also sign that they have refused or deferred a request. Only the response to an
-    # executed one has the request's own tag.
+    # A signed response may also say that the request was refused or postponed. The request was
+    # executed only if the response has the same type tag as the request.
     kinds = [request.__struct_config__.tag for request in requests]
     response_kinds = [response.__struct_config__.tag for response in responses]
     if kinds != response_kinds or not set(kinds).issubset(allowed):

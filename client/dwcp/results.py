@@ -1,4 +1,7 @@
-"""What the client's methods return: etcd's responses, with their header."""
+"""The result types of the client's methods.
+
+Most of them correspond to a response in etcd's API, and have a `Header` with the store's revision.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,13 @@ from dwcp.wire.watch import WatchEvent
 
 
 class Header(Struct, frozen=True):
-    """Which cluster answered, and at which point of its history.
+    """The ID of the cluster that answered, and the answer's position in the cluster's history.
 
     Attributes:
         cluster_id: The cluster's ID.
         revision: The store's revision after the operation, as in etcd's ResponseHeader.
-        index: The log entry that executed the operation. For a read that bypassed the log: an
-            entry that had been executed before the read.
+        index: The index of the log entry that contained the operation. Most reads bypass the log.
+            For such a read, this is the index of an entry that was executed before the read.
         receipt: The proof for `verify_receipt`. Empty unless the call had `receipt=True`.
     """
 
@@ -48,7 +51,7 @@ class _Result(Struct, frozen=True):
 
     @property
     def revision(self) -> int:
-        """The store's newest revision after the call. A call that changed keys has created it."""
+        """The store's revision right after the call, including the call's own changes."""
         return self.header.revision
 
 
@@ -76,7 +79,7 @@ class RangeResult(_Result, frozen=True):
     Attributes:
         header: The cluster and the revision of the answer.
         kvs: The keys with their values, in ascending order.
-        more: Whether `limit` left out keys.
+        more: Whether the range has more keys than `limit` allowed.
         count: The number of keys in the range, regardless of `limit`.
     """
 
@@ -103,7 +106,7 @@ class ExecuteResult(_Result, frozen=True):
 
     Attributes:
         header: The cluster and the revision of the answer.
-        results: For each operation, in order, its response or a `Failure`.
+        results: One result for each operation, in order. Each is a response or a `Failure`.
     """
 
     results: tuple[Result, ...]
@@ -111,11 +114,11 @@ class ExecuteResult(_Result, frozen=True):
 
 @checked
 class TxnResult(_WriteResult, frozen=True):
-    """The result of `txn`. It is true if the transaction succeeded.
+    """The result of `txn`. `bool(result)` is the same as `result.succeeded`.
 
     Attributes:
         header: The cluster and the revision of the answer.
-        succeeded: Whether all conditions held, so that `then` ran instead of `otherwise`.
+        succeeded: True if all conditions held and `then` ran. False if `otherwise` ran.
         responses: etcd's response to each operation of the branch that ran, in order.
     """
 
@@ -209,12 +212,13 @@ class LeasesResult(Struct, frozen=True):
 
 
 class StatusResult(Struct, frozen=True):
-    """The result of `store_status`: the replicated part of etcd's status.
+    """The result of `store_status`: the status fields that are the same on every member.
 
     Attributes:
         header: The cluster and the revision of the answer.
-        status: Has `db_size` and `quota_bytes` in bytes, `compact_revision`, the number of
-            `leases`, and the names of the `alarms`.
+        status: The store's status. `db_size` and `quota_bytes` are in bytes. `compact_revision` is
+            the revision of the last compaction. `leases` is the number of leases, and `alarms`
+            lists the names of the active alarms.
     """
 
     header: Header
@@ -222,7 +226,7 @@ class StatusResult(Struct, frozen=True):
 
 
 class WatchResponse(Struct, frozen=True):
-    """What a watch yields: its events of one revision, or a progress notification.
+    """One item from a watch: either the events of one revision, or a progress notification.
 
     Attributes:
         revision: The revision up to which the watch has now delivered all events.
@@ -250,8 +254,9 @@ class DocumentList(Struct, frozen=True):
 class Answered(Struct, frozen=True):
     """The verified answer to a call, from which the client builds the public results above.
 
-    `index` is the log entry that executed the call, and `revision` is the store's revision after
-    it. If `ordered` is False, the call was a read that bypassed the log and ran after `index`.
+    `index` identifies the log entry that contained the call. `revision` is the store's revision
+    after the call. If `ordered` is False, the call was a read that bypassed the log. That read ran
+    after the entry at `index` had been executed.
     """
 
     index: int

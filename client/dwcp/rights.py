@@ -1,8 +1,8 @@
 """Describes a client's access rights in words, for error messages and for the command line.
 
-Members refuse an operation with etcd's text, "permission denied", which does not say what is
-missing. This module works out which rights the operation needs, and adds advice. If several
-organizations (*sites*) share the cluster, their common *policy* also limits the rights.
+When a client lacks a right, the members answer only "permission denied", like etcd. This module
+works out which rights the operation needs, and adds advice. If several organizations (*sites*)
+share the cluster, their common *policy* also limits the rights.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from dwcp.wire.rights import (
 DENIED: Final = Failure(Code.PERMISSION_DENIED, Reason.PERMISSION_DENIED)
 HOW_TO_MAKE_ROOM: Final = (
     "delete keys, or raise the quota. If spec.compaction is set, the history counts too: compact "
-    "it, or keep less"
+    "it, or keep less history"
 )
 RIGHTS_SHOWN_MAX: Final = 5
 KEY_SHOWN_BYTES_MAX: Final = 200
@@ -47,7 +47,7 @@ KEY_SHOWN_BYTES_MAX: Final = 200
 def refusal(
     failure: Failure, operation: Operation, record: EpochRecord | None = None
 ) -> errors.Refused:
-    """The error for a refused operation. If rights are missing, it names those that are needed."""
+    """Build the error for a refused operation. A permission error lists the required rights."""
     if failure.reason == Reason.NO_SPACE:
         return _explained(failure, HOW_TO_MAKE_ROOM)
     if failure.reason != Reason.PERMISSION_DENIED:
@@ -78,7 +78,10 @@ def _explained(failure: Failure, explanation: str = "") -> errors.Refused:
 
 
 def rights_text(rights: ClientRights) -> str:
-    """Words that follow "may", such as "read all keys and write the prefix 'web/'"."""
+    """Describe rights with a phrase that completes the sentence "This client may ...".
+
+    An example is "read all keys and write the prefix 'web/'".
+    """
     if not exceeds(ALL_RIGHTS, rights):
         return "do everything"
     phrases = ["administer"] if rights.admin else []
@@ -92,7 +95,7 @@ def rights_text(rights: ClientRights) -> str:
 
 
 def prefixes_text(prefixes: tuple[str, ...]) -> str:
-    """Prefixes in words, such as "the prefixes 'jobs/', 'web/'"."""
+    """Describe prefixes in words, such as "the prefixes 'jobs/', 'web/'"."""
     if not prefixes:
         return "nothing"
     if "" in prefixes:
@@ -107,7 +110,7 @@ def _quoted(key: bytes) -> str:
 
 
 def keys_text(key: bytes, range_end: bytes, quoted: Callable[[bytes], str] = _quoted) -> str:
-    """An interval of keys in words, such as "the prefix 'web/'"."""
+    """Describe an interval of keys in words, such as "the prefix 'web/'"."""
     first = quoted(key)
     end = quoted(range_end)
     if range_end == b"\0":

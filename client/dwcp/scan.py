@@ -1,8 +1,10 @@
-"""Reads a range of any size at one revision, page by page.
+"""Reads a key range of any size page by page, with all pages taken from the same revision.
 
-Pages are read in pairs. A small page, linearizable by default, fixes the revision and checks the
-client's current rights. A large page then continues at that revision. It can be serializable, which
-needs fewer members, because the keys at a fixed revision never change.
+Pages are read in pairs. The first page of a pair is small, and is linearizable by default. Reading
+it checks the client's current rights. The very first page also determines the scan's revision.
+
+The second page of a pair is large, and uses a serializable read, which involves fewer members. This
+is safe because the data at a given revision never changes.
 """
 
 from __future__ import annotations
@@ -27,15 +29,18 @@ from dwcp.wire.operations import (
 )
 
 RESTARTS_MAX: Final = 3
-"""How often a scan restarts if its revision is compacted before it has returned any key."""
+"""How many times a scan may restart because its revision was compacted.
+
+A scan restarts only if it has not returned any key yet.
+"""
 
 decode_kvs: Final[Callable[[bytes], list[KeyValue]]] = decoder_of(list[KeyValue])
 
 
 def first_page(request: RangeRequest) -> PageRequest:
-    """The small page with which to start reading a range. Sorting and filters are ignored.
+    """Build the request for a range's first, small page. Sorting and filters are ignored.
 
-    It shows the revision, the rights and any compaction as of now.
+    The answer reflects the current revision, the client's current rights and the last compaction.
     """
     return PageRequest(
         request.key,
@@ -49,7 +54,7 @@ def first_page(request: RangeRequest) -> PageRequest:
 
 
 def next_page(request: PageRequest, page: PageResponse, revision: int) -> PageRequest:
-    """The large page after `page`, which was read at `revision`."""
+    """Build the request for the large page after `page`. Both pages use the same `revision`."""
     limit = request.limit - page.length if request.limit > 0 else 0
     return replace(
         request, key=page.next_key, limit=limit, revision=revision, serializable=True, small=False
@@ -59,12 +64,12 @@ def next_page(request: PageRequest, page: PageResponse, revision: int) -> PageRe
 class Scan:
     """The keys of a range at one revision: an asynchronous iterator of `KeyValue`.
 
-    Get one from `Client.scan`. It holds one page of up to 4 MiB at a time. After a timeout, you can
-    continue to iterate: no key is skipped or repeated.
+    `Client.scan` returns this iterator. It holds one page of up to 4 MiB at a time. After a
+    timeout, you can continue to iterate: no key is skipped or repeated.
 
     Attributes:
-        revision: The revision that is read. Unless you chose one, it is 0 until the first page has
-            arrived. To follow later changes, watch from `revision + 1`.
+        revision: The revision at which the keys are read. If you did not choose a revision, this is
+            0 until the first page has arrived. To get later changes, watch from `revision + 1`.
 
     Raises:
         Compacted: While you iterate, if `revision` has been compacted. Start a new scan.

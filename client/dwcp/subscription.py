@@ -2,9 +2,12 @@
 
     members ──pages──> WatchCore ──verified events──> Streams ──> Subscription ──> consumer
 
-The client asks each member for events with a *pull*, and gets a signed *page*. `WatchCore` compares
-the members' pages, and `Streams` shares the verified events among watches. Neither does any I/O.
-`Subscriptions` gives them connections and timers, and each `Subscription` buffers one watch.
+The client sends each member a request for events, called a *pull*. The member answers with a signed
+*page* of events. Some members may lie, so `WatchCore` compares the pages of several members.
+`Streams` then distributes the verified events to the watches. These two classes do no I/O.
+`Subscriptions` connects them to the network and to timers.
+
+Each `Subscription` buffers the events of one watch for its *consumer*, the code that reads them.
 """
 
 from __future__ import annotations
@@ -27,14 +30,14 @@ from dwcp.wire.watch import Filter, Page, Pull, size_bytes_of
 
 EVENTS_WAITING_MAX: Final = 1000
 BYTES_WAITING_MAX: Final = 4 * 1024 * 1024
-"""A watch pauses while this many events, or bytes, wait for its consumer."""
+"""A watch pauses when its queue reaches either of these two limits."""
 TICK_S: Final = 1.0
-"""The period in which each member's empty pages are limited."""
+"""The time between two ticks. A member may send only a limited number of empty pages per tick."""
 AFTER_DELETE_S: Final = 0.025
 """How long a watch of a single key delays its next pull after the key was deleted.
 
-Most such watches, like those of locks, end at that point. Without the delay, each member would sign
-another page that nobody reads.
+Most such watches are closed right after the deletion, for example because they were waiting for a
+lock. Without the delay, each member would sign another page that nobody reads.
 """
 
 
@@ -49,9 +52,9 @@ class Guard(Protocol):
 
 
 class Subscription:
-    """The state of one watch, behind `dwcp.Watch`. The gateway uses it directly.
+    """The state of one watch. `dwcp.Watch` wraps this class, and the gateway uses it directly.
 
-    It is a Subscriber of a stream, and queues responses until its consumer takes them.
+    It receives responses from `Streams`, and queues them until the consumer takes them.
     """
 
     def __init__(
@@ -76,7 +79,10 @@ class Subscription:
         self._changed = asyncio.Event()
         self._is_awaited = False
         self.shortcut: Callable[[WatchResponse], bool] | None = None
-        """Is offered each response while the consumer waits. Returns True to bypass the queue."""
+        """An optional callback that delivers a response directly to a waiting consumer.
+
+        If the callback returns True, the response is not queued.
+        """
         self.guard: Guard | None = None
 
     @property
@@ -95,14 +101,16 @@ class Subscription:
         return self
 
     def begin(self, revision: int, compacted: int | None) -> None:
-        """Start without asking the replicas, given the store's revision and its last compaction.
+        """Start the watch without first asking the members for the store's status.
 
-        If `compacted` is None, the replicas check whether the start is compacted.
+        `revision` is the store's current revision, and `compacted` is the revision of the last
+        compaction. If `compacted` is None, the members check that the start revision still exists.
         """
         if self.position < 0:
             self.position = self._consumed = revision
         self._entered = True
-        # Like etcd, refuse a compacted start, even if this client still has the events.
+        # Like etcd, refuse to start at a compacted revision, even if this client still has the
+        # events in memory.
         if compacted is not None and self.position + 1 < compacted:
             self.fail(errors.Compacted(compacted))
         else:
@@ -116,7 +124,10 @@ class Subscription:
         return self
 
     async def __anext__(self) -> WatchResponse:
-        """Wait for the next response. Raises Compacted, Refused, or what ended the client."""
+        """Wait for the next response.
+
+        Raises Compacted or Refused. If the client was closed or has failed, raises that error.
+        """
         if not self._entered:
             raise RuntimeError(
                 "the watch has not started: use it in a `with` or `async with` block"
@@ -148,7 +159,7 @@ class Subscription:
 
     @property
     def is_full(self) -> bool:
-        """True from when the queue fills up until the consumer has emptied half of it."""
+        """True if the queue has filled up, and the consumer has not yet emptied half of it."""
         self._is_paused = self._is_paused or self._filled >= 1
         return self._is_paused
 
@@ -173,15 +184,15 @@ class Subscription:
         self._changed.set()
 
     def fail(self, failure: errors.DWCPError) -> None:
-        """End the watch after the queued events."""
+        """End the watch with an error. The consumer still gets the queued events first."""
         self._failure = self._failure or failure
         self._changed.set()
 
 
 class Subscriptions:
-    """All watches of a client. Connects the sans-IO parts to the connections and to timers.
+    """All watches of a client. Does the I/O and runs the timers for `WatchCore` and `Streams`.
 
-    `history` fetches the store's revision and that of its last compaction.
+    The callback `history` returns the store's current revision and its compaction revision.
     """
 
     def __init__(
@@ -220,14 +231,14 @@ class Subscriptions:
             self.streams.remove(watch)
 
     def has_waiter(self, prefix: bytes, newest: int = 64) -> bool:
-        """True if one of the newest watches is on a single key with this prefix."""
+        """True if a recently added watch observes a single key that starts with `prefix`."""
         interests = (watch.interest for watch in islice(reversed(self._watches), newest))
         return any(
             interest.key.startswith(prefix) and not interest.range_end for interest in interests
         )
 
     def resume(self, watch: Subscription) -> None:
-        """Resume a watch whose consumer has room again."""
+        """Resume a paused watch, because its queue has room again."""
         if watch in self._watches:
             self._read_clock()
             self.streams.resume(watch)
@@ -249,7 +260,7 @@ class Subscriptions:
         self._carry_out()
 
     def epoch_changed(self) -> None:
-        """The client has verified another epoch record."""
+        """Handle a new epoch, in which the cluster may have different members."""
         self._read_clock()
         self.core.epoch_changed()
         self._carry_out()
@@ -260,12 +271,13 @@ class Subscriptions:
         self.core.received(member, message)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
-        # Searching the raw bytes can find a false match, which only delays this member's next page.
+        # This search can also match a key or value that contains "DELETE". Such a false match only
+        # delays the member's next page.
         may_have_delete = type(message) is Page and b"DELETE" in message.events
         self._carry_out(reported_delete=member if may_have_delete else None)
 
     def fail(self, failure: errors.DWCPError) -> None:
-        """End all watches, also those that begin later."""
+        """End all watches with this error. Any watch that is added later fails too."""
         self._failure = failure
         for watch in list(self._watches):
             watch.fail(failure)

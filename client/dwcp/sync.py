@@ -1,8 +1,12 @@
 """The client for programs without asyncio: everything that `Client` offers, but blocking.
 
-Each class here is a *twin*: a proxy for an asynchronous object that runs on a background thread
-(_blocking.py). `blocking` forwards a coroutine method, `plain` an ordinary method, and `returning`
-a method whose result needs a twin too. An annotated name forwards an attribute.
+Each class here is a *twin*: a blocking proxy for an asynchronous object. The object itself runs on
+a background thread (_blocking.py). A twin declares what it forwards to the object:
+
+- `blocking` forwards a coroutine method.
+- `plain` forwards an ordinary method.
+- `returning` forwards a method, and wraps the result in another twin.
+- An annotation such as `revision: int` forwards an attribute.
 
 tests/client/test_sync.py compares each class here with its asynchronous original.
 """
@@ -58,7 +62,9 @@ _T = TypeVar("_T")
 _OPEN: set[SyncClient] = set()
 
 
-@atexit.register  # at the import, so that it runs after the application's handlers
+# Exit handlers run in reverse order. This one is registered at import time, so it runs after the
+# application's handlers.
+@atexit.register
 def _close_all() -> None:
     for client in list(_OPEN):
         client.close()
@@ -89,7 +95,9 @@ class SyncScan(IteratorTwin[KeyValue], of=Scan):
     revision: int
 
     def __next__(self) -> KeyValue:
-        try:  # asking the other thread for every key would take longer than reading the pages
+        # Take keys directly from the buffered page. A call to the background thread for every key
+        # would take longer than fetching the pages.
+        try:
             kv: KeyValue = self._inner._page.popleft()
         except IndexError:
             kv = super().__next__()
@@ -130,7 +138,11 @@ class SyncElection(SyncLock, of=Election):
 
 
 class SyncMirror(Twin, of=Mirror):
-    """A `Mirror`. Without `with`, and in a forked child, it starts at its first use."""
+    """A blocking `Mirror`.
+
+    The `with` block is optional. Without it, the mirror starts at its first use. A forked child
+    starts its own mirror in the same way.
+    """
 
     age_ms: int
     get = plain(Mirror.get)
@@ -178,7 +190,11 @@ def _reading(method: Callable[Concatenate[Any, _P], _T]) -> Callable[Concatenate
 
 
 class SyncDoc(Twin, of=Doc):
-    """A `Doc` whose methods block. Use `document` only inside `edit`, when nothing changes it."""
+    """A `Doc` whose methods block.
+
+    Use the attribute `document` only inside `with doc.edit()`. At other times, the background
+    thread may be changing the document.
+    """
 
     name: str
     document: Document
@@ -198,23 +214,28 @@ class SyncDoc(Twin, of=Doc):
     @like(Doc.edit)
     @contextmanager
     def edit(self) -> Iterator[Transaction]:
-        """The edit begins and ends on the loop. In between, only this thread uses documents."""
+        """Begin and end the edit on the background thread. Other callers wait in between."""
         entered = ExitStack()
         call = self._thread.call
         with self._using(), ExitStack() as leaving:
-            leaving.push(lambda *error: call(entered.__exit__, *error))  # first, in case of Ctrl-C
+            # Register the exit before entering, so that Ctrl-C cannot leave the edit open.
+            leaving.push(lambda *error: call(entered.__exit__, *error))
             yield call(entered.enter_context, self._inner.edit())
 
     def _using(self) -> AbstractContextManager[None]:
-        """Wait for the content, and keep other threads from seeing half an edit."""
-        # A write to the empty copy would be concurrent with all older ones, and could lose to them.
+        """Wait until the document is loaded, and return the lock for documents.
+
+        The lock keeps other threads from seeing an unfinished edit.
+        """
+        # The local copy is empty until its first sync. An edit of that empty copy would conflict
+        # with the existing edits, and an older value could win the conflict.
         if self._inner._documents.is_unread(self._inner.name):
             self.synced(self._thread.deadline_ms)
         return self._thread.using_documents()
 
 
 def _reset_clients(genesis: EpochRecord) -> None:
-    """Make all clients of a cluster forget their state, before `dwcp.testing` empties it."""
+    """Reset all clients of a cluster. `dwcp.testing` calls this before it empties the cluster."""
     for client in list(_OPEN):
         if client._inner.genesis == genesis:
             for twin in list(client._thread.twins):
@@ -240,19 +261,23 @@ class SyncClient(Twin, of=Client):
     """A client for programs without asyncio. Its methods block, and any thread may call them.
 
     It has all methods and properties of `Client`, with the same parameters and errors. Just leave
-    out `await` and `async`. The objects that it returns block too. Their classes are in
+    out `await` and `async`. The returned objects also have blocking methods. Their classes are in
     `dwcp.sync`: `SyncLease`, `SyncWatch`, `SyncDoc` and so on. A signal such as `lease.lost` has
     `is_set()` and `wait(timeout_s)`, like a `threading.Event`.
 
-    It runs a `Client` on a background thread, which renews leases and locks while your code runs.
-    Inside `with doc.edit()`, received edits wait, and so do other threads that use documents. A
-    call inside that block that needs the cluster raises `RuntimeError`.
+    A background thread runs a `Client`, which renews leases and locks while your code runs.
 
-    Without `documents_dir`, a process's first read or edit of a document is such a call. It waits
-    for `Doc.synced`, for at most `deadline_ms`, and can raise its errors.
+    While you are inside `with doc.edit()`, edits from other clients are held back, and other
+    threads must wait to use documents. You cannot send requests to the cluster from inside that
+    block. Such a call raises `RuntimeError`.
 
-    All clients of a process share the background thread. A call raises `ClientFailed` if something
-    blocks that thread for 1 s longer than the call's `timeout_ms=` (by default, `deadline_ms`).
+    Without `documents_dir`, each process has to fetch a document from the cluster before the first
+    read or edit. This counts as a request, too. The client calls `Doc.synced` for you, waits for at
+    most `deadline_ms`, and passes on any error.
+
+    All clients of a process share the background thread. If that thread is blocked, a call waits
+    for its timeout plus 1 s, and then raises `ClientFailed`. The timeout is the keyword argument
+    `timeout_ms`, or `deadline_ms` by default.
 
     Example:
         >>> with dwcp.SyncClient.from_directory(".dwcp") as client:
@@ -271,7 +296,7 @@ class SyncClient(Twin, of=Client):
     from_directory = classmethod(_creating(Client.from_directory))
 
     def __new__(cls, *arguments: object, **_named: object) -> Self:
-        """Raises TypeError unless `connect` or `from_directory` calls it."""
+        """Raise TypeError for a direct call. Use `connect` or `from_directory` instead."""
         check_created(cls, arguments, Client)
         return super().__new__(cls)
 
@@ -284,7 +309,7 @@ class SyncClient(Twin, of=Client):
 
     @like(Client.close)
     def close(self) -> None:
-        """Close the client, and end the calls that wait for a signal."""
+        """Close the client. This also interrupts threads that are in `SyncEvent.wait`."""
         try:
             if self._thread.is_running:
                 with suppress(errors.ClientClosed):  # another thread is closing it, too

@@ -1,7 +1,8 @@
-"""Everything that differs between Linux, macOS and Windows. It is not meant for applications.
+"""Hides the differences between Linux, macOS and Windows. For DWCP's internal use only.
 
-This module is in the client's package because all other packages may import from there. Windows
-runs only the client, so it needs only file syncs and locks. See docs/reference/platforms.md.
+This module is in the client's package because all other packages may import from there. On Windows,
+only the client is supported, so the functions for servers need not work there. See
+docs/reference/platforms.md.
 """
 
 from __future__ import annotations
@@ -29,21 +30,30 @@ IS_LINUX: Final = sys.platform == "linux"
 TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None) if IS_LINUX else None
 """The socket option that returns Linux's statistics of a connection."""
 _ROUND_TRIPS: Final = struct.Struct("=68xI76xI")
-"""tcpi_rtt and tcpi_min_rtt in struct tcp_info of linux/tcp.h."""
+"""Extracts `tcpi_rtt` and `tcpi_min_rtt` from `struct tcp_info` (linux/tcp.h)."""
 _FAR_SHORTEST_US: Final = 5000
-"""The zones of one region are closer than this."""
+"""A peer is far away if its shortest round trip takes at least this long.
+
+Round trips between the zones of one region are faster.
+"""
 _FAR_AVERAGE_US: Final = 60_000
-"""The average includes delayed acknowledgements, which take 40 ms on any link."""
+"""A peer is also far away if its average round trip takes at least this long.
+
+This limit is higher because the average includes delayed ACKs, which take 40 ms on any link.
+"""
 
 at_fork: Final[Callable[..., None]] = getattr(os, "register_at_fork", lambda **_hooks: None)
 """`os.register_at_fork`, which Windows does not have or need."""
 private_files: Final[dict[object, Callable[[], int]]] = {}
-"""The descriptors that a forked child must not share. Each owner's function returns its own, or -1.
+"""The file descriptors that a forked child must not share with its parent.
 
-A child keeps the entries, so that it does not garbage-collect its parent's connections and tasks.
+Maps each owning object to a function that returns the object's descriptor, or -1 if it has none.
+
+The entries stay in the child's copy of this dict. Otherwise the child would garbage-collect the
+connections and tasks that it has inherited.
 """
 
-_EPHEMERAL_DEFAULT: Final = 32_768  # macOS begins higher
+_EPHEMERAL_DEFAULT: Final = 32_768  # Linux's default; the range of macOS starts at a higher port
 _MACOS_OPEN_MAX: Final = 10_240
 _SCHEDULER: Final = Path("/proc/thread-self/schedstat")
 
@@ -57,8 +67,8 @@ def sync_file(fd: int) -> None:
         try:
             fcntl.fcntl(fd, fcntl.F_FULLFSYNC)  # fsync leaves the data in the drive's cache
         except OSError as error:
-            # Network shares may have only fsync. After any other error, a second sync could
-            # succeed without the data.
+            # Fall back to fsync only if F_FULLFSYNC is not supported, as on some network shares.
+            # After a real I/O error, a second sync could report success although the data is lost.
             if error.errno != errno.ENOTSUP:
                 raise
             os.fsync(fd)
@@ -67,7 +77,7 @@ def sync_file(fd: int) -> None:
 
 
 def sync_data(fd: int) -> None:
-    """Like `sync_file`, but the file's times may be lost. Raises OSError."""
+    """Like `sync_file`, but the file's timestamps may be lost. Raises OSError."""
     if sys.platform == "linux":
         os.fdatasync(fd)
     else:
@@ -75,7 +85,7 @@ def sync_data(fd: int) -> None:
 
 
 def sync_names(directory: Path) -> None:
-    """Make changes to the names in a directory durable. Raises OSError.
+    """Make the creation, renaming and deletion of a directory's files durable. Raises OSError.
 
     Does nothing on Windows, where Python cannot open a directory.
     """
@@ -106,8 +116,8 @@ def _detach_private_files() -> None:
     """Keep a child from writing into its parent's connections, and from holding its file locks."""
     for owner, fileno in private_files.items():
         private_files[owner] = lambda: -1
-        # Point the descriptor at /dev/null instead of closing it. Otherwise its owner could write
-        # to the next file that gets this number.
+        # Point the descriptor at /dev/null instead of closing it. The number of a closed descriptor
+        # is reused, so the owning object could end up writing to an unrelated file.
         with suppress(OSError), Path(os.devnull).open("rb") as nothing:
             os.dup2(nothing.fileno(), fileno(), inheritable=False)
 
@@ -116,7 +126,7 @@ at_fork(after_in_child=_detach_private_files)
 
 
 def allocate(file: BinaryIO, size_bytes: int) -> None:
-    """Let an empty file take this much space on the disk. Raises OSError."""
+    """Reserve `size_bytes` of disk space for an empty file. Raises OSError."""
     if sys.platform == "linux":
         os.posix_fallocate(file.fileno(), 0, size_bytes)
     else:
@@ -126,13 +136,14 @@ def allocate(file: BinaryIO, size_bytes: int) -> None:
 if sys.platform != "win32":
 
     def raise_file_limit(wanted: int) -> int:
-        """Try to allow this many open files. Returns how many of them are allowed."""
+        """Try to raise the limit on open files. Returns the new limit, capped at `wanted`."""
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if hard != resource.RLIM_INFINITY:
             wanted = min(wanted, hard)
         if soft == resource.RLIM_INFINITY or soft >= wanted:
             return wanted
-        for limit in (wanted, _MACOS_OPEN_MAX):  # macOS reports no hard limit, but can have one
+        # macOS may enforce a hard limit even though it reports none.
+        for limit in (wanted, _MACOS_OPEN_MAX):
             if soft < limit <= wanted:
                 with suppress(OSError, ValueError):
                     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
@@ -146,8 +157,8 @@ if sys.platform != "win32":
 def keep_alive(transport: asyncio.BaseTransport) -> None:
     """Send TCP keepalive probes, so that firewalls remember an idle connection.
 
-    The connection ends after 150 s without an answer, as with Go's defaults. Every new
-    connection passes through here, so this also calls `prefer_bbr`.
+    The connection is closed after 150 s without an answer, which matches Go's defaults. This
+    function is called for every new connection, so it also calls `prefer_bbr`.
     """
     idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS
     set_options(transport, SO_KEEPALIVE=1, TCP_KEEPINTVL=15, TCP_KEEPCNT=9, **{idle: 15})
@@ -155,11 +166,11 @@ def keep_alive(transport: asyncio.BaseTransport) -> None:
 
 
 def prefer_bbr(transport: asyncio.BaseTransport) -> None:
-    """Send with BBR if the other side is far away, and the host allows it.
+    """Switch to BBR congestion control if the peer is far away and the host allows BBR.
 
-    CUBIC, the default of Linux, slows down at each lost packet, and needs many round trips to
-    recover. That is harmless on short links, where BBR's pacing would only cost time.
-    Routes change, so connections with a heartbeat call this again.
+    Linux's default algorithm, CUBIC, slows down at each lost packet, and needs many round trips to
+    recover. On short links the recovery is quick, and BBR's pacing would only add delay. A route
+    can change, so connections that send heartbeats call this function repeatedly.
     """
     if TCP_INFO is None:
         return
@@ -167,17 +178,18 @@ def prefer_bbr(transport: asyncio.BaseTransport) -> None:
         connection = transport.get_extra_info("socket")
         info = connection.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _ROUND_TRIPS.size)
         average_us, shortest_us = _ROUND_TRIPS.unpack(info)
-        # The kernel keeps the shortest round trip for minutes. Only the average shows a new route.
+        # The kernel remembers the shortest round trip for minutes. If the route becomes longer,
+        # only the average rises at first.
         if shortest_us >= _FAR_SHORTEST_US or average_us >= _FAR_AVERAGE_US:
             set_options(transport, TCP_CONGESTION=b"bbr")
 
 
 def set_options(transport: asyncio.BaseTransport, **options: int | bytes) -> None:
-    """Set the socket options that this system has, unless the connection has ended."""
+    """Set socket options. Unsupported options and closed connections are silently ignored."""
     for name, value in options.items():
         level = socket.IPPROTO_TCP if name.startswith("TCP_") else socket.SOL_SOCKET
         with suppress(AttributeError, OSError, ValueError):
-            # Builds of Python for old kernels, such as conda-forge's, lack this name.
+            # Python lacks this constant if it was built for old kernels, as conda-forge's is.
             number = 25 if IS_LINUX and name == "TCP_NOTSENT_LOWAT" else getattr(socket, name)
             transport.get_extra_info("socket").setsockopt(level, number, value)
 
@@ -186,9 +198,9 @@ def set_options(transport: asyncio.BaseTransport, **options: int | bytes) -> Non
 
 
 def boot_start(pid: int) -> str:
-    """The id of this boot, and when the process started. Empty if unknown.
+    """Return the machine's boot ID and the process's start time as one string, or "" if unknown.
 
-    Unlike psutil's start time, it stays the same when the clock is set.
+    Unlike psutil's start time, the result does not change when the system clock is adjusted.
     """
     try:
         if IS_LINUX:
@@ -221,7 +233,7 @@ def thread_ms() -> float:
 
 
 def _sysctl(name: str, *arguments: int) -> bytes:
-    """Read a value of macOS's kernel, see sysctl(3). Raises OSError, also if it is empty."""
+    """Read a macOS kernel value with sysctl(3). Raises OSError if it is missing or empty."""
     from ctypes import CDLL, c_int, c_size_t, create_string_buffer, pointer
 
     libc = CDLL(None)
@@ -241,6 +253,6 @@ def _sysctl(name: str, *arguments: int) -> bytes:
 
 def abort_transport(transport: asyncio.WriteTransport) -> None:
     """Close a transport at once, even if it is closing or closed."""
-    # Python 3.11.2 raises this for a TLS transport that both sides have closed.
+    # Python 3.11.2 raises AttributeError if both sides have already closed a TLS transport.
     with suppress(AttributeError):
         transport.abort()

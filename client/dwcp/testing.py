@@ -1,7 +1,11 @@
-"""For an application's tests: a pytest plugin with a real cluster, and a check of state machines.
+"""Helps applications test their use of DWCP.
 
-pytest imports this module in every project that has DWCP installed, so it imports little. The
-cluster runs in other processes, which a test's patches and frozen clocks don't reach.
+This module is a pytest plugin. Its fixture `dwcp_cluster` provides a real cluster. The module also
+offers `check_determinism`, for custom state machines.
+
+pytest loads the plugin in every project that has DWCP installed, so slow imports are delayed until
+they are needed. The cluster runs in separate processes. It is therefore not affected if a test
+patches functions or freezes the clock.
 """
 
 from __future__ import annotations
@@ -29,15 +33,17 @@ def check_determinism(
     commands: Iterable[bytes | tuple[bytes, Moment]],
     versions: Iterable[int] | None = None,
 ) -> None:
-    """Check that a state machine answers and writes the same on every member.
+    """Check that a state machine would produce the same answers and writes on every member.
 
-    The commands run in several new processes that differ in their clock, hash seed, environment
-    and earlier commands. Only the code that these commands reach is checked, on this platform.
+    The commands run in several new processes. These processes differ in their clock, hash seed,
+    environment and order of execution. The check covers only the current platform, and only the
+    code paths that your commands reach.
 
     Args:
         machine: Your subclass of `Machine`.
-        commands: The commands, in order. To choose a command's `Moment`, give a pair.
-        versions: Each of these migrates the records, and then runs all commands. By default, all.
+        commands: The commands, in order. Each is either bytes or a pair of bytes and a `Moment`.
+        versions: The machine's versions to check. The default is all versions. For each version,
+            the check calls `migrate` and then runs all commands.
 
     Raises:
         AssertionError: If a result differs, or the machine raises an unexpected exception. The
@@ -50,22 +56,26 @@ def check_determinism(
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Declare the plugin's settings."""
-    parser.addini("dwcp_manifest", "A DWCPCluster with the settings of dwcp_cluster.", "paths")
-    parser.addini("dwcp_variable", "An environment variable to set to dwcp_cluster's directory.")
+    parser.addini("dwcp_manifest", "A DWCPCluster manifest for the test cluster.", "paths")
+    parser.addini("dwcp_variable", "The environment variable for the test cluster's directory.")
 
 
-# A wrapper runs before all plain hooks, such as pytest-django's, in whichever order plugins load.
-# As the last wrapper, it runs once pytest captures output, which then includes the member's.
+# This hook must run before pytest-django imports the application. A hook wrapper runs before all
+# plain hooks, regardless of the order of the plugins. With `trylast`, pytest is already capturing
+# output at that point, so the cluster's output is captured too.
 @pytest.hookimpl(hookwrapper=True, trylast=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Iterator[None]:
-    """Set the variable before anything imports the application, which may create its client."""
+    """Point the environment variable named by `dwcp_variable` at the test cluster.
+
+    This must happen early, because the application may create its client when it is imported.
+    """
     if variable := early_config.getini("dwcp_variable"):
         os.environ[variable] = str(_empty_cluster(early_config))
     yield
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Run no test if the application may have got the directory of a real cluster."""
+    """Abort the run if the environment variable does not point at the test cluster."""
     variable = session.config.getini("dwcp_variable")
     if not variable:
         return
@@ -83,7 +93,10 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 def pytest_terminal_summary(
     terminalreporter: pytest.TerminalReporter, config: pytest.Config
 ) -> None:
-    """Name the manifest's ignored fields. Python's warnings would fail a run with `-W error`."""
+    """Print the warnings about ignored fields in the manifest.
+
+    This avoids the `warnings` module, because a run with `-W error` would then fail.
+    """
     for warning in config.stash.get(_WARNINGS, []):
         terminalreporter.write_line(warning, yellow=True)
 
@@ -127,9 +140,12 @@ def _start(config: pytest.Config) -> subprocess.Popen[bytes]:
         bufsize=0,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},  # for a state machine
-        start_new_session=True,  # a signal for pytest's group must not prevent the cleanup
+        # The cluster needs these paths to import a custom state machine.
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
+        # A signal to pytest's process group must not kill this process before it cleans up.
+        start_new_session=True,
     )
-    # Closing the pipe would not do: a child that a test has forked may still have it open.
+    # Send an explicit command instead of just closing the pipe. If a test has forked, the child may
+    # still hold the pipe open.
     config.add_cleanup(lambda: process.communicate(b"stop\n"))  # type: ignore[arg-type]
     return process

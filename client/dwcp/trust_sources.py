@@ -1,9 +1,13 @@
-"""Loads what a user trusts about a cluster, so that backups and receipts can be checked offline.
+"""Loads trusted information about a cluster, for checking backups and receipts offline.
 
-A cluster lists its members in a chain of signed *epoch records*, of which the first is the genesis.
-The user can supply the hash of the genesis, the cluster's directory, or an *anchor*: a copy of the
-records that is signed with the admin key. This module verifies these sources, and combines them
-into a `TrustedHistory`.
+A cluster lists its members in a chain of signed *epoch records*. The first record is the *genesis*.
+The user can supply up to three trusted sources:
+
+- The hash of the genesis.
+- The cluster's directory, which contains the records.
+- An *anchor*, which is a copy of the records signed with the admin key.
+
+This module verifies these sources, and combines them into a `TrustedHistory`.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ from dwcp.wire.epoch_chain import AnchorFile, CertifiedRecord, RecordChain, read
 from dwcp.wire.records import EpochRecord, decode_genesis
 
 SHARED_VERIFIER: Final = Ed25519Verifier()
-"""Shared because the sources repeat the same records. Its cache verifies each signature once."""
+"""The sources often contain the same records. A shared cache avoids verifying them twice."""
 
 _decode_anchor: Final = json_decoder_of(AnchorFile)
 _decode_record: Final = decoder_of(EpochRecord)
@@ -32,9 +36,9 @@ _decode_record: Final = decoder_of(EpochRecord)
 def load_history(
     genesis: bytes | None = None, anchor: bytes | None = None, data_dir: Path | None = None
 ) -> TrustedHistory:
-    """Trust a genesis hash, an anchor file's content and a directory together.
+    """Combine a genesis hash, the content of an anchor file and a directory. Each is optional.
 
-    Raises BadCluster if one cannot be read, or if they contradict each other.
+    Raises BadCluster if a source cannot be read, or if the sources contradict each other.
     """
     trusted = TrustedHistory(genesis)
     try:
@@ -49,7 +53,7 @@ def load_history(
 
 
 def with_anchor(known: TrustedHistory, file: bytes) -> TrustedHistory:
-    """Also trust the output of `dwcp admin anchor`. Raises RefutedError."""
+    """Add an anchor (the output of `dwcp admin anchor`) to `known`. Raises RefutedError."""
     try:
         anchor = _decode_anchor(file)
         genesis = _decode_record(anchor.genesis_record)
@@ -68,12 +72,16 @@ def with_anchor(known: TrustedHistory, file: bytes) -> TrustedHistory:
 
 
 def verified_chain(genesis: EpochRecord, records: Sequence[CertifiedRecord]) -> RecordChain:
-    """The chain of exactly these records. It is valid, but not yet trusted. Raises RefutedError."""
+    """Verify the records, and return them as a chain. Raises RefutedError.
+
+    This shows only that the records are consistent. The caller must decide whether to trust them.
+    """
     if genesis.epoch:
         raise RefutedError("the epoch records do not begin with a genesis")
     chain = RecordChain(genesis, SHARED_VERIFIER, keeps_all=True)
     fault = chain.extend(records)
-    # `extend` skips a record of a known epoch without checking it.
+    # `extend` silently skips a record if the chain has already reached that epoch. Compare the
+    # lists to make sure that every record was checked.
     if fault or chain.certified != list(records):
         raise RefutedError(f"the epoch records are not valid: {fault or 'they are out of order'}")
     return chain

@@ -1,24 +1,27 @@
-"""Checks a backup, receipt, anchor or audit archive against what the user trusts.
+"""Decides whether a signed file, such as a backup, really comes from the user's cluster.
 
-Each such file carries *epoch records*: the signed lists of the cluster's members over time, from
-the first (the genesis) on. An anchor is a signed export of those records. Up to f members may lie.
+The file can be a backup, the receipt of a write, an audit archive or an anchor. Each such file
+carries a chain of *epoch records*. A record is a signed list of the cluster's members during one
+period (epoch). The first record is the *genesis*. An *anchor* is a signed export of the records. In
+each epoch, up to f members may lie.
 
-A signature does not show when it was made. So the keys of former members, as on old disk snapshots,
-can sign a file that is valid by its own records. Only records from another source can expose it: a
+A signature does not show when it was made. An attacker may find the signing keys of former members,
+for example on old disk snapshots. With those keys, the attacker can forge a file that is consistent
+with the records inside it. To detect this, the user needs *trusted* records from another source: a
 directory, an anchor, or the running cluster. There are three verdicts:
 
-    refuted    The file contradicts a trusted record. The `check_` methods raise RefutedError. Call
-               them before you act on that part of the file.
-    proven     f+1 members of the newest trusted record have signed it. One of them is honest,
-               whichever older keys were stolen.
-    unproven   Neither: it rests on former members' keys. A genuine old file looks like this, and
-               so does a careful forgery.
+    - Refuted: The file contradicts a trusted record. The `check_` methods raise RefutedError in
+      this case. Check each part of a file before you act on that part.
+    - Proven: The file was signed by f+1 members of the newest trusted record. At least one of these
+      members is honest, even if older keys were stolen.
+    - Unproven: The file is neither refuted nor proven. Its signers may be former members. It could
+      be a genuine old file or a careful forgery.
 
-A genesis hash alone proves nothing, because it does not say who has left since.
+A genesis hash alone cannot prove a file, because it does not show which members were removed later.
 
-The caller verifies the file's signatures. This module decides what they are worth.
+The caller verifies the file's signatures. This module decides whether to trust the signers.
 
-Pure: no clock, no randomness, no I/O.
+This module uses no clock, no randomness and no I/O.
 """
 
 from __future__ import annotations
@@ -50,8 +53,9 @@ class RefutedError(Exception):
 class Finding:
     """A verdict and its reason.
 
-    `needs_consent` is true if the user's own records show that the signers no longer count. It is
-    false if the user has nothing newer than the file.
+    `needs_consent` means that the user must explicitly accept an unproven file. It is true if the
+    trusted records show that too few of the signers are still members. It is false if the user has
+    no records that are newer than the file.
     """
 
     verdict: Verdict
@@ -68,18 +72,18 @@ class Finding:
 
 
 def weakest(findings: Iterable[Finding]) -> Finding:
-    """The finding for a whole file: the worst finding of its parts, or the first in a tie."""
+    """Return the worst of the findings for a file's parts. In a tie, return the first."""
     order = list(Verdict)
     return max(findings, key=lambda finding: (order.index(finding.verdict), finding.needs_consent))
 
 
 class TrustedHistory:
-    """All that the user knows about a cluster, apart from the file that is checked.
+    """The user's trusted knowledge of a cluster, against which a file is checked.
 
     Args:
         genesis: The genesis hash. With None, a file of any cluster is accepted, but never proven.
-        records: Verified records of that cluster, as one or more RecordChains keep them.
-        machines: The state machines that the user has named, as MODULE:CLASS.
+        records: Verified records of that cluster, taken from one or more `RecordChain` objects.
+        machines: The custom state machines that the user allows us to import, as MODULE:CLASS.
     """
 
     def __init__(
@@ -125,7 +129,10 @@ class TrustedHistory:
     # --- what is refuted -------------------------------------------------------------------------
 
     def check_genesis(self, genesis: EpochRecord) -> None:
-        """Raise RefutedError for another cluster. Anybody can create one, and sign its files."""
+        """Raise RefutedError if the genesis belongs to another cluster.
+
+        Anybody can create a cluster of their own, and use it to produce correctly signed files.
+        """
         if self.genesis is not None and self.genesis != genesis.hash():
             reason = (
                 f"it belongs to the cluster with genesis {genesis.hash().hex()}, "
@@ -139,7 +146,10 @@ class TrustedHistory:
             raise RefutedError(reason)
 
     def check_chain(self, chain: RecordChain) -> None:
-        """Raise RefutedError if a file's records fork from ours. They may end earlier or later."""
+        """Raise RefutedError if a file's chain contradicts the trusted records.
+
+        The chain may be shorter or longer than the trusted chain.
+        """
         self.check_genesis(chain.genesis)
         if (newest := self.newest) is None:
             return
@@ -148,7 +158,8 @@ class TrustedHistory:
                 raise RefutedError(
                     f"its epoch {record.epoch} contradicts the records that you trust"
                 )
-        # A chain has gaps, so a fork can jump over all the epochs that we know.
+        # A chain may skip epochs, so a forged chain could leave out every epoch that we know.
+        # Therefore also compare the configuration that the chain implies for our newest epoch.
         in_force = chain.at(newest.epoch)
         if in_force is not None and in_force.configuration != newest.configuration:
             raise RefutedError(f"its epoch {newest.epoch} contradicts the records that you trust")
@@ -170,7 +181,7 @@ class TrustedHistory:
         return has_same_configuration and record.start_index <= after.start_index
 
     def _around(self, epoch: int) -> tuple[EpochRecord, EpochRecord | None]:
-        """The last trusted record up to this epoch, and the first one after it."""
+        """Return the nearest trusted records: one at or before `epoch`, and one after `epoch`."""
         position = bisect_right(self._epochs, epoch)
         after = self._records[position] if position < len(self._records) else None
         return self._records[position - 1], after
@@ -195,14 +206,18 @@ class TrustedHistory:
     # --- what is proven --------------------------------------------------------------------------
 
     def names_entry(self, index: int, entry_hash: bytes) -> bool:
-        """True if a trusted record starts after this entry, which proves the log up to there.
+        """True if a trusted record names this entry as the last one before its epoch.
 
-        An entry's hash covers neither records, nor a checkpoint's state, nor documents.
+        The entries form a hash chain, so a match proves the whole log up to this entry. It does not
+        prove the file's epoch records, checkpoint state or documents, which the hash doesn't cover.
         """
         return self._start_hashes.get(index) == entry_hash
 
     def judge(self, subject: str, signers: Iterable[bytes]) -> Finding:
-        """Judge what these keys have signed. `subject` names it, such as "the receipt"."""
+        """Return the verdict on something that was signed with the keys in `signers`.
+
+        `subject` is the name to use in messages, such as "the receipt".
+        """
         if (newest := self.newest) is None:
             return Finding(
                 Verdict.UNPROVEN,
@@ -211,7 +226,8 @@ class TrustedHistory:
             )
         keys = set(signers)
         members = {member.identity for member in newest.members}
-        # f comes from the trusted record too. A forger would choose an epoch with fewer members.
+        # Compute f from the trusted record, and not from the file. Otherwise a forger could choose
+        # an epoch with fewer members, which needs fewer signatures.
         if len(keys & members) > liars(len(members), newest.trust):
             return self.proven(subject)
         if keys <= members or self.has_former_key(keys):
@@ -232,12 +248,12 @@ class TrustedHistory:
         return self._too_new(subject)
 
     def has_former_key(self, keys: Iterable[bytes]) -> bool:
-        """True if the trusted records show that one of these keys is no longer a member's."""
+        """True if one of these keys belongs to a former member, according to trusted records."""
         known = self._keys.intersection(keys)
         return any(self._records[-1].member_with(key) is None for key in known)
 
     def proven(self, subject: str) -> Finding:
-        """The finding for something that the trusted records prove."""
+        """Return a finding with the verdict `proven` for `subject`."""
         reason = f"the records that you trust, up to epoch {self._epochs[-1]}, confirm {subject}"
         return Finding(Verdict.PROVEN, reason)
 

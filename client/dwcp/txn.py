@@ -33,7 +33,7 @@ _FIELDS: Final = {
 
 
 class _Value:
-    """Equal to another object of its class with the same attributes."""
+    """A base class for value objects, which are equal if their class and attributes are equal."""
 
     def __eq__(self, other: object) -> bool:
         return vars(self) == vars(other) if type(other) is type(self) else NotImplemented
@@ -95,7 +95,7 @@ class _Field(Generic[_T]):
 
 
 class _Number(_Field[int]):
-    """etcd has no `<=` and `>=`, but for integers `<` and `>` can express them."""
+    """A numeric field. etcd lacks `<=` and `>=`, so `x <= 5`, for example, is sent as `x < 6`."""
 
     def __le__(self, other: int) -> Condition:
         return self._is("LESS", other, 1)
@@ -108,9 +108,9 @@ class _Number(_Field[int]):
 class Key:
     """A key in a condition. Compare one of its attributes with `==`, `!=`, `<` or `>`.
 
-    Numbers also allow `<=` and `>=`. If the key does not exist, its numbers are 0, and every
-    comparison of its value fails, even `!=`. A condition on several keys must hold for each of
-    them. If there are none, they count as one key that does not exist.
+    The numeric attributes also support `<=` and `>=`. If the key does not exist, these attributes
+    are 0, and every comparison of `value` is false, even `!=`. A condition on a range must hold for
+    every key in the range. An empty range is treated like a single key that does not exist.
 
     Args:
         key: The key, or the first key of a range.
@@ -119,7 +119,7 @@ class Key:
 
     Attributes:
         value: The key's value. Compare it with a string or bytes.
-        version: How often the key was written since it was created.
+        version: How many times the key was written since it was created.
         create_revision: The revision that created the key.
         mod_revision: The revision that last changed the key.
         lease: The ID of the key's lease, or 0.
@@ -147,7 +147,7 @@ class Key:
         self.lease = _Number(span, "LEASE")
 
     def exists(self) -> Condition:
-        """Require that the key exists, or at least one key of the range.
+        """Require that the key exists. For a range, require that it contains at least one key.
 
         Returns:
             A `Condition`.
@@ -163,7 +163,7 @@ class Key:
         return self.create_revision > 0
 
     def missing(self) -> Condition:
-        """Require that the key does not exist, or no key of the range.
+        """Require that the key does not exist. For a range, require that it contains no keys.
 
         Returns:
             A `Condition`.
@@ -206,7 +206,7 @@ class Put(Op):
 
 @checked
 class Get(Op):
-    """Read one key or several. `TxnResult.get` and `TxnResult.kvs` return them.
+    """Read one key or several. Use `TxnResult.get` or `TxnResult.kvs` to get the results.
 
     Args:
         key: The key, or the first key of a range.
@@ -252,12 +252,14 @@ class Delete(Op):
 
 @checked
 class Txn(Op):
-    """A nested transaction. Its conditions see the keys as they were before the outer one began.
+    """A nested transaction.
+
+    Its conditions are evaluated on the state from before the outer transaction.
 
     Args:
         when: The conditions.
         then: The operations to execute if all conditions hold.
-        otherwise: The operations to execute if one does not.
+        otherwise: The operations to execute if any condition is false.
     """
 
     def __init__(
@@ -274,7 +276,7 @@ def transaction(
     then: Sequence[Op | TxnOperation],
     otherwise: Sequence[Op | TxnOperation],
 ) -> TxnRequest:
-    """A transaction as the members expect it."""
+    """Convert the parts of a transaction into the request that is sent to the cluster."""
     return TxnRequest(
         tuple(
             condition._compare if isinstance(condition, Condition) else _sound(condition)
@@ -286,7 +288,7 @@ def transaction(
 
 
 def request_of(operation: object) -> Any:
-    """An operation as the members expect it."""
+    """Convert an operation into the request that is sent to the cluster."""
     return operation._request if isinstance(operation, Op) else with_bytes(operation)
 
 

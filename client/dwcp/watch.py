@@ -1,7 +1,7 @@
-"""`Watch`, through which an application receives the changes of keys.
+"""`Watch`, which notifies an application when keys in the store change.
 
-This is only the public interface. A `Subscription` (subscription.py) queues the events once enough
-members have confirmed them.
+This is only the public interface. Behind it, a `Subscription` (subscription.py) queues the events
+that enough members have confirmed.
 """
 
 from __future__ import annotations
@@ -19,17 +19,19 @@ from dwcp.subscription import Subscription
 
 @checked
 class Watch:
-    """The changes of some keys: an asynchronous iterator of `WatchResponse`.
+    """An asynchronous iterator that yields a `WatchResponse` when the watched keys change.
 
-    Get one from `Client.watch`. It delivers every event once and in order, even if members fail or
-    lie. If you stop reading, it pauses after 1,000 events or 4 MiB, and continues when you do.
+    Create a watch with `Client.watch`. It delivers every event exactly once and in order, even if
+    members fail or lie. If you stop reading, the watch buffers 1,000 events or 4 MiB, and then
+    pauses until you read again.
 
     Raises:
         Compacted: While you iterate, if the next events have been compacted.
-        Refused: While you iterate, if this client may not read the keys, or no longer may.
-            Also if the events of one revision exceed 256 MiB, or too many members send wrong ones.
-        DWCPError: If the client is closed or fails. When the block begins, also if the cluster
-            does not report its current revision in time.
+        Refused: While you iterate, if this client lacks or loses the right to read the keys. Also
+            raised if the events of one revision exceed 256 MiB, or if too many members send wrong
+            events.
+        DWCPError: If the client is closed or fails. Also raised at the start of the `with` block if
+            the cluster does not report its current revision in time.
 
     Example:
         >>> async with client.watch("colour") as watch:
