@@ -18,7 +18,8 @@ All members take their samples after the same entries:
 Of n members, up to d may be down, and up to f may lie. A member compares itself with each peer at
 the newest entry that both have sampled. If more than d peers differ, the member has *diverged*, and
 stops answering clients. The reason is that at most n - d - 1 members can then share its state, and
-a quorum needs n - d. Liars alone cannot make a member stop, because f <= d.
+a quorum needs n - d. In the rare case that f is larger than d, more than f peers must differ. So
+liars alone can never make a member stop.
 
 A diverged member goes on voting, since the order of the log does not depend on the state. It
 resumes answering if the states agree again, for example when a rolling update is complete.
