@@ -39,7 +39,8 @@ spec:
                 maxLength: 253
                 minLength: 1
                 x-kubernetes-validations:
-                - message: 'is reserved for a member''s volume, which holds its key: use another claim'
+                - message: 'is reserved for a member''s volume, which holds its signing key: use another
+                    claim'
                   rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
               bucket:
                 description: Bucket with the backups, instead of a claim.
@@ -54,8 +55,9 @@ spec:
                     pattern: ^(s3|gs|az)://[a-z0-9][a-z0-9._-]*(/[A-Za-z0-9_./-]*)?$
                     maxLength: 512
                   endpoint:
-                    description: 'URL of the store. It needs secretName. Absent: the cloud''s own. With
-                      http://, backups cross the network in plain text unless keySecretName is set.'
+                    description: 'URL of the store. If you set it, you must also set secretName. Absent:
+                      the cloud provider''s standard endpoint. With http://, backups cross the network
+                      in plain text unless keySecretName is set.'
                     type: string
                     pattern: ^https?://[!-#%-~]+$
                     maxLength: 512
@@ -71,10 +73,11 @@ spec:
                     pattern: ^[a-z0-9]+$
                     maxLength: 24
                   secretName:
-                    description: 'Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, GOOGLE_SERVICE_ACCOUNT_KEY,
-                      or AZURE_STORAGE_ACCOUNT_KEY. It may also have AWS_SESSION_TOKEN, and ca.crt if
-                      a private authority issued the store''s certificate. Absent: the Pod uses the cloud
-                      identity of the ServiceAccount in the cluster''s jobPodTemplate.'
+                    description: 'Secret with the credentials. S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY,
+                      and accepts AWS_SESSION_TOKEN. Google needs GOOGLE_SERVICE_ACCOUNT_KEY. Azure needs
+                      AZURE_STORAGE_ACCOUNT_KEY. Add ca.crt if a private authority issued the store''s
+                      certificate. Absent: the Pod uses the cloud identity of the ServiceAccount in the
+                      cluster''s jobPodTemplate.'
                     type: string
                     pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                     maxLength: 253
@@ -85,8 +88,8 @@ spec:
                         digits'
                       rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
               keySecretName:
-                description: 'Secret whose backup.key is the encryption key, from `dwcp backup keygen`.
-                  Absent: the backups are not encrypted.'
+                description: 'Secret with the encryption key in its entry `backup.key`. Create the key
+                  with `dwcp backup keygen`. Absent: the backups are not encrypted.'
                 type: string
                 pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                 maxLength: 253
@@ -112,9 +115,9 @@ spec:
                 default: UTC
                 maxLength: 64
               incremental:
-                description: 'Number of incremental backups between two full ones. They archive the log,
-                  so that you can restore to any point in time. Also set spec.logRetention of the cluster.
-                  Absent: one backup a day is a full one, and the others are incremental.'
+                description: 'Number of incremental backups between two full ones. Incremental backups
+                  copy the log, so that you can restore to any point in time. Also set spec.logRetention
+                  of the cluster. Absent: one backup a day is a full one, and the others are incremental.'
                 type: integer
                 maximum: 9000
                 minimum: 0
@@ -133,7 +136,7 @@ spec:
                 maximum: 36500
                 minimum: 0
               fromVolume:
-                description: Read a member's volume instead of asking the members, if they cannot run.
+                description: Read the data from a member's volume. Use this if the members cannot run.
                   Set spec.hibernate of the cluster first. Such a backup is always a full one.
                 type: object
                 required:
@@ -146,18 +149,20 @@ spec:
                     maxLength: 63
                     minLength: 1
                   until:
-                    description: 'The last log entry to include. Absent: all entries that the volume proves.'
+                    description: 'Index of the last log entry to include. Absent: all entries on the volume
+                      that can be verified.'
                     type: integer
                     minimum: 0
                   skipCommandsFrom:
-                    description: Leave out the state machine's commands from this entry on, but keep all
-                      writes to keys.
+                    description: Index of a log entry. Starting at this entry, commands for your custom
+                      state machine are skipped. Ordinary writes to keys are still included.
                     type: integer
                     minimum: 1
               auditClient:
-                description: Archive the audit trail instead of taking backups, as this client of the
-                  cluster. It must have the right audit and no other. The archive is the folder NAME.audit,
-                  where NAME is the name of this resource.
+                description: 'Set this to archive the audit trail instead of taking backups. The value
+                  names the client that reads the trail. In the cluster''s spec.clients, this client must
+                  have `audit: true` and no other rights. The archive is the folder NAME.audit, where
+                  NAME is the name of this resource.'
                 type: string
                 pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                 maxLength: 63
@@ -181,7 +186,7 @@ spec:
                 set secretName, or remove endpoint'
               reason: FieldValueInvalid
             - rule: '!has(self.bucket) || has(self.bucket.secretName) || !has(self.bucket.region) || self.bucket.region.matches(''^[a-z]{2,4}(-[a-z]+)+-[0-9]+$'')'
-              message: spec.bucket has no secretName, so region must be one of AWS, such as eu-west-1
+              message: spec.bucket has no secretName, so region must be an AWS region, such as eu-west-1
               reason: FieldValueInvalid
             - rule: '!has(self.auditClient) || ((!has(self.incremental) || self.incremental == 0) && self.keep
                 == 7 && self.keepDays == 0 && !has(self.fromVolume))'
@@ -199,13 +204,13 @@ spec:
             type: object
             properties:
               observedGeneration:
-                description: The last generation of the spec that the operator has acted on; -1 before
-                  it has.
+                description: The last generation of the spec that the operator has acted on. It is -1
+                  until the operator first acts.
                 type: integer
                 default: 0
               last:
-                description: 'The newest backup. Its signatures were checked, and it was read back from
-                  the storage. With spec.auditClient: the last update of the archive.'
+                description: The newest backup. Its signatures were checked, and it was read back from
+                  the storage. If spec.auditClient is set, this describes the last update of the archive.
                 type: object
                 required:
                 - file
@@ -214,22 +219,25 @@ spec:
                 - time
                 properties:
                   file:
-                    description: Path on the volume, or below bucket.url.
+                    description: Path of the backup, relative to the volume or to bucket.url.
                     type: string
                   genesisHash:
-                    description: Hash of the cluster's genesis. A restore needs it.
+                    description: Hash of the cluster's first signed configuration, the genesis. A restore
+                      needs this hash.
                     type: string
                   epoch:
-                    description: The current epoch.
+                    description: The cluster's epoch at the time of the backup. Each change of the configuration
+                      or of the consensus protocol starts a new epoch.
                     type: integer
                   index:
                     description: The last log entry in the backup.
                     type: integer
                   revision:
-                    description: Revision of the keys. Absent, like documents, if the backup was not tested.
+                    description: The store's revision in the backup. Absent if the backup has had no trial
+                      restore.
                     type: integer
                   documents:
-                    description: Number of shared documents.
+                    description: Number of shared documents. Absent if the backup has had no trial restore.
                     type: integer
                   sizeBytes:
                     description: Size of the file.
@@ -242,8 +250,8 @@ spec:
                     type: string
                     format: date-time
                   archive:
-                    description: 'With spec.auditClient: the archive. Then epoch, index, documents and
-                      sizeBytes are absent.'
+                    description: The state of the archive, if spec.auditClient is set. In that case, the
+                      fields `epoch`, `index`, `documents` and `sizeBytes` are absent.
                     type: object
                     required:
                     - id
@@ -254,16 +262,17 @@ spec:
                         type: string
                         maxLength: 64
                       gaps:
-                        description: Number of places where the cluster dropped unarchived rows, or was
-                          restored.
+                        description: Number of gaps in the archive. A gap occurs if the cluster deletes
+                          audit rows before they are archived, or if the cluster is restored from a backup.
                         type: integer
                       gapFoundAt:
-                        description: When the newest gap was found, or the archive had to start again.
+                        description: When the newest gap was found. Having to start a new archive also
+                          sets this time.
                         type: string
                         format: date-time
               tested:
-                description: The newest backup that has passed a trial restore, together with its whole
-                  chain.
+                description: The newest backup that has passed a trial restore. For an incremental backup,
+                  the trial includes the earlier backups that it depends on.
                 type: object
                 required:
                 - file
@@ -272,22 +281,25 @@ spec:
                 - time
                 properties:
                   file:
-                    description: Path on the volume, or below bucket.url.
+                    description: Path of the backup, relative to the volume or to bucket.url.
                     type: string
                   genesisHash:
-                    description: Hash of the cluster's genesis. A restore needs it.
+                    description: Hash of the cluster's first signed configuration, the genesis. A restore
+                      needs this hash.
                     type: string
                   epoch:
-                    description: The current epoch.
+                    description: The cluster's epoch at the time of the backup. Each change of the configuration
+                      or of the consensus protocol starts a new epoch.
                     type: integer
                   index:
                     description: The last log entry in the backup.
                     type: integer
                   revision:
-                    description: Revision of the keys. Absent, like documents, if the backup was not tested.
+                    description: The store's revision in the backup. Absent if the backup has had no trial
+                      restore.
                     type: integer
                   documents:
-                    description: Number of shared documents.
+                    description: Number of shared documents. Absent if the backup has had no trial restore.
                     type: integer
                   sizeBytes:
                     description: Size of the file.
@@ -300,8 +312,8 @@ spec:
                     type: string
                     format: date-time
                   archive:
-                    description: 'With spec.auditClient: the archive. Then epoch, index, documents and
-                      sizeBytes are absent.'
+                    description: The state of the archive, if spec.auditClient is set. In that case, the
+                      fields `epoch`, `index`, `documents` and `sizeBytes` are absent.
                     type: object
                     required:
                     - id
@@ -312,11 +324,12 @@ spec:
                         type: string
                         maxLength: 64
                       gaps:
-                        description: Number of places where the cluster dropped unarchived rows, or was
-                          restored.
+                        description: Number of gaps in the archive. A gap occurs if the cluster deletes
+                          audit rows before they are archived, or if the cluster is restored from a backup.
                         type: integer
                       gapFoundAt:
-                        description: When the newest gap was found, or the archive had to start again.
+                        description: When the newest gap was found. Having to start a new archive also
+                          sets this time.
                         type: string
                         format: date-time
               taken:
@@ -328,8 +341,8 @@ spec:
                 type: integer
                 default: 0
               lastSeen:
-                description: When the operator last checked this resource. If it is older than 90 s, do
-                  not trust the status. Absent if no further attempt is planned.
+                description: When the operator last checked this resource. If that was more than 90 s
+                  ago, do not trust the status. Absent if no further attempt is planned.
                 type: string
                 format: date-time
               triedAt:
@@ -337,12 +350,12 @@ spec:
                 type: string
                 format: date-time
               conditions:
-                description: Complete, and Ready and Stalled for Flux, Argo CD and `kubectl wait`.
+                description: The conditions. `Complete` reports the result of the last attempt. `Ready`
+                  and `Stalled` are for tools such as Flux, Argo CD and `kubectl wait`.
                 type: array
                 default: []
                 items:
-                  description: Complete says whether the last attempt produced a valid backup, or updated
-                    the archive.
+                  description: A status condition. The type `Complete` says whether the last attempt succeeded.
                   type: object
                   required:
                   - type

@@ -42,17 +42,19 @@ spec:
                 - Byzantine
                 - Crash
               replicas:
-                description: 'Number of members. With trust Byzantine: 4 to 13. Of 4, 7, 10 or 13 members,
-                  1, 2, 3 or 4 may lie or be down. On three zones, use 6: two may be down, but only one
-                  may lie. With trust Crash: 1, 3 or 5, of which 0, 1 or 2 may be down. This field is
-                  refused with spec.policy. Default: 4.'
+                description: 'Number of members. If spec.trust is Byzantine, use 4 to 13. Four members
+                  tolerate one member that lies or is down. Seven tolerate two, 10 tolerate three, and
+                  13 tolerate four. On three zones, use 6: two may be down, but only one may lie. If spec.trust
+                  is Crash, use 1, 3 or 5. A majority must then be up. This field is refused with spec.policy.
+                  Default: 4.'
                 type: integer
                 format: int32
                 default: 4
               mode:
-                description: 'The mode: Datacenter and Hybrid run Raft, and PBFT after failures; Internet
-                  runs PBFT. Auto starts with Internet and follows the measured network. With trust Crash,
-                  Auto is Datacenter. This field is refused with spec.policy. Default: "Auto".'
+                description: 'Selects the consensus protocol. Datacenter and Hybrid run Raft, and fall
+                  back to PBFT after failures. Internet always runs PBFT. Auto starts in Internet mode,
+                  and then chooses a mode from measurements of the network. If spec.trust is Crash, Auto
+                  means Datacenter. This field is refused with spec.policy. Default: "Auto".'
                 type: string
                 default: Auto
                 enum:
@@ -61,28 +63,29 @@ spec:
                 - Hybrid
                 - Internet
               modes:
-                description: The thresholds by which mode Auto chooses. This field is refused with spec.policy.
-                  This field is ignored with a fixed mode or with trust Crash.
+                description: The network thresholds for choosing a mode, if spec.mode is Auto. This field
+                  is refused with spec.policy. This field is ignored with a fixed mode or with trust Crash.
                 type: object
                 properties:
                   roundTripLowMs:
-                    description: 'Use Datacenter if the round trip to a quorum is shorter than this, in
-                      milliseconds. Default: 4.'
+                    description: 'Use Datacenter mode if the round trip to a quorum is shorter than this,
+                      in milliseconds. Default: 4.'
                     type: integer
                     default: 4
                     maximum: 3600000
                     minimum: 1
                   roundTripHighMs:
-                    description: 'Use Internet if the round trip to a quorum is longer than this, in milliseconds.
-                      Between the two limits, use Hybrid. By default they are equal, and Auto never chooses
-                      Hybrid. This field is ignored if it is below roundTripLowMs. Default: 4.'
+                    description: 'Use Internet mode if the round trip to a quorum is longer than this,
+                      in milliseconds. Between the two limits, use Hybrid. By default the limits are equal,
+                      so Auto never chooses Hybrid. This field is ignored if it is below roundTripLowMs.
+                      Default: 4.'
                     type: integer
                     default: 4
                     maximum: 3600000
                     minimum: 1
                   bandwidthMbps:
-                    description: 'Use Internet if the bandwidth is lower than this, in megabits per second.
-                      0 ignores the bandwidth. Default: 0.'
+                    description: 'Use Internet mode if the bandwidth is lower than this, in megabits per
+                      second. Set it to 0 to ignore the bandwidth. Default: 0.'
                     type: integer
                     default: 0
                     maximum: 10000000
@@ -124,8 +127,8 @@ spec:
                   size:
                     description: 'Size of each member''s volume, which determines the default quota. You
                       can increase it if the StorageClass allows that. If the increase is refused, you
-                      can set the old size again. For local clusters, it is the disk space that each member
-                      may use. Default: "1Gi".'
+                      can set the old size again. For local clusters, the size is the disk space that
+                      each member may use. Default: "1Gi".'
                     type: string
                     default: 1Gi
                     pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
@@ -148,9 +151,10 @@ spec:
                     - Retain
                     - Delete
               quota:
-                description: 'Limit of the store''s size, with its history: at most 8Gi. Absent: the largest
-                  that fits the volume, which is a quarter of spec.storage.size without spec.logRetention.
-                  A higher quota applies once the volumes have grown. This field is refused with spec.policy.'
+                description: 'The maximum size of the store, including its history: at most 8Gi. If you
+                  raise it together with the volume size, it takes effect after the volumes have grown.
+                  Absent: the largest quota that fits the volume, which is (spec.storage.size - spec.logRetention)
+                  / 4. This field is refused with spec.policy.'
                 type: string
                 pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
                 maxLength: 8
@@ -160,8 +164,8 @@ spec:
                 type: object
                 properties:
                   age:
-                    description: Keep the history for this long, such as 30m or 24h. 0s keeps it until
-                      a client compacts.
+                    description: Keep the history for this long, such as 30m or 24h. With 0s, the history
+                      is kept until a client requests a compaction.
                     type: string
                     pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
                     maxLength: 18
@@ -171,9 +175,9 @@ spec:
                     maximum: 1000000000000
                     minimum: 1
               appendOnly:
-                description: Prefixes whose keys can be created, but not changed, deleted or given a lease,
-                  whatever a client's rights. At most 16, of 1 to 50 characters each. This field is refused
-                  with spec.policy.
+                description: Prefixes of write-once keys. Clients can create such keys, but no client
+                  can change them, delete them or attach a lease. You can list up to 16 prefixes, each
+                  with 1 to 50 characters. This field is refused with spec.policy.
                 type: array
                 maxItems: 16
                 items:
@@ -181,16 +185,16 @@ spec:
                   maxLength: 50
                   minLength: 1
               image:
-                description: 'Container image of the members (default: the operator''s own image). With
-                  spec.machine or spec.site, backups and restores use it too. This field is ignored in
-                  a local cluster.'
+                description: 'Container image of the members (default: the operator''s own image). If
+                  spec.machine or spec.site is set, backup and restore Pods use this image too. This field
+                  is ignored in a local cluster.'
                 type: string
                 maxLength: 512
                 minLength: 1
               machine:
-                description: A state machine of your own, which runs beside the keys. A change restarts
-                  members one at a time, and takes effect once all of them have the code. This field is
-                  refused with spec.policy.
+                description: A state machine of your own, which runs alongside the key-value store. A
+                  change restarts members one at a time, and takes effect once all of them have the code.
+                  This field is refused with spec.policy.
                 type: object
                 required:
                 - name
@@ -1925,8 +1929,8 @@ spec:
                                   type: string
                                   maxLength: 253
                                   x-kubernetes-validations:
-                                  - message: 'is reserved for a member''s volume, which holds its key:
-                                      use another claim'
+                                  - message: 'is reserved for a member''s volume, which holds its signing
+                                      key: use another claim'
                                     rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
                                 readOnly:
                                   type: boolean
@@ -3698,8 +3702,8 @@ spec:
                                   type: string
                                   maxLength: 253
                                   x-kubernetes-validations:
-                                  - message: 'is reserved for a member''s volume, which holds its key:
-                                      use another claim'
+                                  - message: 'is reserved for a member''s volume, which holds its signing
+                                      key: use another claim'
                                     rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
                                 readOnly:
                                   type: boolean
@@ -3812,8 +3816,8 @@ spec:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
               service:
-                description: Labels and annotations of the Services, except for the gateways'. This field
-                  is ignored in a local cluster.
+                description: Labels and annotations for the cluster's Services. They do not apply to the
+                  gateway Service. This field is ignored in a local cluster.
                 type: object
                 properties:
                   labels:
@@ -3863,8 +3867,8 @@ spec:
                     maxLength: 18
                   settleTime:
                     description: 'How long an updated member must be ready before the next one is updated,
-                      up to 600s. Use at least the time for which your cluster''s DNS caches addresses,
-                      often 5 s or 30 s. Default: "10s".'
+                      up to 600s. It should be at least as long as the DNS cache time in your Kubernetes
+                      cluster, which is often 5 s or 30 s. Default: "10s".'
                     type: string
                     default: 10s
                     pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
@@ -3944,16 +3948,17 @@ spec:
                     maxLength: 512
                   samplePercent:
                     description: 'Percentage of calls for which a gateway starts a trace. If a call is
-                      already part of a trace, the caller decides. Default: 1.'
+                      already part of a trace, the gateway uses the caller''s sampling decision. Default:
+                      1.'
                     type: integer
                     default: 1
                     maximum: 100
                     minimum: 0
               replaceAfter:
-                description: 'Replace a member that has not voted, or has lagged, for this long, if the
-                  others have a quorum: 30s or more. 0s means never; use it before long maintenance. A
-                  member that lost its volume, has a log that cannot be repaired, or is proven to lie,
-                  is replaced at once. Default: "1800s".'
+                description: 'How long a member may fail to vote, or lag behind, before it is replaced.
+                  The minimum is 30s. The value 0s means never; use it before long maintenance. A replacement
+                  requires that the other members have a quorum. A member is replaced at once if its volume
+                  is lost, if its log cannot be repaired, or if it is proven to lie. Default: "1800s".'
                 type: string
                 pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
                 maxLength: 18
@@ -3963,15 +3968,17 @@ spec:
                 type: boolean
               requestTimeout:
                 description: 'How long a request may take before members replace the leader: 100ms to
-                  60s. Members wait at least five round trips to a quorum, and up to four times the timeout
-                  if they are overloaded. This field is refused with spec.policy. Default: "2s".'
+                  60s. On a slow network, members extend the timeout to five times the round-trip time
+                  to a quorum. Overloaded members wait up to four times the timeout. This field is refused
+                  with spec.policy. Default: "2s".'
                 type: string
                 pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
                 maxLength: 18
               clients:
-                description: 'The clients that may connect, and their rights. Each gets a key of its own.
-                  A client that is given no rights has none. The first name cannot change. Default: [{"name":
-                  "default", "read": [""], "write": [""], "admin": true, "audit": true}].'
+                description: 'The clients that may connect, and their rights. Each client gets its own
+                  signing key, and has only the rights that are listed here. The name of the first client
+                  cannot change. Default: [{"name": "default", "read": [""], "write": [""], "admin": true,
+                  "audit": true}].'
                 type: array
                 default:
                 - name: default
@@ -3990,8 +3997,8 @@ spec:
                   - name
                   properties:
                     name:
-                      description: The client's name. Its leases, and its identity for a state machine,
-                        belong to this name.
+                      description: The client's name. Leases belong to this name, and a custom state machine
+                        sees it as the caller's identity.
                       type: string
                       pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                       maxLength: 63
@@ -4006,7 +4013,8 @@ spec:
                         maxLength: 512
                     write:
                       description: Prefixes of the keys that the client may write. This does not include
-                        reading. Commands to a state machine need the right to write machine/.
+                        reading. To send commands to a custom state machine, a client needs the prefix
+                        `machine/`.
                       type: array
                       default: []
                       maxItems: 64
@@ -4014,23 +4022,24 @@ spec:
                         type: string
                         maxLength: 512
                     admin:
-                      description: 'The client may compact, defragment, handle alarms, move the leader,
-                        and manage the gateways'' users and the settings of documents. With spec.policy,
-                        no client may. This field is refused with spec.policy. Default: false.'
+                      description: 'The client may compact, defragment, handle alarms and move the leader.
+                        It may also manage gateway users and document settings. A cluster with spec.policy
+                        cannot have such a client. This field is refused with spec.policy. Default: false.'
                       type: boolean
                       default: false
                     audit:
-                      description: 'The client may read and archive the audit trail. It sees who changed
-                        which key, for all keys, but no values. No other right includes this one. Default:
-                        false.'
+                      description: 'The client may read and archive the audit trail. The trail shows who
+                        changed which key. It covers all keys, but contains no values. No other right
+                        includes this one. Default: false.'
                       type: boolean
                       default: false
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - name
               documents:
-                description: Settings of shared documents. If absent, the settings that administrators
-                  made through a client are kept. This field is refused with spec.policy.
+                description: Settings of shared documents. Administrators can also change these settings
+                  through the client API. If this field is absent, the operator leaves the settings unchanged.
+                  This field is refused with spec.policy.
                 type: object
                 properties:
                   strategies:
@@ -4039,7 +4048,8 @@ spec:
                     default: []
                     maxItems: 64
                     items:
-                      description: The conflict strategy for a set of documents. The longest match wins.
+                      description: The conflict strategy for a set of documents. If several match, the
+                        longest match wins.
                       type: object
                       required:
                       - strategy
@@ -4054,8 +4064,8 @@ spec:
                         rule: '!has(self.document) || !has(self.prefix)'
                       properties:
                         document:
-                          description: Name of one document. Without document and prefix, the strategy
-                            applies to all documents.
+                          description: Name of one document. If neither `document` nor `prefix` is set,
+                            the strategy applies to all documents.
                           type: string
                           maxLength: 256
                           minLength: 1
@@ -4072,10 +4082,11 @@ spec:
                           items:
                             type: string
                         strategy:
-                          description: 'What to show if values conflict. LastWriteWins: the last write.
-                            MultiValue: all. ThreeWayMerge: objects merged key by key. Priority: the value
-                            of the author with the highest priority. Manual: the last write, until somebody
-                            decides. Custom: the result of your own resolver.'
+                          description: Decides what readers see if values conflict. LastWriteWins shows
+                            the last write. MultiValue shows all values. ThreeWayMerge merges objects
+                            key by key. Priority shows the value from the author with the highest priority.
+                            Manual shows the last write until somebody resolves the conflict. Custom shows
+                            the result of your own resolver.
                           type: string
                           enum:
                           - LastWriteWins
@@ -4085,13 +4096,14 @@ spec:
                           - Manual
                           - Custom
                         resolver:
-                          description: 'For Custom: the name of a Python function that the image offers
-                            as an entry point of the group dwcp.resolvers.'
+                          description: 'For Custom: the name of your resolver function. It must be installed
+                            in the container image, as a Python entry point in the group `dwcp.resolvers`.'
                           type: string
                           maxLength: 128
                           minLength: 1
                         expression:
-                          description: 'For Custom: a CEL expression over `values`.'
+                          description: 'For Custom: a CEL expression that computes the result. The variable
+                            `values` holds the conflicting values.'
                           type: string
                           maxLength: 4096
                           minLength: 1
@@ -4114,15 +4126,16 @@ spec:
                                 maxLength: 63
                                 minLength: 1
                               priority:
-                                description: The highest priority wins. Clients that are not listed have
-                                  0. Among equals, the last write wins.
+                                description: The value from the client with the highest priority wins.
+                                  Unlisted clients have priority 0. If the priorities are equal, the last
+                                  write wins.
                                 type: integer
                                 maximum: 1000
                                 minimum: -1000
                   keepEditsDays:
                     description: 'Delete edits after this many days, and keep only the resulting document.
-                      Members do that earlier if a document has many edits. Later edits still merge. Absent:
-                      7.'
+                      Members do that earlier if a document has many edits. Edits that arrive after the
+                      deletion can still be merged. Absent: 7.'
                     type: integer
                     maximum: 3650
                     minimum: 1
@@ -4134,11 +4147,11 @@ spec:
                     minimum: 1
               tls:
                 description: 'The certificate that the members show to clients. Absent: each member shows
-                  its own, which clients verify against the epoch records.'
+                  its own certificate, which clients verify against the epoch records.'
                 type: object
                 properties:
                   secretName:
-                    description: 'A Secret with tls.crt, tls.key and ca.crt, as cert-manager creates it.
+                    description: 'A Secret with tls.crt, tls.key and ca.crt, in cert-manager''s format.
                       Renewed certificates take effect without a restart. Absent: DWCP creates the certificates.
                       This field is refused in a local cluster.'
                     type: string
@@ -4163,8 +4176,9 @@ spec:
                         maxLength: 253
                         minLength: 1
                       kind:
-                        description: 'Issuer (in the cluster''s namespace) or ClusterIssuer, or a kind
-                          of another API group. Default: "Issuer".'
+                        description: 'The issuer''s kind, usually Issuer or ClusterIssuer. An Issuer must
+                          be in the cluster''s namespace. Other API groups have their own kinds. Default:
+                          "Issuer".'
                         type: string
                         default: Issuer
                         maxLength: 63
@@ -4188,17 +4202,17 @@ spec:
                     maximum: 32
                     minimum: 1
                   client:
-                    description: 'The client that the gateways use. Their users have its rights. Default:
-                      the first of spec.clients.'
+                    description: 'The client that the gateways use. Gateway users get this client''s rights.
+                      Default: the first of spec.clients.'
                     type: string
                     pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                     maxLength: 63
                     minLength: 1
                   anonymous:
-                    description: 'Allow users without a certificate. Only possible if the client may neither
-                      write nor administer. Otherwise, users need a certificate that ca.crt has signed,
-                      such as the one in the Secret NAME-gateway-client. This field is ignored in a local
-                      cluster. Default: false.'
+                    description: 'Allow users to connect without a certificate. This requires a client
+                      that has neither `write` nor `admin`. If false, users need a certificate signed
+                      by ca.crt. The Secret NAME-gateway-client contains such a certificate. This field
+                      is ignored in a local cluster. Default: false.'
                     type: boolean
                     default: false
                   users:
@@ -4209,10 +4223,10 @@ spec:
                     - secretName
                     properties:
                       secretName:
-                        description: A Secret whose key `users` contains a line for each user, as `dwcp
-                          gateway user` prints it. Only these users can use the gateways. Changes take
-                          effect without a restart. If the gateways' client is an administrator, the users
-                          are also copied to the cluster's stored users.
+                        description: A Secret whose key `users` contains one line for each user. Create
+                          the lines with `dwcp gateway user`. Only these users can use the gateways. Changes
+                          take effect without a restart. If the gateways' client is an administrator,
+                          the users are also stored in the cluster itself.
                         type: string
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         maxLength: 253
@@ -4223,8 +4237,8 @@ spec:
                             or in ten digits'
                           rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       clients:
-                        description: Additional clients that users may act as. The gateways get their
-                          keys.
+                        description: Additional clients that users may act as. The gateways get the signing
+                          keys of these clients.
                         type: array
                         default: []
                         maxItems: 64
@@ -4235,8 +4249,9 @@ spec:
                           minLength: 1
                         x-kubernetes-list-type: set
                   watchProgressNotifyInterval:
-                    description: 'How often an idle watch that asked for progress notifications gets one,
-                      at least 100ms. A change restarts the gateways. Absent: 600s, as in etcd.'
+                    description: 'The interval between progress notifications, for idle watches that request
+                      them. The minimum is 100ms. A change restarts the gateways. Absent: 600s, as in
+                      etcd.'
                     type: string
                     pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
                     maxLength: 18
@@ -4248,9 +4263,9 @@ spec:
                     default: {}
                     properties:
                       secretName:
-                        description: 'A Secret with tls.crt, tls.key and ca.crt, as cert-manager creates
-                          it. Renewed certificates take effect without a restart. Absent: DWCP creates
-                          the certificates.'
+                        description: 'A Secret with tls.crt, tls.key and ca.crt, in cert-manager''s format.
+                          Renewed certificates take effect without a restart. Absent: DWCP creates the
+                          certificates.'
                         type: string
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         maxLength: 253
@@ -4272,8 +4287,9 @@ spec:
                             maxLength: 253
                             minLength: 1
                           kind:
-                            description: 'Issuer (in the cluster''s namespace) or ClusterIssuer, or a
-                              kind of another API group. Default: "Issuer".'
+                            description: 'The issuer''s kind, usually Issuer or ClusterIssuer. An Issuer
+                              must be in the cluster''s namespace. Other API groups have their own kinds.
+                              Default: "Issuer".'
                             type: string
                             default: Issuer
                             maxLength: 63
@@ -4329,9 +4345,9 @@ spec:
                         - NodePort
                         - LoadBalancer
                       loadBalancerSourceRanges:
-                        description: 'The addresses that the load balancer accepts, such as 192.0.2.0/24.
-                          Absent: all. This field is refused in a local cluster. This field is refused
-                          without the type LoadBalancer.'
+                        description: 'The client address ranges that may use the load balancer, such as
+                          192.0.2.0/24. Absent: all addresses. This field is refused in a local cluster.
+                          This field is refused without the type LoadBalancer.'
                         type: array
                         default: []
                         maxItems: 64
@@ -4340,9 +4356,9 @@ spec:
                           pattern: ^(((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])/(3[0-2]|[12]?[0-9])|(([0-9a-fA-F]{1,4}:){7}([0-9a-fA-F]{1,4}|:)|([0-9a-fA-F]{1,4}:){1}((:[0-9a-fA-F]{1,4}){1,6}|:)|([0-9a-fA-F]{1,4}:){2}((:[0-9a-fA-F]{1,4}){1,5}|:)|([0-9a-fA-F]{1,4}:){3}((:[0-9a-fA-F]{1,4}){1,4}|:)|([0-9a-fA-F]{1,4}:){4}((:[0-9a-fA-F]{1,4}){1,3}|:)|([0-9a-fA-F]{1,4}:){5}((:[0-9a-fA-F]{1,4}){1,2}|:)|([0-9a-fA-F]{1,4}:){6}((:[0-9a-fA-F]{1,4}){1,1}|:)|:((:[0-9a-fA-F]{1,4}){1,7}|:))/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$
                           maxLength: 43
                       certificateNames:
-                        description: 'More DNS names and IP addresses for the gateways'' certificate:
-                          those that outside clients use. This field is ignored if you provide the certificate
-                          yourself.'
+                        description: Additional DNS names and IP addresses for the gateways' certificate.
+                          List the names by which outside clients connect. This field is ignored if you
+                          provide the certificate yourself.
                         type: array
                         default: []
                         maxItems: 32
@@ -4357,9 +4373,9 @@ spec:
                         maximum: 65535
                         minimum: 1
                       externalTrafficPolicy:
-                        description: 'With Local, gateways see the addresses of outside clients, but only
-                          nodes that run a gateway answer. This field is ignored with the type ClusterIP.
-                          Default: "Cluster".'
+                        description: 'With `Local`, gateways see the real addresses of outside clients.
+                          However, a node then accepts connections only if it runs a gateway. This field
+                          is ignored with the type ClusterIP. Default: "Cluster".'
                         type: string
                         default: Cluster
                         enum:
@@ -6056,7 +6072,7 @@ spec:
                                       maxLength: 253
                                       x-kubernetes-validations:
                                       - message: 'is reserved for a member''s volume, which holds its
-                                          key: use another claim'
+                                          signing key: use another claim'
                                         rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
                                     readOnly:
                                       type: boolean
@@ -6170,20 +6186,21 @@ spec:
                               x-kubernetes-preserve-unknown-fields: true
               logRetention:
                 description: 'How much old log each member keeps on its volume for incremental backups,
-                  such as 256Mi. A member that is low on disk space deletes it. Absent: none. A change
-                  restarts members one at a time.'
+                  such as 256Mi. A member that is low on disk space deletes these old entries. Absent:
+                  none. A change restarts members one at a time.'
                 type: string
                 pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
                 maxLength: 8
               bootstrap:
-                description: 'Where the data of a new cluster comes from. Absent: the cluster starts empty,
-                  unless an earlier one with the same name has left volumes.'
+                description: 'Where the data of a new cluster comes from. Absent: the cluster starts empty.
+                  But if the volumes of an earlier cluster with the same name still exist, their data
+                  is used.'
                 type: object
                 required:
                 - backup
                 properties:
                   backup:
-                    description: Start from a backup, with new members and keys.
+                    description: Start from a backup, with new members and new signing keys.
                     type: object
                     required:
                     - genesisHash
@@ -6196,8 +6213,8 @@ spec:
                         maxLength: 253
                         minLength: 1
                         x-kubernetes-validations:
-                        - message: 'is reserved for a member''s volume, which holds its key: use another
-                            claim'
+                        - message: 'is reserved for a member''s volume, which holds its signing key: use
+                            another claim'
                           rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
                       bucket:
                         description: Bucket with the backups, instead of a claim. This field is refused
@@ -6213,9 +6230,9 @@ spec:
                             pattern: ^(s3|gs|az)://[a-z0-9][a-z0-9._-]*(/[A-Za-z0-9_./-]*)?$
                             maxLength: 512
                           endpoint:
-                            description: 'URL of the store. It needs secretName. Absent: the cloud''s
-                              own. With http://, backups cross the network in plain text unless keySecretName
-                              is set.'
+                            description: 'URL of the store. If you set it, you must also set secretName.
+                              Absent: the cloud provider''s standard endpoint. With http://, backups cross
+                              the network in plain text unless keySecretName is set.'
                             type: string
                             pattern: ^https?://[!-#%-~]+$
                             maxLength: 512
@@ -6231,10 +6248,11 @@ spec:
                             pattern: ^[a-z0-9]+$
                             maxLength: 24
                           secretName:
-                            description: 'Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, GOOGLE_SERVICE_ACCOUNT_KEY,
-                              or AZURE_STORAGE_ACCOUNT_KEY. It may also have AWS_SESSION_TOKEN, and ca.crt
-                              if a private authority issued the store''s certificate. Absent: the Pod
-                              uses the cloud identity of the ServiceAccount in the cluster''s jobPodTemplate.'
+                            description: 'Secret with the credentials. S3 needs AWS_ACCESS_KEY_ID and
+                              AWS_SECRET_ACCESS_KEY, and accepts AWS_SESSION_TOKEN. Google needs GOOGLE_SERVICE_ACCOUNT_KEY.
+                              Azure needs AZURE_STORAGE_ACCOUNT_KEY. Add ca.crt if a private authority
+                              issued the store''s certificate. Absent: the Pod uses the cloud identity
+                              of the ServiceAccount in the cluster''s jobPodTemplate.'
                             type: string
                             pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                             maxLength: 253
@@ -6245,9 +6263,9 @@ spec:
                                 or in ten digits'
                               rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       keySecretName:
-                        description: 'Secret whose backup.key is the encryption key, from `dwcp backup
-                          keygen`. Absent: the backups are not encrypted. This field is refused in a local
-                          cluster.'
+                        description: 'Secret with the encryption key in its entry `backup.key`. Create
+                          the key with `dwcp backup keygen`. Absent: the backups are not encrypted. This
+                          field is refused in a local cluster.'
                         type: string
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         maxLength: 253
@@ -6258,41 +6276,43 @@ spec:
                             or in ten digits'
                           rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       file:
-                        description: Path of the backup on the claim's volume, below bucket.url or, for
-                          local clusters, on this machine.
+                        description: Path of the backup, relative to the claim's volume or to bucket.url.
+                          For a local cluster, it is a path on this machine.
                         type: string
                         pattern: ^[A-Za-z0-9_./-]+$
                         maxLength: 512
                         minLength: 1
                       time:
                         description: Restore the data as it was at this time, such as 2026-01-01T14:30:00Z.
-                          Without file, all backups are searched. This field is refused in a local cluster.
+                          If `file` is not set, all backups are searched. This field is refused in a local
+                          cluster.
                         type: string
                         pattern: ^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}([.][0-9]{1,3})?(Z|[+-][0-9]{2}:[0-9]{2})$
                         maxLength: 29
                       genesisHash:
-                        description: 'Genesis hash of the cluster that was backed up, from its status
-                          or from the DWCPBackup: 64 hex digits. Everything else in the backup is checked
-                          against it.'
+                        description: 'Genesis hash of the cluster that was backed up: 64 hex digits. Copy
+                          it from the status of that cluster or of the DWCPBackup. The backup is verified
+                          against this hash.'
                         type: string
                         pattern: ^[0-9a-f]{64}$
                       acceptedLoss:
                         description: If the old cluster has permanently lost its quorum, describe the
-                          data loss that you accept. The new cluster's genesis records this text.
+                          data loss that you accept. This text is stored in the new cluster's genesis.
                         type: string
                         default: ''
                         maxLength: 1024
                       acceptUnproven:
-                        description: 'Restore the backup although the old cluster''s records in this namespace
-                          show that it rests on former members'' keys. Set it only if you are sure that
-                          nobody has replaced the backup. This field is ignored in a local cluster. Default:
-                          false.'
+                        description: 'Restore the backup even if its signers have since left the old cluster.
+                          Such a backup could have been forged with the keys of former members. The operator
+                          detects this case if the old cluster''s epoch records are still in this namespace.
+                          Set this field only if you are sure that nobody has replaced the backup. This
+                          field is ignored in a local cluster. Default: false.'
                         type: boolean
                         default: false
                       machine:
-                        description: The state machine that may be imported to check the backup, as MODULE:CLASS.
-                          You need it only if neither spec.machine nor spec.policy names it, as at a site
-                          that has no policy yet.
+                        description: Your custom state machine, as MODULE:CLASS. The restore may import
+                          this class to check the backup. You need this field only if neither spec.machine
+                          nor spec.policy names the class, for example at a site that has no policy yet.
                         type: string
                         pattern: ^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$
                         maxLength: 253
@@ -6305,7 +6325,8 @@ spec:
                 - address
                 properties:
                   name:
-                    description: The site's name. It cannot change once the site has a genesis.
+                    description: The site's name. It cannot change after the site has created or joined
+                      a cluster.
                     type: string
                     pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                     maxLength: 16
@@ -6353,8 +6374,9 @@ spec:
                           type: string
                           maxLength: 4096
                       type:
-                        description: 'With NodePort, the ports of the site''s address are the node ports.
-                          Use ClusterIP behind your own proxy, which must pass TLS through. Default: "LoadBalancer".'
+                        description: 'The type of the Service. With NodePort, the site''s ports (see spec.site.address)
+                          are opened on the nodes. Use ClusterIP behind your own proxy, which must pass
+                          TLS through. Default: "LoadBalancer".'
                         type: string
                         default: LoadBalancer
                         enum:
@@ -6362,9 +6384,9 @@ spec:
                         - NodePort
                         - LoadBalancer
                       loadBalancerSourceRanges:
-                        description: 'The addresses that the load balancer accepts, such as 192.0.2.0/24.
-                          Absent: all. This field is refused in a local cluster. This field is refused
-                          without the type LoadBalancer.'
+                        description: 'The client address ranges that may use the load balancer, such as
+                          192.0.2.0/24. Absent: all addresses. This field is refused in a local cluster.
+                          This field is refused without the type LoadBalancer.'
                         type: array
                         default: []
                         maxItems: 64
@@ -6373,18 +6395,19 @@ spec:
                           pattern: ^(((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])/(3[0-2]|[12]?[0-9])|(([0-9a-fA-F]{1,4}:){7}([0-9a-fA-F]{1,4}|:)|([0-9a-fA-F]{1,4}:){1}((:[0-9a-fA-F]{1,4}){1,6}|:)|([0-9a-fA-F]{1,4}:){2}((:[0-9a-fA-F]{1,4}){1,5}|:)|([0-9a-fA-F]{1,4}:){3}((:[0-9a-fA-F]{1,4}){1,4}|:)|([0-9a-fA-F]{1,4}:){4}((:[0-9a-fA-F]{1,4}){1,3}|:)|([0-9a-fA-F]{1,4}:){5}((:[0-9a-fA-F]{1,4}){1,2}|:)|([0-9a-fA-F]{1,4}:){6}((:[0-9a-fA-F]{1,4}){1,1}|:)|:((:[0-9a-fA-F]{1,4}){1,7}|:))/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$
                           maxLength: 43
                       externalTrafficPolicy:
-                        description: 'With Local, members see the other sites'' addresses, and limit each
-                          site separately. The site''s address must then lead to the member''s node. With
-                          Cluster, every node answers, but a hostile site can use up the others'' share
-                          of new connections. This field is ignored with the type ClusterIP. Default:
-                          "Local".'
+                        description: 'With `Local`, members see the real source addresses, and can limit
+                          the connections of each site separately. Your network must then route each member''s
+                          traffic to that member''s node. With `Cluster`, every node accepts the traffic,
+                          but all sites share one limit on new connections. A hostile site can use up
+                          that limit. This field is ignored with the type ClusterIP. Default: "Local".'
                         type: string
                         default: Local
                         enum:
                         - Cluster
                         - Local
               policy:
-                description: What the sites agree on. A site approves a policy by applying it.
+                description: The configuration that all sites share. A site approves a policy by applying
+                  a manifest that contains it.
                 type: object
                 required:
                 - version
@@ -6392,12 +6415,12 @@ spec:
                 - prefixes
                 properties:
                   version:
-                    description: 1 at first. Raise it with each change.
+                    description: The policy's version. Start with 1, and raise it with each change.
                     type: integer
                     maximum: 2147483648
                     minimum: 1
                   sites:
-                    description: Each site's line, from its status.policy.line.
+                    description: One line for each site. A site finds its own line in status.policy.line.
                     type: array
                     maxItems: 13
                     minItems: 1
@@ -6431,7 +6454,7 @@ spec:
                           maximum: 9
                           minimum: 1
                   prefixes:
-                    description: The keys that can be written. Prefixes must not overlap.
+                    description: The key prefixes under which sites can write. Prefixes must not overlap.
                     type: array
                     maxItems: 32
                     minItems: 1
@@ -6444,15 +6467,15 @@ spec:
                       - quota
                       properties:
                         prefix:
-                          description: The start of the keys.
+                          description: The key prefix.
                           type: string
                         quota:
-                          description: The limit for their size.
+                          description: The maximum total size of the data under this prefix.
                           type: string
                           pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
                           maxLength: 8
                         write:
-                          description: The sites that may write them.
+                          description: The sites that may write keys with this prefix.
                           type: array
                           maxItems: 13
                           items:
@@ -6473,8 +6496,9 @@ spec:
                       cluster. Default: false.'
                     type: boolean
                   allowDominantSite:
-                    description: 'Allow a site to have more than f members. It can then stop the cluster
-                      and forge answers. Default: false.'
+                    description: 'Allow one site to have more than f members, where f is the number of
+                      lying members that the cluster tolerates. Such a site can stop the cluster and forge
+                      answers. Default: false.'
                     type: boolean
                   mode:
                     description: 'Like spec.mode. Absent: Auto. Default: "Auto".'
@@ -6490,8 +6514,10 @@ spec:
                     pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
                     maxLength: 18
                   keepHistory:
-                    description: 'How long old revisions are kept. A site that writes more than its share
-                      in this time is refused. 0s keeps them for as long as there is room. Default: "0s".'
+                    description: 'How long old revisions are kept. Each site has a share of the space
+                      for old revisions. If a site fills its share within this time, its further writes
+                      are refused. With 0s, old revisions are kept for as long as there is room. Default:
+                      "0s".'
                     type: string
                     pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
                     maxLength: 18
@@ -6516,15 +6542,15 @@ spec:
                         maximum: 9007199254740992
                         minimum: 1
                   founder:
-                    description: The site that has the cluster, if an existing cluster grows to several
-                      sites.
+                    description: If you extend an existing cluster to several sites, name the site that
+                      runs it today.
                     type: string
                     pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                     maxLength: 63
                     minLength: 1
                   origin:
-                    description: The first state, if the sites recover from a backup. Copy one site's
-                      status.policy.origin.
+                    description: Identifies the backup, if the sites recover from one. Copy the value
+                      from status.policy.origin at one of the sites.
                     type: object
                     required:
                     - revision
@@ -6536,7 +6562,8 @@ spec:
                         maximum: 99999999999999
                         minimum: 1
                       hash:
-                        description: The hash of the backup's state, the accepted loss and the revision.
+                        description: A hash that covers the backup's data, the first revision, and the
+                          description of any data loss that was accepted.
                         type: string
                         pattern: ^[0-9a-f]{64}$
             x-kubernetes-validations:
@@ -6624,8 +6651,8 @@ spec:
             - rule: '!(has(self.bootstrap) && has(self.bootstrap.backup) && has(self.bootstrap.backup.bucket))
                 || has(self.bootstrap.backup.bucket.secretName) || !has(self.bootstrap.backup.bucket.region)
                 || self.bootstrap.backup.bucket.region.matches(''^[a-z]{2,4}(-[a-z]+)+-[0-9]+$'')'
-              message: spec.bootstrap.backup.bucket has no secretName, so region must be one of AWS, such
-                as eu-west-1
+              message: spec.bootstrap.backup.bucket has no secretName, so region must be an AWS region,
+                such as eu-west-1
               reason: FieldValueInvalid
             - rule: self.clients.map(c, c.read.map(p, size(bytes(p))).sum()).sum() + self.clients.map(c,
                 c.write.map(p, size(bytes(p))).sum()).sum() <= 65536
@@ -6635,8 +6662,7 @@ spec:
               message: 'spec.clients is too long for a site: list at most 16 clients'
               reason: FieldValueInvalid
             - rule: '!has(self.documents) || has(self.policy) || self.clients.exists(c, c.admin)'
-              message: 'spec.documents needs a client that may apply it: give a client in spec.clients
-                admin: true'
+              message: 'spec.documents needs an administrator: set `admin: true` for one client in spec.clients'
               reason: FieldValueInvalid
             - rule: '!has(self.gateway) || !has(self.gateway.client) || self.clients.exists(c, c.name
                 == self.gateway.client)'
@@ -6705,13 +6731,14 @@ spec:
                 or set `allowVeto` (three sites with one member each) or `allowDominantSite`'
               reason: FieldValueInvalid
           status:
-            description: The observed state of the cluster. A member's report about itself may be false,
-              so epoch, term, leader and mode are shown only if more members report them than may be down.
+            description: The observed state of the cluster. A single member's report may be false. So
+              the epoch, term, leader and mode are shown only if enough members agree. If the cluster
+              tolerates d members being down, d+1 must agree.
             type: object
             properties:
               observedGeneration:
-                description: 'The last generation of the spec that the operator has acted on; -1 before
-                  it has. Default: 0.'
+                description: 'The last generation of the spec that the operator has acted on. It is -1
+                  until the operator first acts. Default: 0.'
                 type: integer
               mode:
                 description: The current mode.
@@ -6728,8 +6755,8 @@ spec:
                 description: The cluster's health in a few words, such as "Healthy" or "1 member down".
                 type: string
               lastSeen:
-                description: When the operator last observed the cluster. It is renewed every 30 s. If
-                  it is older than 90 s, do not trust the status.
+                description: When the operator last observed the cluster. This time is updated every 30
+                  s. If it is older than 90 s, do not trust the status.
                 type: string
                 format: date-time
               epoch:
@@ -6763,8 +6790,8 @@ spec:
                   hex digits.'
                 type: string
               clusterVersion:
-                description: The cluster version. The members raise it once all of them support a higher
-                  one.
+                description: The version that determines which features the cluster uses. The members
+                  raise it when all of them support a higher version.
                 type: integer
               machine:
                 description: The state machine that executes new commands.
@@ -6786,8 +6813,8 @@ spec:
                     maximum: 9007199254740992
                     minimum: 1
               oldestMachineVersion:
-                description: The oldest version that the machine's code must keep. Absent unless all members
-                  answer.
+                description: The oldest version of your state machine that the members still need. Keep
+                  its code. This field is shown only if all members answer.
                 type: integer
               policy:
                 description: The policy of a cluster of sites.
@@ -6810,7 +6837,8 @@ spec:
                     description: This site's line for a policy.
                     type: string
                   origin:
-                    description: The origin for the first policy, if the sites recover from a backup.
+                    description: The value to copy into spec.policy.origin, if the sites recover from
+                      a backup.
                     type: string
                   version:
                     description: The version of the agreed policy.
@@ -6820,7 +6848,8 @@ spec:
                       another policy.
                     type: boolean
                   pending:
-                    description: 'Such as "version 2: approved by paris and ohio, one more needed".'
+                    description: 'The progress of a proposed policy, such as "version 2: approved by paris
+                      and ohio, one more needed".'
                     type: string
                   changes:
                     description: What the pending policy would change.
@@ -6828,7 +6857,7 @@ spec:
                     items:
                       type: string
               sites:
-                description: The sites of the agreed policy, and those that this site wants to add.
+                description: The sites in the agreed policy, and any new sites that this site proposes.
                 type: array
                 items:
                   description: One site, as this site sees it.
@@ -6845,7 +6874,8 @@ spec:
                       description: Its address in the policy.
                       type: string
                     joined:
-                      description: False if only the policy in this site's manifest names it.
+                      description: True if the site is in the agreed policy. False if it is only proposed
+                        in the local manifest.
                       type: boolean
                     members:
                       description: The names of its members.
@@ -6856,20 +6886,21 @@ spec:
                       description: 'How many of its members vote. Default: 0.'
                       type: integer
                     versions:
-                      description: The versions of DWCP that its members report.
+                      description: The DWCP versions of the site's members.
                       type: array
                       items:
                         type: string
                     policyVersion:
-                      description: The version of the policy in its manifest.
+                      description: The policy version in that site's manifest.
                       type: integer
                     roundTripsUs:
-                      description: The shortest round trip to each other site, as its members report it.
+                      description: The shortest round-trip time to each other site, in microseconds. The
+                        site's own members report these times.
                       type: object
                       additionalProperties:
                         type: integer
                     problem:
-                      description: What is wrong with the site, or how its policy differs.
+                      description: A problem with the site, such as a policy that differs from ours.
                       type: string
               storageSize:
                 description: The size that the volumes have reached, such as 2Gi. spec.storage.size cannot
@@ -6877,8 +6908,8 @@ spec:
                 type: string
                 maxLength: 32
               retainedVolumes:
-                description: 'The claims of former members, at most the newest 64. They cost money and
-                  hold a copy of the data: delete them when the cluster is healthy.'
+                description: The PersistentVolumeClaims of former members. Only the newest 64 are listed.
+                  They cost money and hold a copy of the data, so delete them when the cluster is healthy.
                 type: array
                 items:
                   type: string
@@ -6897,8 +6928,9 @@ spec:
                     description: The size without the history.
                     type: integer
                   retainedBytes:
-                    description: 'The size of the history if spec.compaction is set. The store is full
-                      when this and the data reach 15/16 of the quota. Default: 0.'
+                    description: 'The size of the history that is kept because of spec.compaction. The
+                      store is full when retainedBytes plus dataBytes reaches 15/16 of the quota. Default:
+                      0.'
                     type: integer
                   quotaBytes:
                     description: The quota that applies now.
@@ -6917,13 +6949,14 @@ spec:
                     description: Number of members that run this revision.
                     type: integer
                   stable:
-                    description: The last revision that all members ran. A failed update returns to it.
+                    description: The last Pod settings with which all members ran. A rollback returns
+                      to these settings.
                     type: object
                     x-kubernetes-map-type: atomic
                     x-kubernetes-preserve-unknown-fields: true
                   failed:
-                    description: A revision that was abandoned because a member did not come back with
-                      it. Change the resource to try again.
+                    description: A revision that was abandoned because a member did not become ready after
+                      the update. Change the resource to try again.
                     type: string
               membership:
                 description: The members, and those that are being added.
@@ -6946,7 +6979,7 @@ spec:
                     items:
                       type: string
                   keys:
-                    description: The last requested change of identity keys.
+                    description: The most recently requested rotation of the members' signing keys.
                     type: object
                     required:
                     - asked
@@ -6976,17 +7009,18 @@ spec:
                     type: string
                     pattern: ^[0-9a-f]{64}$
                   epoch:
-                    description: The first epoch of this key.
+                    description: The epoch in which this key took effect.
                     type: integer
                   held:
                     description: 'Whether the operator has the private key. Default: true.'
                     type: boolean
                   foreignChanges:
-                    description: The last 8 epochs in which somebody else added or changed a member, a
-                      client or this key.
+                    description: The last 8 changes that were not made by the operator. Each one added
+                      or changed a member, a client or the admin key.
                     type: array
                     items:
-                      description: A change that was ordered with the admin key, but not by the operator.
+                      description: A change that somebody other than the operator has signed with the
+                        admin key.
                       type: object
                       required:
                       - epoch
@@ -7000,11 +7034,11 @@ spec:
                           type: string
                           maxLength: 300
               clients:
-                description: The clients and their rights, as the members have certified them. A site
-                  shows its own.
+                description: The clients and their rights, according to the newest epoch record. A site
+                  shows only its own clients.
                 type: array
                 items:
-                  description: A client of the current epoch.
+                  description: A client in the cluster's current configuration.
                   type: object
                   required:
                   - name
@@ -7014,14 +7048,15 @@ spec:
                       description: The client's name.
                       type: string
                     rights:
-                      description: What it may do, such as "do everything" or "read the prefix 'web/'".
+                      description: The client's rights in words, such as "do everything" or "read the
+                        prefix 'web/'".
                       type: string
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - name
               pendingClients:
-                description: The clients whose addition, new key, new rights or revocation is not in force
-                  yet.
+                description: The clients with a change that has not taken effect yet. A change can add
+                  or remove a client, or give it a new signing key or new rights.
                 type: array
                 items:
                   type: string
@@ -7035,7 +7070,7 @@ spec:
                     description: The address of the gateways inside Kubernetes.
                     type: string
                   externalEndpoints:
-                    description: The addresses of the load balancer, once it has any.
+                    description: The addresses of the load balancer. Absent until an address is assigned.
                     type: array
                     items:
                       type: string
@@ -7049,8 +7084,8 @@ spec:
                     description: 'Number of gateways that answer. Default: 0.'
                     type: integer
               certificates:
-                description: The certificates of the members and the gateways, unless the epoch records
-                  pin them.
+                description: The TLS certificates of the members and the gateways. Certificates that are
+                  pinned in the epoch records are not listed.
                 type: array
                 items:
                   description: When a certificate in one of the cluster's Secrets expires.
@@ -7065,15 +7100,16 @@ spec:
                       description: The name of the Secret.
                       type: string
                     file:
-                      description: tls.crt for the certificate and its chain, ca.crt for the authorities.
+                      description: 'The file in the Secret: tls.crt (the certificate and its chain) or
+                        ca.crt (the authorities).'
                       type: string
                     expires:
                       description: When it expires.
                       type: string
                       format: date-time
                     renewBy:
-                      description: From this time on, its renewal is overdue, and the condition Degraded
-                        says so.
+                      description: The deadline for renewing the certificate. After this time, the Degraded
+                        condition reports that the renewal is overdue.
                       type: string
                       format: date-time
               members:
@@ -7100,34 +7136,34 @@ spec:
                       - stopped
                       - unknown
                     endpoint:
-                      description: Base URL of the member's client API. On Kubernetes, only sites show
-                        it.
+                      description: Base URL of the member's client API. On Kubernetes, it is shown only
+                        if the cluster spans several sites.
                       type: string
                     ready:
-                      description: Whether the member votes in the current term, and is not proven to
-                        have lied.
+                      description: True if the member votes in the current term. Always false for a proven
+                        liar.
                       type: boolean
                     illness:
-                      description: The reason that the member reports for being unhealthy.
+                      description: Why the member is unhealthy, according to its own report.
                       type: string
                       maxLength: 300
                     suspicion:
-                      description: 'What enough other members report about the member: lied, unheard,
-                        silent, mute, old-epoch or lagging.'
+                      description: A complaint about this member on which enough other members agree.
+                        The values are `lied`, `unheard`, `silent`, `mute`, `old-epoch` and `lagging`.
                       type: string
                       maxLength: 64
                     clockSkewSeconds:
-                      description: 'How far the member''s wall clock is ahead of those of most members
-                        (negative: behind). Empty if the difference is below 5 s, or if too few clocks
-                        agree to tell which are wrong.'
+                      description: The offset of the member's wall clock from the majority's clocks. It
+                        is positive if the member is ahead. Absent if the offset is below 5 s. Also absent
+                        if the clocks differ so much that there is no majority.
                       type: integer
                     lag:
-                      description: 'Number of final log entries that the member lacks, as enough members
-                        report. Default: 0.'
+                      description: 'Number of log entries that the cluster has decided, but this member
+                        has not executed yet. Default: 0.'
                       type: integer
                     failingSince:
-                      description: When the member stopped voting or began to lag while the others had
-                        a quorum.
+                      description: When the member stopped voting or began to lag. It is set only if the
+                        other members had a quorum at that time.
                       type: string
                       format: date-time
                     node:
@@ -7140,8 +7176,8 @@ spec:
                 x-kubernetes-list-map-keys:
                 - name
               conditions:
-                description: Ready, Available and Degraded, and other conditions while they have something
-                  to report.
+                description: The conditions. Ready and Available are always shown. Other conditions appear
+                  while they have something to report.
                 type: array
                 items:
                   description: A Kubernetes condition that describes one aspect of the cluster's state.
@@ -7205,7 +7241,7 @@ spec:
             50 lower-case letters, digits and hyphens, beginning with a letter, such as demo'
           reason: FieldValueInvalid
         - rule: '!has(self.spec.site) || size(self.metadata.name) + size(self.spec.site.name) <= 56'
-          message: 'metadata.name and spec.site.name are too long: use 56 characters for both'
+          message: 'metadata.name and spec.site.name are too long: use 56 characters in total'
           reason: FieldValueInvalid
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
             || quantity(self.spec.storage.size).compareTo(quantity(oldSelf.spec.storage.size)) >= 0 ||
