@@ -3,8 +3,8 @@
     async with dwcp.Client.from_directory(".dwcp") as client:
         await client.put("colour", "blue")
 
-This module exports the public names, and imports each name at its first use. The command line and
-the replicas need only a part of this package, so they start faster this way.
+This module exports the public names, but imports each name only when it is first used. Programs
+that need only a part of this package, such as the `dwcp` command, therefore start faster.
 """
 
 from importlib import import_module as _import_module

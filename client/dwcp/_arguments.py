@@ -37,7 +37,10 @@ def checked(cls: _Class) -> _Class:
 
 
 def check_created(cls: type, arguments: tuple[object, ...], inner: type) -> None:
-    """Raise a helpful TypeError for `Client("host:port")`, which users of other stores may try."""
+    """Raise a helpful TypeError if a user calls a constructor directly, as in `Client("host")`.
+
+    The library's own calls of the constructor pass an instance of `inner` as the first argument.
+    """
     if not arguments or not isinstance(arguments[0], inner):
         name = cls.__name__
         raise TypeError(
@@ -71,8 +74,8 @@ def _checker(method: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str,
         parameter.name: eval(parameter.annotation, method.__globals__)  # noqa: S307
         for parameter in parameters
     }
-    # The type of most arguments is listed in the annotation itself. A set lookup accepts these
-    # arguments without calling the slower `_fits`.
+    # Usually the annotation names the argument's exact type, such as `str` in `str | bytes`. A set
+    # lookup accepts such an argument without calling the slower `_fits`.
     plain = {name: frozenset(_choices(hint)) for name, hint in hints.items()}
     positional = [
         parameter.name
@@ -94,7 +97,7 @@ def _checker(method: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str,
 
     def check(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         names = positional + rest * len(args) if rest else positional
-        for name, value in zip(names, args):  # noqa: B905 - a keyword would double the loop's cost
+        for name, value in zip(names, args):  # noqa: B905 - `strict=` would double the loop's cost
             if type(value) not in plain[name]:
                 look_closer(name, value)
         for name, value in kwargs.items():

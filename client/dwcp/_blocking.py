@@ -4,8 +4,8 @@ sync.py builds `SyncClient` from this module. The asynchronous objects live on a
 background thread. A *twin* is a blocking proxy for such an object. The twin runs every method call
 and every attribute read on that loop, and waits for the result.
 
-The calling threads share only one lock, which protects the client's documents during an edit. The
-lock is reentrant, because a signal handler may use a document while its thread holds the lock. Each
+While a thread edits a shared document, a lock keeps other threads away from the client's documents.
+The lock is reentrant, because a signal handler may interrupt the edit and use a document too. Each
 process has a separate lock. Otherwise a forked child could inherit the lock in a locked state.
 
 The classes of `queue` and `threading` are looked up at each use, because gevent may replace them
@@ -81,11 +81,11 @@ def _loop() -> asyncio.AbstractEventLoop:
 def _pause_for_fork() -> None:
     """Pause the loop between two callbacks, so that the process can fork safely.
 
-    At that point, the loop's thread holds none of the locks of the import system, OpenSSL or
-    SQLite.
+    While the loop is paused, its thread holds no lock of the import system, OpenSSL or SQLite. So
+    the child cannot inherit such a lock in a locked state.
 
-    The loop stays paused in the child process. That matters under gevent, where threads keep
-    running after a fork.
+    Only the parent resumes the loop. Under gevent, the child inherits the loop's thread, and that
+    thread must not continue the parent's work.
     """
     paused = threading.Event()
     forked = threading.Event()
@@ -173,8 +173,8 @@ class LoopThread:
             future.cancel()  # don't wait for the call to clean up: the loop may be blocked
             raise
         except BaseException:
-            # Let the cancelled call clean up before the caller closes the client. For example, a
-            # call that waits for a lock must leave the lock's queue.
+            # After an interrupt such as Ctrl-C, cancel the call and wait until it has cleaned up.
+            # For example, a call that waits for a distributed lock must leave that lock's queue.
             if pid == os.getpid() and future.cancel() and running.acquire(timeout=JOIN_S_MAX):
                 running.release()
             raise
@@ -240,8 +240,10 @@ class Twin:
     """The base of blocking proxies, which are declared as `class SyncLock(Twin, of=Lock)`.
 
     Each annotated name in a subclass becomes a property that reads the same attribute of the
-    wrapped object. A forked child must not touch its parent's wrapped object, so the twin calls
-    `again` to create a new object for the child.
+    wrapped object.
+
+    A forked child must not touch its parent's wrapped object. The constructor's argument `again` is
+    a function that creates a new object for the child.
     """
 
     _by_class: ClassVar[dict[type, type[Twin]]] = {}
@@ -270,8 +272,8 @@ class Twin:
     @property
     def _inner(self) -> Any:
         if (pid := os.getpid()) not in self._by_pid:
-            # Refuse if the fork happened inside this object's `with` block. For example, the child
-            # does not hold its parent's `Lock`, but a new `Lock` object would not report a loss.
+            # Refuse if the fork happened inside this object's `with` block. For example, a child
+            # inside `with lock:` would believe that it holds the lock, but only its parent does.
             if self._again is None or self._entered_in is not None:
                 raise errors.ClientClosed(ELSEWHERE)
             self._by_pid.setdefault(pid, self._again())
@@ -292,8 +294,8 @@ class ContextTwin(Twin):
     """The twin of an asynchronous context manager."""
 
     def __enter__(self) -> Self:
-        # Clear the marker only if it comes from the parent process. Otherwise it may belong to
-        # another thread that is inside the block.
+        # `_entered_in` is the ID of the process that has entered the `with` block. Clear an ID that
+        # we inherited through a fork. Keep our own ID, because another thread may be in the block.
         if self._entered_in not in (None, os.getpid()):
             self._entered_in = None
         entered = threading.Event()
@@ -317,8 +319,8 @@ class ContextTwin(Twin):
         if self._entered_in != os.getpid():
             return  # a forked child is leaving a block that its parent entered
         self._entered_in = None
-        # Use a new `LoopThread`, because `_thread` refuses work after the client is closed. Even
-        # then, a `Lock` must be able to raise `LockLost` here.
+        # `__aexit__` must run even after the client is closed, for example to report a lost lock.
+        # `self._thread` refuses work at that point, so use a new `LoopThread`.
         LoopThread().run(lambda: self._inner.__aexit__(*error))
 
 

@@ -4,8 +4,10 @@ The cluster lists each client's name and public key in signed *epoch records*, w
 Whenever a new record arrives, the client looks itself up in that record. After a rotation, the
 client reads its new private key from a *source*, which is usually a file. The key has three states:
 
-    current ──its name has another key──> rotated ──the source has that key──> current
-       └──────────its name is gone──────────┴──> revoked
+    current   The newest record lists the key.
+    rotated   The record lists a new key for this client. The client waits until the source has
+              the new key, and then returns to the state `current`.
+    revoked   The record no longer lists this client.
 
 The state depends only on verified records, so a lying member can neither stop a client nor change
 its key. The source is not trusted either. The client accepts a key from the source only if the
@@ -105,7 +107,8 @@ class ClientKey:
         async def read() -> None:
             await self.read_new_key()
             on_new_key()
-            # Cancel this task. The client treats any other end of a background task as a failure.
+            # This task must cancel itself. If a background task simply returns, the client treats
+            # that as a failure.
             self.stop_reading()
 
         self._reader = start_task(read(), "dwcp-key")
@@ -137,8 +140,9 @@ class ClientKey:
     def author(self) -> tuple[Ed25519Signer, int]:
         """Return the signing key and the epoch to use for a new edit of a shared document.
 
-        While the client waits for its new key, it signs edits with the old key. These edits name
-        the last epoch in which the old key was valid. An offline client's edits look the same.
+        Normally the epoch is the current one. While the client waits for its new key, the result is
+        the old key and the last epoch in which that key was valid. To the cluster, such an edit
+        looks as if it was made offline before the rotation.
         """
         signer = self.signer  # read once, because a `SyncClient` edits in another thread
         epoch = self._chain.current.epoch
@@ -171,10 +175,10 @@ def _successor(chain: RecordChain, key: bytes) -> ClientIdentity | None:
 
 
 def _why_gone(chain: RecordChain, key: bytes) -> str | None:
-    """Explain why the newest record lacks this key. Returns None if the key was just rotated."""
+    """Explain why the newest record lacks this key. Returns None if the reason is a rotation."""
     if (listed := _last_listed(chain, key)) is None:
-        # Several organizations (sites) can share a cluster. If the others evict a site, that site
-        # gives its clients new keys. These keys appear in no record.
+        # No record has ever listed this key. That can happen if several organizations (sites) share
+        # the cluster: an evicted site gives its clients new keys, which the cluster does not know.
         site = "its site was evicted or has not joined, " if chain.current.has_sites else ""
         return (
             f"{site}it belongs to another cluster, or epochs.msgpack in its directory is outdated. "

@@ -2,8 +2,8 @@
 
 A `Synchronizer` exchanges the edits of all open documents with the cluster's members. Most programs
 never use documents, and should not spend time importing that code. The client's `Driver` therefore
-calls `LazyDocuments` instead. Its `open` method creates the synchronizer. Until then, the other
-methods do nothing.
+calls the synchronizer through `LazyDocuments`. `LazyDocuments.open` imports and creates the
+synchronizer. Until then, the other methods do nothing.
 """
 
 from __future__ import annotations

@@ -259,7 +259,7 @@ class Client(Calls):
 
         Raises:
             Refused: If the range is empty. `Watch` lists the errors of a running watch.
-            TooLarge: If the two keys together are larger than 1.5 MiB.
+            TooLarge: If `key` and `range_end` together are larger than 1.5 MiB.
 
         Example:
             >>> async with client.watch(prefix="config/") as watch:
@@ -315,7 +315,7 @@ class Client(Calls):
         ttl_s: int = TTL_S,
         timeout_ms: int | None = None,
     ) -> Election:
-        """Be the leader while a block runs, or find the leader. `etcdctl elect` can take part.
+        """Be the leader while a block runs, or find the leader. Compatible with `etcdctl elect`.
 
         Args:
             name: The election's name. It uses all keys that start with `name/`.
@@ -349,7 +349,7 @@ class Client(Calls):
         """Read keys, compute new values and write them, all atomically. It retries on conflicts.
 
         Args:
-            keys: The key or keys to read, up to 127. They keep their leases.
+            keys: The key or keys to read, up to 127. An updated key keeps its lease.
             modify: A function that computes the changes. It gets a dict of the current values, in
                 which missing keys are left out. It returns a dict of the values to write, where
                 None deletes a key. The function may run several times, so it should have no side
@@ -384,13 +384,14 @@ class Client(Calls):
         Args:
             prefix: Copy all keys that start with this. "" means all keys.
             max_age_ms: The maximum age of the copy, in milliseconds. Reading an older copy raises
-                `Stale`. To confirm that the copy is current, the mirror sends three small reads in
-                each such period.
+                `Stale`. The age is the time since the mirror last confirmed that the copy is
+                current. The mirror checks this with a small read, three times per `max_age_ms`.
 
         Returns:
             A `Mirror`, to be used in `async with`. The block begins when the copy is complete.
-            With `SyncClient`, a mirror also works at module level, without a block. Its first
-            use in each process then loads the keys, and waits up to `deadline_ms` for each page.
+            With the blocking `SyncClient`, you can instead keep the mirror in a module-level
+            variable. The mirror then loads the keys at its first use in each process, and waits up
+            to `deadline_ms` for each page of keys.
 
         Raises:
             DWCPError: When the block begins, any error of `range`.
@@ -530,8 +531,8 @@ class Client(Calls):
             >>> await client.rights()
             ClientRights(read=('',), write=('',), admin=True, audit=True)
         """
-        # The rights are listed in the current epoch record. Send any request first: to verify the
-        # answer, the client has to fetch that record.
+        # The rights are listed in the epoch record, and our copy may be outdated. Any request
+        # refreshes the copy, because the client needs the current record to verify the answer.
         await self.store_status(timeout_ms=timeout_ms)
         return rights_in(self.record).get(self.public_key, NO_RIGHTS)
 

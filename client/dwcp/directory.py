@@ -1,7 +1,7 @@
 """Reads the files that a client needs, from a directory or from a Kubernetes Secret.
 
-    genesis.msgpack   the cluster's first signed list of members and clients (an epoch record)
-    epochs.msgpack    the later epoch records, if there are any
+    genesis.msgpack   the *genesis*: the cluster's first signed list of members and clients
+    epochs.msgpack    later versions of that list, if any; each version is an *epoch record*
     client.key        the client's private key
     ca.crt            the authority for the members' TLS certificates, if there is one
 
@@ -55,8 +55,8 @@ class KeySource(Struct, frozen=True):
 class ClientFiles(Struct, frozen=True):
     """The files that a client needs from a directory.
 
-    `records` holds the epoch records after the genesis, which are not verified yet. The client
-    needs them because the members may have changed since the genesis.
+    `records` holds the later epoch records. They are not verified yet. The client needs them
+    because the members may have changed since the genesis.
     """
 
     genesis: SignedGenesis

@@ -113,7 +113,7 @@ class _MemberAccess:
         return client_hello(self._genesis_hash, self._key.signer, hello)
 
     def trust(self, member: Member) -> aiohttp.Fingerprint | ssl.SSLContext:
-        """Return the CA for a member's TLS certificate. Without a CA, return the fingerprint."""
+        """Return what verifies a member's TLS certificate: the CA, or else a known fingerprint."""
         return self.authority or pinned(member)
 
     async def records_of(self, member: Member, epoch: int) -> tuple[CertifiedRecord, ...]:
@@ -144,8 +144,8 @@ class Driver:
         records: tuple[CertifiedRecord, ...],
         short_lived: bool,
     ) -> None:
-        # Import aiohttp now. The import is slow, and would otherwise stall the event loop at the
-        # first epoch change.
+        # Import the HTTP module now, because it loads aiohttp, which is slow. Otherwise the import
+        # would stall the event loop when the client first fetches a new epoch record.
         if not short_lived:
             import_module("dwcp.net.http")
         self.on_busy: Callable[[Owner | None], None] = lambda _owner: None
@@ -154,7 +154,7 @@ class Driver:
         """Called whenever another member becomes usable."""
         self.on_notice: Callable[[bytes, GatewayNotice], None] = lambda _member, _notice: None
         self.place: place.Place = (os.getpid(), None)
-        """The process and the event loop in which this driver may run. `Drivers` sets the loop."""
+        """The process and event loop in which this driver may run. The loop is filled in later."""
         self.releases: set[Callable[[], asyncio.Future[Answered]]] = set()
         """Functions that release the client's locks and leases.
 
@@ -233,8 +233,8 @@ class Driver:
                 await self._documents.flush()
             if self._lifecycle.is_running and self.releases:
                 answers = [release() for release in self.releases]
-                # Refuse new calls. Otherwise a task that is waiting for a lock would rejoin the
-                # lock's queue.
+                # Refuse new calls. Otherwise a task that was waiting for a lock would ask for the
+                # lock again, right after we have withdrawn its request.
                 self._lifecycle.refuse_calls()
                 await asyncio.wait(answers)
         finally:
@@ -275,9 +275,9 @@ class Driver:
     def close_documents(self) -> None:
         """Drop all documents from memory. The next call of `doc` behaves as after a restart.
 
-        Documents can only be closed all together, because they share one editing session. Edits are
-        numbered within that session. If a document were reopened in the same session, new edits
-        could reuse the numbers of earlier edits.
+        There is no way to close a single document. All documents share one editing session, and
+        edits are numbered within that session. A document that was reopened in the same session
+        could reuse the numbers of its earlier edits.
         """
         self._documents.close()
 
@@ -401,7 +401,7 @@ class Driver:
         if self.key.refusal is not None:
             raise self.key.refusal
         deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
-        # For a wrong type, `isnan` raises TypeError here, before anything is queued.
+        # `isnan` also raises TypeError for a timeout of the wrong type, before anything is queued.
         if math.isnan(deadline_ms):
             raise ValueError("timeout_ms is not a number")
         try:
@@ -483,7 +483,7 @@ class Driver:
         self._core.checker.history = shared
 
     def heard_of(self, epoch: int) -> None:
-        """Fetch the records up to `epoch`, after f+1 members have reported that epoch."""
+        """Fetch the records up to `epoch`. Call this once f+1 members have reported that epoch."""
         self._follower.heard_of(epoch)
 
     @property
@@ -721,9 +721,8 @@ class Driver:
     def _use_new_key(self) -> None:
         _log.warning("this client continues with its new key")
         self._core.use_key(self.key.signer)
-        # A lagging member may still have a connection that was authenticated with the old key.
-        # Forget all confirmations first, so that such a member cannot become usable while the old
-        # connections are closed one by one.
+        # Forget which members have confirmed our record, before the old connections are closed.
+        # Otherwise a member could become usable while its connection still uses the old key.
         self._confirmations = Confirmations(self._core.checker)
         self._connections.reconnect("connecting with the new key")
         self._documents.reconnect()
@@ -757,8 +756,9 @@ class Driver:
         for member in sorted(before - self._usable):
             self.watches.changed(member, up=False)
             self._core.disconnected(member, self._now_ms())
-        # Add the nearest member first. A watch asks the nearest known member for the events, and
-        # the other members for hashes. In another order, several members would send the events.
+        # Add the nearest member first. A watch asks the nearest member added so far for the events,
+        # and the others only for hashes. If a distant member were added before a nearer one, both
+        # would be asked for the events.
         for member in sorted(self._usable - before, key=self._core.sources.round_trip_ms):
             self.watches.changed(member, up=True)
             self._connections.forget_claim()
@@ -770,8 +770,8 @@ class Driver:
         if isinstance(message, EpochNotice):
             if message.certified is not None:
                 self._follower.received(message.certified, member)
-            # The new record may have removed the sender and closed its connection. In that case,
-            # `_on_epoch` would mark the sender as connected forever.
+            # The new record may have removed the sender, whose connection is then closed. Skip
+            # `_on_epoch` in that case, because it would mark the sender as connected forever.
             if self._connections.by_number[member].up:
                 self._on_epoch(member, message.epoch, message.stamp_ms)
         # Ignore all other messages until a quorum has confirmed our record. An unconfirmed record

@@ -8,7 +8,7 @@ DWCPError
 │   ├── Busy               the cluster is overloaded, or this client's queue is full
 │   ├── NotAcquired        a lock or an election was not won in time
 │   ├── Conflict           other callers changed the keys during every attempt of `update`
-│   └── TimedOut           the deadline passed before the operation left this client
+│   └── TimedOut           the deadline passed; the operation was never sent, or was a read
 ├── Indeterminate          it may have been executed, or may be later
 │   └── NotEnoughReplies   it was sent, and fewer than f+1 replicas gave the same answer in time
 ├── LockLost               a lock, a leadership or a lease was lost during its `with` block
@@ -24,7 +24,7 @@ DWCPError
 f is the number of replicas that may lie. The client accepts an answer when f+1 replicas have signed
 it. The genesis is the cluster's first signed list of members and clients.
 """
-# The names are the ones users read in the documentation: they say what happened.
+# Names such as `Busy` say what happened, so they need no "Error" suffix.
 # ruff: noqa: N818
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class Conflict(NotExecuted):
 
 
 class Indeterminate(DWCPError):
-    """The operation may or may not have been executed. Read before you retry it."""
+    """The operation may or may not have been executed. Check with a read before you retry."""
 
 
 class NotEnoughReplies(Indeterminate):
@@ -157,7 +157,7 @@ class DocumentDeleted(DWCPError):
 
 
 class BadCluster(DWCPError):
-    """The cluster's genesis, its epoch records or the client's key cannot be used."""
+    """The genesis, a later version of the configuration, or the client's key is not usable."""
 
 
 class BadReceipt(DWCPError):

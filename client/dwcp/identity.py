@@ -142,9 +142,9 @@ def _cache_key(public_key: bytes, message: bytes, signature: bytes) -> bytes:
     """Return the hash under which a signature is cached, or b"" if a length is wrong."""
     if len(public_key) != PUBLIC_KEY_BYTES or len(signature) != SIGNATURE_BYTES:
         return b""
-    # The length check is needed because the three parts are simply concatenated. Without it, a
-    # forger could split the bytes of a cached entry differently, and get a cache hit for an invalid
-    # signature.
+    # The length check is needed because the three parts are simply concatenated. Without the check,
+    # a forger could move the first byte of a cached message to the end of its signature. The hash
+    # would be the same, so the shortened message would pass as signed.
     return sha256(public_key + signature + message).digest()
 
 

@@ -50,12 +50,12 @@ def prefix_end(prefix: str | bytes) -> bytes:
         prefix: The prefix. A string is encoded as UTF-8.
 
     Returns:
-        The first key after all keys with the prefix. If there is none, as for an empty prefix,
-        the result is `b"\0"`, which means no upper bound.
+        The smallest key that is greater than every key with the prefix. For some prefixes, such as
+        the empty one, no such key exists. The result is then `b"\0"`, which means no upper bound.
 
     Raises:
         TypeError: If `prefix` is neither a string nor bytes.
-        Refused: If it is a string that is not valid Unicode.
+        Refused: If `prefix` is a string that is not valid Unicode.
 
     Example:
         >>> dwcp.prefix_end("users/")
@@ -171,7 +171,7 @@ def is_filtered(request: Any) -> bool:
 
 
 def sorted_kvs(kvs: list[KeyValue], request: RangeRequest) -> list[KeyValue]:
-    """Sort the results as requested. Ties stay in ascending key order, in either direction."""
+    """Sort the results as requested. Even a descending sort keeps ties in ascending key order."""
     if request.sort_order == "NONE" and request.sort_target == "KEY":
         return kvs
     return sorted(kvs, key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == "DESCEND")

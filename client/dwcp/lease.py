@@ -44,7 +44,7 @@ class _Deadline(NamedTuple):
     loop: asyncio.AbstractEventLoop
     timer: asyncio.Handle
     when_s: float
-    """The time of the deadline. Under uvloop, a timer set in the past has no `when()` method."""
+    """The time of the deadline. We store it because uvloop's timers do not always have `when()`."""
 
 
 class LostSignal(asyncio.Event):
@@ -79,9 +79,9 @@ class LostSignal(asyncio.Event):
 class LeaseKeeper:
     """Renews a lease, and sets the signal `lost` if the lease has ended or could expire soon.
 
-    The members can only restart a lease's timer after the client has sent the renewal. A renewed
-    lease therefore lasts at least one TTL from the moment of sending. The client can measure that
-    time on its own clock.
+    A renewed lease lasts at least one TTL from the moment when the client *sent* the renewal,
+    because the cluster receives the renewal after that moment. So the client can compute a safe
+    deadline from its own clock.
     """
 
     def __init__(self, driver: Driver, ttl_s: int, lost: LostSignal, lock: str = "") -> None:
@@ -150,7 +150,8 @@ class LeaseKeeper:
     def report_loss(self, error: BaseException | None) -> None:
         """Raise LockLost if the lease was lost. Call this after `stop`.
 
-        If the block has raised its own `error`, add a note to that error instead.
+        `error` is the exception from the user's `async with` block, if any. If there is one, the
+        loss is added to it as a note, and nothing is raised.
         """
         if self._why_lost:
             self._lost.set()
@@ -161,7 +162,7 @@ class LeaseKeeper:
             error.add_note(message)
 
     async def renew(self) -> bool:
-        """Try to renew the lease now. Returns False if it has ended."""
+        """Try to renew the lease now. Returns False only if the cluster says that it has ended."""
         sent_s = self._loop.time()
         request = LeaseKeepAliveRequest(self.id)
         try:

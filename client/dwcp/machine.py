@@ -116,7 +116,7 @@ class Machine(ABC):
         that executed a command, or 0 if there was none. If this method raises an exception, the
         command fails, and the migration is tried again before the next command.
 
-        When old commands are replayed, this method also runs for their versions, including version
-        1. So check both versions before you convert. For example, the code that converts to version
-        2 belongs under `if previous < 2 <= self.version:`.
+        Check `self.version` as well as `previous`. When a member replays old commands,
+        `self.version` can be an old version, even 1. For example, put the code that converts to
+        version 2 under `if previous < 2 <= self.version:`.
         """

@@ -134,9 +134,10 @@ def check_receipt(
         chain = verified_chain(file.genesis, file.records.unpacked())
         trusted.check_chain(chain)
         signers = _signers(file, chain)
-        # Reject a write that was executed after its epoch had ended. Members that were restored
-        # from old snapshots could sign such a write, even for a client that is now revoked. Take
-        # the epoch from the signatures, because anybody can add newer records to a receipt.
+        # Check that the write's log index is not beyond the end of the epoch in which it was
+        # signed. Members that were restored from old snapshots could continue an ended epoch, and
+        # accept writes from a client that has since been revoked. The epoch comes from the
+        # signatures and not from the receipt's newest record, because anybody can append records.
         trusted.check_index(max(signed.epoch for signed in file.signatures), file.index)
     except RefutedError as error:
         raise BadReceipt(f"the receipt is not valid: {error}") from None
@@ -166,8 +167,8 @@ def _decode(receipt: bytes) -> tuple[ReceiptFile, Sequence[Operation], Sequence[
         responses = decode_results(file.results)
     except msgspec.DecodeError as error:
         raise BadReceipt(f"the receipt is damaged or incomplete: {str(error)!a:.200}") from None
-    # The members sign only the revision after a request's last operation. With several operations,
-    # the receipt would not state the revision of each.
+    # The members sign only one revision per request. If the request had several operations, the
+    # receipt could not prove at which revision each operation ran.
     if len(requests) != 1:
         raise BadReceipt(f"the receipt has {len(requests)} operations instead of one")
     return file, requests, responses

@@ -29,8 +29,8 @@ class Header(Struct, frozen=True):
     Attributes:
         cluster_id: The cluster's ID.
         revision: The store's revision after the operation, as in etcd's ResponseHeader.
-        index: The index of the log entry that contained the operation. Most reads bypass the log.
-            For such a read, this is the index of an entry that was executed before the read.
+        index: The index of the log entry that contained the operation. Most reads have no log
+            entry. They report the index of an entry that was executed before the read.
         receipt: The proof for `verify_receipt`. Empty unless the call had `receipt=True`.
     """
 
@@ -144,8 +144,8 @@ class TxnResult(_WriteResult, frozen=True):
             key: The key.
 
         Returns:
-            The `KeyValue` that was read last. None if the key does not exist, or no `Get` of the
-            executed branch asked for it.
+            The key's `KeyValue`. If the key was read several times, the last one found is returned.
+            None if the key does not exist, or if the executed branch did not read it.
 
         Raises:
             Nothing.
@@ -254,9 +254,9 @@ class DocumentList(Struct, frozen=True):
 class Answered(Struct, frozen=True):
     """The verified answer to a call, from which the client builds the public results above.
 
-    `index` identifies the log entry that contained the call. `revision` is the store's revision
-    after the call. If `ordered` is False, the call was a read that bypassed the log. That read ran
-    after the entry at `index` had been executed.
+    `revision` is the store's revision after the call. If `ordered` is True, the call went through
+    the log, and `index` is its position there. Otherwise the call was a read that bypassed the log,
+    and ran after the entry at `index` had been executed.
     """
 
     index: int

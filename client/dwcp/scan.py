@@ -1,10 +1,11 @@
 """Reads a key range of any size page by page, with all pages taken from the same revision.
 
-Pages are read in pairs. The first page of a pair is small, and is linearizable by default. Reading
-it checks the client's current rights. The very first page also determines the scan's revision.
+Pages are read in pairs. The first page of a pair is small, and its read is linearizable by default.
+This read ensures that the client still has permission. The very first page also determines the
+scan's revision.
 
-The second page of a pair is large, and uses a serializable read, which involves fewer members. This
-is safe because the data at a given revision never changes.
+The second page of a pair is large. It uses a serializable read, which is cheaper but may reach
+members that lag behind. This is safe because the data at a given revision never changes.
 """
 
 from __future__ import annotations
@@ -38,10 +39,7 @@ decode_kvs: Final[Callable[[bytes], list[KeyValue]]] = decoder_of(list[KeyValue]
 
 
 def first_page(request: RangeRequest) -> PageRequest:
-    """Build the request for a range's first, small page. Sorting and filters are ignored.
-
-    The answer reflects the current revision, the client's current rights and the last compaction.
-    """
+    """Build the request for a range's first, small page. Sorting and filters are ignored."""
     return PageRequest(
         request.key,
         request.range_end,

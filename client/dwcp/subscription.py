@@ -32,12 +32,12 @@ EVENTS_WAITING_MAX: Final = 1000
 BYTES_WAITING_MAX: Final = 4 * 1024 * 1024
 """A watch pauses when its queue reaches either of these two limits."""
 TICK_S: Final = 1.0
-"""The time between two ticks. A member may send only a limited number of empty pages per tick."""
+"""How often `WatchCore.tick` runs. It limits the rate at which members may send empty pages."""
 AFTER_DELETE_S: Final = 0.025
 """How long a watch of a single key delays its next pull after the key was deleted.
 
-Most such watches are closed right after the deletion, for example because they were waiting for a
-lock. Without the delay, each member would sign another page that nobody reads.
+Most such watches wait for a lock to be released, and are closed right after the deletion. Without
+the delay, each member would sign another page that nobody reads.
 """
 
 
@@ -154,7 +154,10 @@ class Subscription:
         return response
 
     def request_progress(self, revision: int = 1) -> None:
-        """Request a progress notification at `revision` or later. The revision must exist."""
+        """Ask for a progress notification: a response that has a revision, but no events.
+
+        It will report `revision` or a later one. The store must already have reached `revision`.
+        """
         self._watches.request_progress(self, revision)
 
     @property
@@ -271,8 +274,8 @@ class Subscriptions:
         self.core.received(member, message)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
-        # This search can also match a key or value that contains "DELETE". Such a false match only
-        # delays the member's next page.
+        # Look for a delete event (see AFTER_DELETE_S) without decoding the page. A key or value
+        # that contains "DELETE" matches too, but that only delays the next pull.
         may_have_delete = type(message) is Page and b"DELETE" in message.events
         self._carry_out(reported_delete=member if may_have_delete else None)
 

@@ -140,8 +140,8 @@ class SyncElection(SyncLock, of=Election):
 class SyncMirror(Twin, of=Mirror):
     """A blocking `Mirror`.
 
-    The `with` block is optional. Without it, the mirror starts at its first use. A forked child
-    starts its own mirror in the same way.
+    The `with` block is optional. Without it, the mirror starts at its first use. After a fork, the
+    child process gets its own mirror, which also starts at its first use.
     """
 
     age_ms: int
@@ -214,7 +214,7 @@ class SyncDoc(Twin, of=Doc):
     @like(Doc.edit)
     @contextmanager
     def edit(self) -> Iterator[Transaction]:
-        """Begin and end the edit on the background thread. Other callers wait in between."""
+        """Begin and end the edit on the background thread. Documents are locked during the edit."""
         entered = ExitStack()
         call = self._thread.call
         with self._using(), ExitStack() as leaving:
@@ -227,8 +227,8 @@ class SyncDoc(Twin, of=Doc):
 
         The lock keeps other threads from seeing an unfinished edit.
         """
-        # The local copy is empty until its first sync. An edit of that empty copy would conflict
-        # with the existing edits, and an older value could win the conflict.
+        # The local copy is empty until its first sync. An edit of that empty copy would count as
+        # concurrent with all existing edits, so an old value could win over the new value.
         if self._inner._documents.is_unread(self._inner.name):
             self.synced(self._thread.deadline_ms)
         return self._thread.using_documents()
@@ -271,9 +271,9 @@ class SyncClient(Twin, of=Client):
     threads must wait to use documents. You cannot send requests to the cluster from inside that
     block. Such a call raises `RuntimeError`.
 
-    Without `documents_dir`, each process has to fetch a document from the cluster before the first
-    read or edit. This counts as a request, too. The client calls `Doc.synced` for you, waits for at
-    most `deadline_ms`, and passes on any error.
+    Without `documents_dir`, documents are not stored locally. The first read or edit of a document
+    therefore sends a request to fetch it. The client calls `Doc.synced` for you, waits for at most
+    `deadline_ms`, and passes on any error.
 
     All clients of a process share the background thread. If that thread is blocked, a call waits
     for its timeout plus 1 s, and then raises `ClientFailed`. The timeout is the keyword argument

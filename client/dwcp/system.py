@@ -49,8 +49,8 @@ private_files: Final[dict[object, Callable[[], int]]] = {}
 
 Maps each owning object to a function that returns the object's descriptor, or -1 if it has none.
 
-The entries stay in the child's copy of this dict. Otherwise the child would garbage-collect the
-connections and tasks that it has inherited.
+A forked child never removes the entries that it inherits. They keep the parent's connections and
+tasks from being garbage-collected, which would run their cleanup code in the child.
 """
 
 _EPHEMERAL_DEFAULT: Final = 32_768  # Linux's default; the range of macOS starts at a higher port
@@ -65,7 +65,7 @@ def sync_file(fd: int) -> None:
     """Make a file's content and metadata survive a power failure. Raises OSError."""
     if sys.platform == "darwin":
         try:
-            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)  # fsync leaves the data in the drive's cache
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)  # unlike fsync, this also flushes the drive's cache
         except OSError as error:
             # Fall back to fsync only if F_FULLFSYNC is not supported, as on some network shares.
             # After a real I/O error, a second sync could report success although the data is lost.
@@ -178,8 +178,8 @@ def prefer_bbr(transport: asyncio.BaseTransport) -> None:
         connection = transport.get_extra_info("socket")
         info = connection.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _ROUND_TRIPS.size)
         average_us, shortest_us = _ROUND_TRIPS.unpack(info)
-        # The kernel remembers the shortest round trip for minutes. If the route becomes longer,
-        # only the average rises at first.
+        # Check the average too, in order to notice quickly when a route becomes slower. The kernel
+        # keeps reporting the old route's shortest round trip for minutes.
         if shortest_us >= _FAR_SHORTEST_US or average_us >= _FAR_AVERAGE_US:
             set_options(transport, TCP_CONGESTION=b"bbr")
 
@@ -189,7 +189,7 @@ def set_options(transport: asyncio.BaseTransport, **options: int | bytes) -> Non
     for name, value in options.items():
         level = socket.IPPROTO_TCP if name.startswith("TCP_") else socket.SOL_SOCKET
         with suppress(AttributeError, OSError, ValueError):
-            # Python lacks this constant if it was built for old kernels, as conda-forge's is.
+            # Some builds of Python, such as conda-forge's, lack `socket.TCP_NOTSENT_LOWAT`.
             number = 25 if IS_LINUX and name == "TCP_NOTSENT_LOWAT" else getattr(socket, name)
             transport.get_extra_info("socket").setsockopt(level, number, value)
 

@@ -60,9 +60,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("dwcp_variable", "The environment variable for the test cluster's directory.")
 
 
-# This hook must run before pytest-django imports the application. A hook wrapper runs before all
-# plain hooks, regardless of the order of the plugins. With `trylast`, pytest is already capturing
-# output at that point, so the cluster's output is captured too.
+# This hook must run before pytest-django imports the application. `hookwrapper` ensures this,
+# because wrappers run before all plain hooks. `trylast` makes this hook the last of the wrappers.
+# By then pytest has begun to capture output, so the cluster's output is captured too.
 @pytest.hookimpl(hookwrapper=True, trylast=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Iterator[None]:
     """Point the environment variable named by `dwcp_variable` at the test cluster.
@@ -114,7 +114,8 @@ def _empty_cluster(config: pytest.Config) -> Path:
     if _PROCESS not in config.stash:
         config.stash[_PROCESS] = _start(config)
     if _DIRECTORY in config.stash:
-        # Clients of earlier tests would otherwise send their documents to the emptied cluster.
+        # Clients from earlier tests keep local copies of shared documents. Reset these clients, or
+        # they would upload their copies again after we empty the cluster.
         _reset_clients(read_directory(config.stash[_DIRECTORY]).genesis.record)
     process = config.stash[_PROCESS]
     if process.poll() is None and process.stdin and process.stdout:
@@ -142,10 +143,10 @@ def _start(config: pytest.Config) -> subprocess.Popen[bytes]:
         stdout=subprocess.PIPE,
         # The cluster needs these paths to import a custom state machine.
         env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
-        # A signal to pytest's process group must not kill this process before it cleans up.
+        # A signal to pytest's process group must not kill the child before it has cleaned up.
         start_new_session=True,
     )
-    # Send an explicit command instead of just closing the pipe. If a test has forked, the child may
-    # still hold the pipe open.
+    # Send an explicit "stop". Closing the pipe would not be enough, because a process that a test
+    # has forked may still hold the pipe open.
     config.add_cleanup(lambda: process.communicate(b"stop\n"))  # type: ignore[arg-type]
     return process

@@ -80,8 +80,8 @@ def verified_chain(genesis: EpochRecord, records: Sequence[CertifiedRecord]) -> 
         raise RefutedError("the epoch records do not begin with a genesis")
     chain = RecordChain(genesis, SHARED_VERIFIER, keeps_all=True)
     fault = chain.extend(records)
-    # `extend` silently skips a record if the chain has already reached that epoch. Compare the
-    # lists to make sure that every record was checked.
+    # `extend` silently skips a record whose epoch is not newer than the chain's last epoch. Compare
+    # the lists to make sure that no record was skipped.
     if fault or chain.certified != list(records):
         raise RefutedError(f"the epoch records are not valid: {fault or 'they are out of order'}")
     return chain

@@ -54,8 +54,8 @@ class Finding:
     """A verdict and its reason.
 
     `needs_consent` means that the user must explicitly accept an unproven file. It is true if the
-    trusted records show that too few of the signers are still members. It is false if the user has
-    no records that are newer than the file.
+    trusted records show that too few of the signers are still members. It is false if the file is
+    unproven only because the trusted records are missing or too old.
     """
 
     verdict: Verdict
@@ -158,8 +158,9 @@ class TrustedHistory:
                 raise RefutedError(
                     f"its epoch {record.epoch} contradicts the records that you trust"
                 )
-        # A chain may skip epochs, so a forged chain could leave out every epoch that we know.
-        # Therefore also compare the configuration that the chain implies for our newest epoch.
+        # A chain may skip epochs, so a forged chain could avoid all epochs that we know. Suppose
+        # that our newest epoch is 5, and the chain jumps from 3 to 7. It then claims that epoch 5
+        # had the same configuration as epoch 3. Check that claim against our record of epoch 5.
         in_force = chain.at(newest.epoch)
         if in_force is not None and in_force.configuration != newest.configuration:
             raise RefutedError(f"its epoch {newest.epoch} contradicts the records that you trust")
@@ -206,7 +207,7 @@ class TrustedHistory:
     # --- what is proven --------------------------------------------------------------------------
 
     def names_entry(self, index: int, entry_hash: bytes) -> bool:
-        """True if a trusted record names this entry as the last one before its epoch.
+        """True if a trusted record says that an epoch starts right after this log entry.
 
         The entries form a hash chain, so a match proves the whole log up to this entry. It does not
         prove the file's epoch records, checkpoint state or documents, which the hash doesn't cover.

@@ -49,7 +49,7 @@ class Condition(_Value):
         self._compare = compare
 
     def __bool__(self) -> NoReturn:
-        # Python would silently drop one of the conditions in `a and b` and in `1 < version < 5`.
+        # Without this error, `a and b` or `1 < version < 5` would silently drop one condition.
         raise TypeError(
             "a condition cannot be used with `if`, `and`, `or`, `not` or in a chain of "
             "comparisons: pass each condition separately to txn(when=[...])"
@@ -108,9 +108,13 @@ class _Number(_Field[int]):
 class Key:
     """A key in a condition. Compare one of its attributes with `==`, `!=`, `<` or `>`.
 
-    The numeric attributes also support `<=` and `>=`. If the key does not exist, these attributes
-    are 0, and every comparison of `value` is false, even `!=`. A condition on a range must hold for
-    every key in the range. An empty range is treated like a single key that does not exist.
+    The numeric attributes also support `<=` and `>=`.
+
+    For a key that does not exist, the numeric attributes are 0. Every comparison of such a key's
+    `value` is false, even with `!=`.
+
+    A condition on a range must hold for every key in the range. An empty range is treated like a
+    single key that does not exist.
 
     Args:
         key: The key, or the first key of a range.
@@ -254,7 +258,7 @@ class Delete(Op):
 class Txn(Op):
     """A nested transaction.
 
-    Its conditions are evaluated on the state from before the outer transaction.
+    Its conditions see the keys as they were before the outer transaction began.
 
     Args:
         when: The conditions.
@@ -293,7 +297,7 @@ def request_of(operation: object) -> Any:
 
 
 def _sound(compare: Compare) -> Compare:
-    """Raise ValueError if a comparison has an operand that the members would ignore."""
+    """Raise ValueError if `compare` sets a field that does not belong to its target."""
     for target, field in _FIELDS.items():
         if target != compare.target and getattr(compare, field):
             raise ValueError(

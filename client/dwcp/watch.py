@@ -78,7 +78,7 @@ class Watch:
             The next `WatchResponse`, or None if none arrived in time.
 
         Raises:
-            DWCPError: The errors that are possible while you iterate.
+            DWCPError: The same errors as when you iterate over the watch.
 
         Example:
             >>> async with client.watch("colour") as watch:

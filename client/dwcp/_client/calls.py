@@ -157,8 +157,8 @@ class Calls:
             prefix: Instead of `key`: read all keys that start with this. "" means all keys.
             revision: Read the keys as they were at this revision. 0 means the newest.
             serializable: Whether to accept a value that may be stale. See `range`.
-            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`. A
-                prefix is read in pages, and `deadline_ms` applies to each page separately.
+            timeout_ms: How long to wait in total, in milliseconds. With None, each request may take
+                the client's `deadline_ms`. Reading a prefix takes one request per page of keys.
 
         Returns:
             The key's `KeyValue`, or None if the key does not exist. For a prefix, a list of
@@ -262,7 +262,7 @@ class Calls:
             keys_only: Whether to leave out the values.
             count_only: Whether to return only the number of keys.
             serializable: Whether to accept a result that may be stale. Such a read works without a
-                quorum. Enough members still confirm the result to rule out a lie.
+                quorum. The result is still verified, so a lying member cannot forge it.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
@@ -370,7 +370,7 @@ class Calls:
 
         Args:
             *operations: 1 to 4,096 operations: `Put`, `Get`, `Delete`, `Txn`, or etcd's requests.
-                Plain bytes are a payload for `command`.
+                A `bytes` value goes to the custom state machine, as in `command`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
@@ -662,7 +662,7 @@ class Calls:
             DWCPError: If there is no valid answer in time, or the client is not running.
 
         Example:
-            >>> (await client.document_settings()).retention_s  # 0: edits are kept forever
+            >>> (await client.document_settings()).retention_s  # 0 means one week
             0
         """
         _, result = await self._driver.ask(StrategiesGetRequest(), StrategiesResponse, timeout_ms)
@@ -673,8 +673,8 @@ class Calls:
     ) -> Header:
         """Replace the settings of all documents.
 
-        If the cluster's manifest has `spec.documents`, edit the manifest instead. Otherwise the
-        operator will overwrite your change with the settings from the manifest.
+        Do not use this method if the cluster's manifest has `spec.documents`, because the operator
+        would overwrite your change. Edit the manifest instead.
 
         Args:
             settings: The new settings.

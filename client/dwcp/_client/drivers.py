@@ -1,9 +1,11 @@
 """Gives a client one `Driver` in each process and event loop that uses it.
 
 A driver owns the client's session, connections, leases, watches and documents. These objects work
-only on the event loop that created them. They also cannot be used after a fork. A child must not
-even close the driver that it has inherited, because that would end the parent's session. A client
-therefore has a separate driver for each *place*, which is a pair of process ID and event loop.
+only in the process and on the event loop that created them. A client therefore has a separate
+driver for each *place*, which is a pair of process ID and event loop.
+
+A forked child inherits its parent's drivers. The child must not close them, because that would end
+the parent's sessions.
 """
 
 from __future__ import annotations
@@ -122,10 +124,11 @@ class Drivers:
     def _records(self) -> tuple[CertifiedRecord, ...]:
         """Return the membership records from memory or from the directory, whichever are newer.
 
-        By the time a worker is forked, all the original members may have been replaced.
+        The records in memory can be outdated. A parent process may be idle for so long before it
+        forks a worker that all members have been replaced in the meantime.
         """
         chain = self._latest.chain
-        with suppress(OSError, msgspec.DecodeError):  # a worker may run as another user
+        with suppress(OSError, msgspec.DecodeError):  # a worker may lack permission to read
             stored = stored_records(self.directory) if self.directory else ()
             if stored and stored[-1].record.epoch > chain.current.epoch:
                 return stored

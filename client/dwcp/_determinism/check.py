@@ -25,7 +25,7 @@ from dwcp.machine import Machine, Moment
 
 TRIAL_S_MAX: Final = 60
 HASH_SEEDS: Final = range(1, 7)
-"""Several seeds are needed: a set of two elements keeps its order under half of all seeds."""
+"""We try several seeds, because a new seed has only a 50% chance to reorder a two-element set."""
 _NEEDED_BY_PYTHON: Final = ("PYTHON", "SYSTEMROOT", "LD_", "DYLD_")
 
 

@@ -21,11 +21,11 @@ from msgspec import Struct
 from dwcp.machine import CommandRefusedError, Machine, Moment, Records
 
 CLOCK_SHIFT_S: Final = ((400 * 24 + 13) * 60 + 31) * 60 + 7
-"""This changes the year, the month, the day, the weekday, the hour, the minute and the second."""
+"""How far to move the clocks ahead. It is chosen to change every field of the date and time."""
 
 
 class Step(Struct, frozen=True):
-    """One command. If `version` differs from `previous_version`, the machine migrates first."""
+    """One command. If the machine's version has changed, its `migrate` method runs first."""
 
     command: bytes
     moment: Moment
@@ -121,7 +121,7 @@ class _ShiftedDatetime(dt.datetime):
 class _ShiftedDate(dt.date):
     """A `date` that uses the shifted clock.
 
-    No override is needed, because `date.today` calls `time.time` when it is used on a subclass.
+    The class needs no methods. In a subclass, the inherited `today` already calls `time.time`.
     """
 
 

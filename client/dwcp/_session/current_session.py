@@ -23,7 +23,7 @@ REOPEN: Final = Backoff(100, 1000)
 
 
 class CurrentSession:
-    """The open session, if any. `acked` stays below the first envelope without an outcome."""
+    """The client's open session, if any, with its sequence numbers."""
 
     def __init__(self) -> None:
         self.number: int | None = None
@@ -70,7 +70,7 @@ class CurrentSession:
         return self.sequence
 
     def settle(self, session: int, sequence: int, now_ms: int) -> None:
-        """Note that an envelope's outcome is known. `session` may be an earlier session."""
+        """Note that an envelope's outcome is known. Only the current session affects `acked`."""
         self.last_used_ms = now_ms
         if session != self.number:
             return

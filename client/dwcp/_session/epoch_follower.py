@@ -7,10 +7,10 @@ The client asks the members in parallel, and takes the first valid record. It re
 in *rounds* until it is up to date. A round does not wait for answers, so a silent member causes no
 delay.
 
-A lying member can report an epoch that does not exist. That must not make the client flood the
-other members with requests. A member that has reported an unknown epoch is called a *claimant*.
-Only claimants are asked in every round. The other members are asked in rounds 1, 2, 4, 8 and so on.
-The numbering restarts at 1 when a new claimant appears.
+A member that reports an epoch newer than the client's is called a *claimant*. Claimants are asked
+in every round. But a claimant may be lying, and then the rounds never end. To avoid flooding the
+other members, the client asks them only in rounds 1, 2, 4, 8 and so on. The numbering restarts at 1
+when a new claimant appears.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Confirmations:
     tolerate two. After a cluster has grown from four to seven, both liars may be among the original
     four. Together they could fool a client that still uses the old record.
 
-    The client therefore uses no member until a quorum has *confirmed* the record. Each member
+    The client therefore believes no member until a quorum has *confirmed* the record. Each member
     reports its epoch when the client connects. The report is a confirmation if that epoch is not
     newer than the client's. A confirmation stays valid after the member disconnects, so that
     serializable reads still work without a quorum.
@@ -70,9 +70,9 @@ class Confirmations:
 
     def named_epoch(self, member: int, epoch: int) -> None:
         """Note the newest epoch that a connected member has reported."""
-        # Within one connection, keep the highest epoch: a large message can be overtaken by a later
-        # one. On a new connection, forget the earlier report. The member may have lied then, and
-        # may have been repaired since.
+        # Within one connection, keep the highest epoch, because reports can arrive out of order.
+        # On a new connection, forget the old connection's report. That report may have been a lie,
+        # and the member may have been repaired since.
         before = self._epochs.get(member, 0) if member in self._connected else 0
         self._epochs[member] = max(epoch, before)
         self._connected.add(member)
@@ -154,9 +154,9 @@ class EpochFollower:
                 self._new_claim.set()
 
     def check_later(self) -> None:
-        """Check for a new record soon, because unreachable members may have been replaced.
+        """Call `check_now` after a delay, to learn whether unreachable members were replaced.
 
-        If a member is shutting down, the delay gives it time to finish.
+        The delay avoids sending a request to a member that is in the middle of shutting down.
         """
         asyncio.get_running_loop().call_later(AGAIN.longest_ms / 1000, self.check_now)
 
@@ -186,7 +186,7 @@ class EpochFollower:
                     tasks.create_task(self._ask_one(member))
                 misses = misses + 1 if checker.epoch == epoch else 0
                 epoch = checker.epoch
-                # Always wait for the shortest delay. Skip the rest if a new claimant appears.
+                # Wait for the next round. A new claimant cuts the wait down to the shortest delay.
                 await asyncio.sleep(AGAIN.wait_s(0))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(AGAIN.wait_s(misses) - AGAIN.wait_s(0)):

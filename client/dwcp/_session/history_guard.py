@@ -8,23 +8,23 @@ the store's revision.
 Each request is tagged with the client's position at the time of signing. The log up to that
 position was committed before the request existed. The answer must therefore obey these rules:
 
-- A write is executed after the position's index and revision. The epoch in the replies is not
-  checked, because a member that is catching up may still name an old epoch.
+- A write is executed later in the history than the position, by both index and revision. The epoch
+  in the replies is not checked, because a member that is catching up may still name an old epoch.
 - A linearizable read returns at least the position's revision (reads.py). The index in the replies
   is not checked. Members need not agree on a read's index, so a liar could report a low value.
-- A quorum never answers a linearizable read in an epoch older than the position's. The old epoch
-  ended because a quorum agreed to end it. After agreeing, an honest member answers no more
-  linearizable reads in that epoch.
+- A quorum never answers a linearizable read in an epoch older than the position's epoch. A quorum
+  has agreed to end the older epoch, and its honest members have stopped answering such reads in
+  that epoch. The remaining members are too few to form a quorum.
 
 Late, repeated or reordered answers cause no false alarm, because each answer is compared with the
 position of its own request. Serializable reads and watches are allowed to lag. They can advance the
 position, but are not checked against it. Lying members cannot cause a false alarm either, because
 at least one honest member has signed every verified answer.
 
-The restored cluster accepts new writes, and will eventually pass the client's position again. The
-old writes are still lost, so the guard never forgets a violation. An idle client can miss the loss,
-though. This happens if the epoch is unchanged and the cluster passes the position before the
-client's next request.
+The restored cluster accepts new writes, so its index and revision will eventually exceed the
+client's position. From then on, its answers look correct, although the old writes are still lost.
+The guard therefore never forgets a violation. A client that is idle until then does not notice the
+loss, unless the epoch went back too.
 
 This module does no I/O. Several sessions may share a guard, even across threads. At worst, a race
 loses an update. The position is then lower than it could be, which cannot cause a false alarm.

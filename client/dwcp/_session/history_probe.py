@@ -3,9 +3,10 @@
 History is lost if the members' volumes are restored from old snapshots. Any linearizable read
 reveals the loss (history_guard.py), but some clients never read:
 
-- A client that only uses watches would assume that the members are lagging. It would then miss the
-  new events that reuse old revision numbers.
-- A client that only writes would not notice if the restore had undone a membership change.
+- A client that only watches would mistake the restored members for lagging members. If the cluster
+  went back from revision 100 to 90, the client would wait for 101, and miss ten new revisions.
+- A client that only writes would not notice that the restore has undone a membership change. Only
+  the replies to reads are checked for that.
 
 The client's `Driver` therefore triggers this probe whenever such a restore may have happened.
 """
@@ -59,8 +60,8 @@ class HistoryProbe:
             try:
                 await self._read()
             except (errors.Refused, errors.HistoryWentBack):
-                # No retry is needed. Even a refusal carries a revision, which the client has
-                # checked.
+                # The members have answered, so no retry is needed. Even a refusal carries a
+                # revision, and the client has checked that revision for lost history.
                 continue
             except errors.DWCPError:
                 self._is_due.set()

@@ -43,7 +43,9 @@ _CODES: Final = {
     "state-diverged": Code.UNAVAILABLE,
 }
 INDETERMINATE: Final = {Code.NOT_FOUND, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION}
-"""The `EnvelopeFailure` codes that leave open whether an earlier copy was executed.
+"""The failure codes after which the client cannot tell whether its envelope was executed.
+
+The members refused this copy of the envelope, but they may have executed an earlier copy.
 
 - `NOT_FOUND`: the session no longer exists.
 - `PERMISSION_DENIED`: the client was revoked.
@@ -76,7 +78,7 @@ class InFlight(Struct):
     groups: tuple[Group, ...]
     collector: Collector
     seen: Position
-    """The newest point in the cluster's history that the client knew when it signed."""
+    """The newest point in the cluster's history known to the client when it signed the envelope."""
     started_ms: int
     is_behind_bulk: bool
     """True if a large envelope was in flight when this one was sent."""
@@ -94,9 +96,10 @@ class InFlight(Struct):
     was_busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
     records: dict[int, CertifiedRecord] = field(default_factory=dict)
-    """Older membership records, by epoch. They are kept only if the caller wants a receipt.
+    """The lists of members from earlier epochs (configurations), keyed by epoch number.
 
-    A receipt must include the records that are needed to verify its replies.
+    They are kept only if the caller wants a *receipt*, a file that proves the write with the
+    members' signed replies. The receipt needs these lists to show that the signers were members.
     """
     large_reply: LargeReply | None = None
 
@@ -120,9 +123,9 @@ class InFlight(Struct):
     def allow_for_transfer(self, now_ms: int) -> None:
         """Postpone the first retry, so that a large envelope has time to cross a slow link.
 
-        The client cannot distinguish a slow link from a leader that ignores the envelope. It
-        therefore allows at most half of the callers' timeout for the transfer. The other half
-        remains for the retry, which goes to all members.
+        The retry is postponed by at most half of the callers' timeout, because the link may not be
+        slow at all: the leader may be ignoring the envelope. The other half of the timeout remains
+        for the retry, which goes to all members.
         """
         if not self.broadcast and now_ms + transfer_ms(self.size_bytes) > self.resend_at_ms:
             allowed_ms = int(min(transfer_ms(self.size_bytes), self.timeout_ms / 2))

@@ -3,9 +3,9 @@
 To save traffic, only one member sends large results in full. That member is the *source*. Each
 other member sends a `ReplyHash`, which is a signed reply with a hash in place of the results.
 
-Members always sign the hash rather than the results. The client can therefore insert the source's
-results into a `ReplyHash`, and get an ordinary signed reply. This module does not verify
-signatures. `SessionCore` checks the rebuilt replies in the same way as all other replies.
+The signature of a reply always covers the hash, and not the results themselves. The client can
+therefore insert the source's results into a `ReplyHash`, and get an ordinary signed reply. This
+module does not verify signatures. `SessionCore` checks the rebuilt replies like all other replies.
 """
 
 from __future__ import annotations

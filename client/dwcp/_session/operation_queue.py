@@ -8,11 +8,11 @@ A gateway is a client that serves many users. There, the user who made a call is
 Each owner has its own waiting *line*, and the lines take turns. *Vital* calls, such as lease
 renewals, wait in separate lines, so that a backlog cannot make a lease expire.
 
-During a short burst, calls may stay in the queue until they time out. That does not work if calls
-keep arriving faster than the members can execute them. Every call would then be sent just before
-its deadline, and be answered too late. An owner is therefore marked as *overloaded* when its calls
-are at risk of timing out in the queue. The line of an overloaded owner is kept short by refusing
-further calls immediately (docs/design/limits.md).
+A long queue is useful during a short burst. But suppose that calls keep arriving faster than the
+cluster's members can execute them. Every call would then be sent just before its deadline, and be
+answered too late. An owner is therefore marked as *overloaded* when its calls are at risk of timing
+out in the queue. The queue keeps an overloaded owner's line short by refusing further calls
+immediately (docs/design/limits.md).
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ GROUP_BYTES_MAX: Final = MAX_ENVELOPE_BYTES - ENVELOPE_OVERHEAD_BYTES
 WAIT_MS_MAX: Final = 500
 """If an overloaded owner's oldest call has waited longer than this, new calls are refused."""
 OVERLOAD_MS: Final = 2000
-"""An owner stops being overloaded after this much time without a refused call."""
+"""An owner stops being overloaded when none of its calls has been refused for this long."""
 SCAN_BYTES: Final = 1024
 """The extra space that a range read takes in the send window.
 
@@ -100,13 +100,13 @@ class Limits(Struct, frozen=True):
             calls raise `Busy`.
         waiting_bytes_max: The same limit in encoded bytes.
         retry_ms: The time after which an unanswered envelope is sent to all members. For a large
-            envelope, the client allows for a slow link by waiting longer, up to half of the call's
-            timeout.
+            envelope, the client waits longer, because the link may be slow. This longer wait is at
+            most half of the call's timeout.
         retry_ms_max: The longest time between two retries. The time doubles with each retry.
         session_idle_ms_max: The idle time after which the client opens a new session.
-        read_ms: How long to wait for matching replies to a read. After that, the client sends the
-            read through the log. On a slow link, the limit is higher: the slowest members get twice
-            as long as the other members took.
+        read_ms: How long a read waits for the slowest members. If the replies are not enough by
+            then, the client sends the read through the log, like a write. On a slow link, the read
+            waits longer: twice the time that the faster members needed to reply.
         apart_ms: How long to delay a new envelope while another is in flight, so that more calls
             can join the new envelope. The delay is longer if answers are usually slow. With 0, each
             call is sent at once.
@@ -162,7 +162,7 @@ class Group(Struct):
     owner: Owner | None = None
     """The gateway user who made the call. None for the program's own calls."""
     queued_ms: float = 0
-    """When the group was queued, measured on the clock `SendWindow.served_ms`."""
+    """When the group was queued, by `SendWindow.served_ms`. That clock stops during an outage."""
     line: tuple[Owner | None, bool] = (None, False)
     """The line in which the group waits, as (owner, is_vital)."""
     weight_bytes: int = 0
@@ -217,7 +217,7 @@ class OperationQueue:
         self._weight_bytes = 0
         self._now_ms = 0
         self._overtaking = 0
-        """The last request sent despite a full window, identified by its first ticket."""
+        """The first ticket of the latest extra request for vital calls (see `fold`)."""
         self._has_backlog = False
         """Set when a group is put back or wants a receipt. Cleared once the queue is empty."""
         self.due_ms = 0
@@ -325,9 +325,9 @@ class OperationQueue:
         If the window is full, one extra request is allowed for vital calls. That request can
         overtake the large requests in flight.
 
-        After a few expensive operations, the replicas defer the rest of an envelope. While there is
-        a backlog, cheap calls are therefore placed first in the envelope. Otherwise a renewal could
-        be deferred until its lease expires.
+        The replicas execute only a few expensive operations per envelope, and defer everything
+        after those. So if groups have been put back, cheap calls go first in the envelope.
+        Otherwise a renewal could be deferred again and again, until its lease expires.
         """
         self._now_ms = now_ms
         limits = self._limits

@@ -39,7 +39,7 @@ class Unknown(Struct, frozen=True):
 
 
 class Broken(Struct, frozen=True):
-    """Enough replicas signed the same answer, but the answer does not fit the operations."""
+    """Enough replicas signed the same answer, but its results don't match the operations sent."""
 
     message: str
 

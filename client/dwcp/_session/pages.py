@@ -44,8 +44,8 @@ class PageSize:
 
         `in_flight` is the number of pending pages, including this page.
         """
-        # Divide the size among the pending pages. They share the network, and they all count
-        # towards a member's limit for unsent replies.
+        # Divide the size among the pending pages, because they share the network. A member also
+        # limits the total size of the replies that wait to be sent.
         return replace(request, size_bytes=max(self._size_bytes // in_flight, PAGE_BYTES_MIN))
 
     def arrived(self, request: PageRequest, size_bytes: int, transfer_ms: float) -> None:

@@ -51,8 +51,8 @@ class PendingQuery(Struct, kw_only=True):
     """A query in flight.
 
     - `request` is the query's digest.
-    - `groups` holds the reads of each call. Duplicate reads are sent only once, so `order` maps
-      each read to the position of its result.
+    - `groups` holds the reads. One query can serve several API calls, and each call has one group.
+    - `order` maps each read to the position of its result. Duplicate reads share one result.
     - `waits_for` holds the members that were asked and have not answered yet.
     - `others` holds further members, which will be asked at the time `widen_ms`.
     - `withdrawn` holds the numbers (tickets) of cancelled calls.
@@ -75,10 +75,10 @@ class PendingQuery(Struct, kw_only=True):
     timeout_ms: int
     deadline_ms: int
     seen: Position
-    """The newest point in the cluster's history that the client knew when it signed."""
+    """The newest position in the cluster's history that the client had seen before this query."""
     votes: dict[int, list[QueryReply]] = field(default_factory=dict)
     copies: dict[bytes, Copy] = field(default_factory=dict)
-    """The results received so far, by the hash that this client has computed for them."""
+    """The results received so far. The key is their hash, as computed by this client."""
     busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
     outdated: dict[int, int] = field(default_factory=dict)
@@ -106,9 +106,9 @@ class PendingQuery(Struct, kw_only=True):
         """The revision of the accepted answer."""
         if self.page is None:
             return self.accepted[0].revision
-        # The replies for a page may report different revisions, and a liar's may be too high. Two
-        # values are safe, because an honest member has reached them: the lowest reported revision
-        # and the requested revision.
+        # Return a revision that an honest member has reached. The replies for a page may report
+        # different revisions, and a liar may report one that is too high. The lowest reported
+        # revision is safe, and so is the requested revision. We take the higher of the two.
         lowest = min(reply.revision for reply in self.accepted)
         return max(lowest, self.page.revision)
 
@@ -158,12 +158,14 @@ class PendingQuery(Struct, kw_only=True):
     def supporters(self, reply: QueryReply, index: int) -> set[int]:
         """Return the members whose votes support `reply`.
 
-        The caller must know that an honest member gave this reply at log index `index` or later.
+        Precondition: an honest member gave this reply when its log index was at least `index`.
 
-        A vote with the same content always supports the reply. In a fast read, a vote from an older
-        state does too, because it shows that the voter knew of nothing newer than the reply. A
-        state is older if its revision or its index is lower. An equal revision is not enough,
-        because leases and rights can change while the revision stays the same.
+        A vote with the same content always supports the reply. In a fast read, an *older* vote also
+        supports the reply, because it shows that the voter knew of no newer write. A vote is older
+        if its revision is below `reply.revision`, or if its log index is below `index`.
+
+        A vote with the same revision may still come from a newer state, because leases and
+        permissions can change without a new revision.
         """
         content = self.content(reply)
         return {
@@ -194,9 +196,9 @@ class PendingQuery(Struct, kw_only=True):
         first = self.with_results(first)
         second = self.with_results(second)
         results = (*(results_of(first.results) or ()), *(results_of(second.results) or ()))
-        # If we have only the hash of a reply to several reads, one of those reads may have failed.
-        # Such a reply proves no lie. With a single read, a hash always stands for a success,
-        # because a failure is short enough to be sent in full.
+        # A reply that has only a hash may hide a failed read, and then it proves no lie. This is
+        # possible only if the query has several reads. If a query's only read fails, the member
+        # sends the short error itself instead of a hash.
         lacks_results = first.is_hash_only or second.is_hash_only
         has_several_reads = max(self.order) > 0
         if lacks_results and (has_several_reads or not results):

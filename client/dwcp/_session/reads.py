@@ -11,13 +11,13 @@ Each new record starts a new *epoch*.
 *A fast read* is linearizable. Its result must meet two conditions:
 
 - f+1 members have sent this result. One of them is honest, so the result is genuine.
-- A quorum of members have replied from the same state or an older state. This shows that the result
-  is up to date.
+- A quorum of members have replied from a state that is no newer than the result. This shows that
+  the result is up to date.
 
 To see why, take any write that was visible before the read began. A quorum has voted to commit that
-write. Any two quorums share an honest member, and an honest member replies only after executing
-every entry that it has voted to commit. That member's state thus includes the write, and the result
-is at least as new.
+write. Any two quorums overlap in an honest member, so one honest voter is among the quorum that
+replied. An honest member executes every entry that it has voted to commit before it replies. So the
+voter's state includes the write. The result is at least as new, so it includes the write too.
 
 A cluster with *Crash trust* assumes that no member lies, so one reply is enough. The leader answers
 after a quorum has confirmed its leadership (the read index; Ongaro 2014, section 6.4). The other
@@ -26,24 +26,26 @@ members answer with `BusyReply`.
 *A serializable read* needs only f+1 equal replies. Its result is genuine, but may be stale.
 
 *A page* is a serializable read of part of a range at a fixed revision. It also needs f+1 equal
-replies, but the members' current revisions may differ. If the replies report an error, the read is
-repeated through the log. The reason is that lagging members could wrongly agree that the revision
-does not exist yet. Lagging members may also have missed a compaction or a change of rights. To
-detect such changes, `Scan` and the gateway start with a small linearizable read.
+replies, but the members' current revisions may differ. Lagging members cause two problems:
 
-Replies are compared by the hash of their results. Only one member, the *source*, is asked to send
-large results in full (sources.py). The client uses the source's results if they have the accepted
-hash, even if the source read them at another revision. If a concurrent write has made them differ,
-the client fetches the results again at the accepted revision.
+- They may wrongly report that the revision does not exist yet. So after an error, the client
+  repeats the read through the log.
+- They may serve a page although the revision was compacted, or the client has lost its rights. So
+  callers make a small linearizable read before they ask for pages. That read reports such errors.
+
+To save traffic, only one member, the *source*, sends large results in full (sources.py). The others
+send a hash. The client *accepts* a hash when enough replies agree on it. If the source's results
+have the accepted hash, the client uses them. Otherwise, for example after a concurrent write, the
+client fetches the results again, at the revision of the accepted replies.
 
 At first, the client asks only as many members as it needs, and picks those that were recently the
 fastest. If they are slow, it asks all members. If concurrent writes make the replies differ, it
 asks all members again, and keeps the earlier replies too. As a last resort, the read goes through
 the log.
 
-The short timeout for slow members applies only when at most f replies are missing. If more are
-missing, the cause is probably the client's own link or the size of the replies. Going through the
-log would not help then, because the same bytes would have to be sent again.
+If at most f replies are missing, the client waits only briefly before it uses the log. If more are
+missing, it waits for the caller's full timeout. The likely cause is then the client's own slow link
+or very large replies. The log would not help, because the same bytes would have to be sent again.
 
 This module does no I/O. Its owner, `SessionCore`, supplies the time and forwards the queries.
 """
@@ -103,15 +105,15 @@ ROUNDS_MAX: Final = 4
 ASK_ALL_EVERY: Final = 16
 """After this many queries of one kind, all members are asked again to find the fastest."""
 WIDEN_SHARE: Final = 4
-"""The remaining members are asked after `Limits.read_ms` divided by this number."""
+"""After `Limits.read_ms / WIDEN_SHARE`, an unanswered query also goes to the remaining members."""
 SETTLED_MAX: Final = 64
 SETTLED_BYTES_MAX: Final = 64 * 1024
 """Answers up to this size are kept for a while, so that a lie in a late reply is detected."""
 COPIES_BYTES_MAX: Final = 8 * 1024 * 1024
 """The limit for the total size of duplicated results in one query.
 
-Identical reads are sent only once, but each caller gets a copy of the result. A gateway has to
-encode all these copies at the same time.
+Identical reads are sent only once, but each caller gets a copy of the result. The copies are costly
+if the client is part of a gateway, which must encode them all at once for its callers.
 """
 
 _KINDS: Final[tuple[ReadKind, ...]] = ("page", "serializable", "fast")
@@ -354,9 +356,9 @@ class Reads:
     # --- inside --------------------------------------------------------------------------------
 
     def _may_send(self, queue: OperationQueue) -> bool:
-        # Each kind may always have one query in flight. Otherwise, without a quorum, unanswered
-        # fast reads would use up the limit and block serializable reads. Pages have a separate
-        # limit.
+        # Fast and serializable reads share `in_flight_max`, and pages have a separate limit. But
+        # each kind may always have one query in flight. Suppose that the cluster loses its quorum.
+        # Unanswered fast reads then use up the limit, but serializable reads must still work.
         pages = self._waiting["page"]
         in_flight = sum([asked.page is None for asked in self._asked.values()])
         has_room = queue is pages or in_flight < self._limits.in_flight_max or not queue.window.sent
@@ -492,8 +494,8 @@ class Reads:
         """
         checker = self._checker
         record = checker.records.record(epoch)
-        # If the members have changed, the replies prove nothing. There may now be more liars among
-        # the old members than the old record tolerates.
+        # The replies prove nothing if the members have changed since that epoch. By now, more than
+        # f of that epoch's members may be liars.
         if record is None or record.members != checker.records.current.members:
             return
         asked.outdated[member] = epoch
@@ -526,8 +528,8 @@ class Reads:
         if not asked.waits_for or len(asked.waits_for.union(asked.votes)) < needed:
             if asked.others:
                 self._widen(asked)
-            # Keep waiting if the missing replies could complete a quorum from an old epoch. See
-            # `_note_outdated`.
+            # Fall back, unless we might still get a quorum of replies from an old epoch. Such a
+            # quorum would prove that the cluster has lost history (see `_note_outdated`).
             elif len(asked.waits_for.union(asked.outdated)) < needed or not asked.waits_for:
                 self._fall_back(asked, "different")
 
@@ -648,7 +650,7 @@ class Reads:
 def _may_be_page(reply: QueryReply) -> bool:
     """False if the reply holds an error instead of a page.
 
-    Errors are small, so an honest member never replaces an error with a hash.
+    A hash or a large result may be a page: errors are small, and honest members send them in full.
     """
     if reply.is_hash_only or len(reply.results) > SMALL_RESULTS_BYTES:
         return True
@@ -658,8 +660,8 @@ def _may_be_page(reply: QueryReply) -> bool:
 def _aged(result: Result, age_s: int) -> Result:
     """Subtract the age of the last log entry from a lease's remaining time.
 
-    Members compute the remaining time from the timestamp of their last entry. If they used their
-    own clocks, their replies would not match.
+    Members report how much time the lease had left at their last log entry, `age_s` seconds ago.
+    They cannot use their own clocks, because their replies would then not match.
     """
     if type(result) is LeaseTimeToLiveResponse and result.ttl > 0:
         return replace(result, ttl=max(1, result.ttl - age_s))

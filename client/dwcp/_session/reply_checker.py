@@ -5,25 +5,25 @@ answers only after the request's log entry can no longer be undone. The primary'
 enough, and neither is a majority of the replies received so far. Replies with invalid signatures
 are ignored.
 
-A second limit, d (`refusals_max`), applies to refusals. Up to d members may refuse a request even
-though the rest of the cluster executes it.
+Refusals have their own limit, d (`refusals_max`). Up to d members may be faulty or cut off. They
+could refuse a request that the rest of the cluster executes, so d refusals prove nothing.
 
 Each version of the cluster's membership is an *epoch*, and is described by a signed *record*.
 
 Only the newest verified record determines who may sign, and how many signatures are needed. Each
-message also names an epoch, but that epoch is used only to verify the message's signature.
-Otherwise an attacker could name an old epoch that had fewer members, or whose signing keys have
-since been stolen.
+message also names an epoch, but that epoch is used only to verify the message's signature. If the
+message's epoch determined the signers, an attacker could pick an old epoch that had fewer members,
+or whose signing keys have since been stolen.
 
-A member can answer a request (an *envelope*) with one of three signed messages:
+A client's signed request is called an *envelope*. A member answers with one of three messages:
 
-    - `Reply` is a *vote* for one combination of index, revision and results. Its epoch is not
-      compared, because all epochs share one log. Its view is only a hint, and is not compared
-      either.
+    - `Reply` is a *vote* for an answer. Two replies agree if they have the same log index, revision
+      and results. Their epochs may differ, because all epochs share one log. Their views may differ
+      too, because the view is only a hint.
     - `BusyReply` says nothing about the request's outcome.
     - `Rejected` refuses the request. The client gives up when d+1 members give the same reason,
-      because one of them must be honest. It also gives up when a quorum rejects the request for any
-      reasons. Rejections are signed so that an attacker on the network cannot make requests fail.
+      because one of them must be honest. It also gives up when a quorum rejects the request, even
+      if the reasons differ. Rejections are signed, so an attacker on the network cannot forge them.
 
     A reply is a *lie* if it contradicts the accepted answer or another reply from the same member.
     This includes replies that arrive after the answer was accepted. See `contradict`.
@@ -171,7 +171,7 @@ class ReplyChecker:
         self.f = liars(members, record.trust)
         self.faulty_max = faulty_max(members, record.trust)
         self.refusals_max = self.faulty_max if self.f else 0
-        """The limit d. A refusing member may be lying, or may be in a zone that is cut off."""
+        """The limit d: how many members might refuse a request that the cluster still executes."""
         self.quorum = quorum(members, record.trust)
         self.wants_proof = record.trust == "Crash"
         self.needed = self.f + 1
@@ -279,9 +279,9 @@ class ReplyChecker:
             case Page():
                 signed_bytes = page_signing_bytes(scope, message)
             case BusyReply() | Rejected():
-                # A refusal must cover our own signature. Otherwise a liar could send honest members
-                # a copy of our envelope with a damaged signature, and then forward their rejections
-                # to us.
+                # The member's signature must cover `envelope_sig`. Otherwise a liar could damage
+                # the signature on our envelope, and send that copy to honest members. Their
+                # rejections of the copy would then count as rejections of our real envelope.
                 signed_bytes = refusal_signing_bytes(scope, message, envelope_sig)
         if signed_bytes is None or not self._verifier.verify(identity, signed_bytes, message.sig):
             return "signature"
@@ -326,8 +326,8 @@ def contradict(first: Reply, second: Reply) -> bool:
 
     - The envelope can appear in the log twice. One copy may be executed, and the other refused.
     - A member may no longer keep some or all of the results.
-    - A user's state machine may not be deterministic. Its results may then differ, and so may its
-      error messages. For that reason only the code of a failure is compared.
+    - A user's state machine might be nondeterministic. Its results are therefore not compared.
+    - The same failure can have different error messages, so only the error codes are compared.
     """
     if content_of(first) == content_of(second) or _without_messages(first) == _without_messages(
         second
@@ -471,8 +471,9 @@ class Collector:
             self.heard.add(member)
             return NOTHING
         own = self._votes.get(member, [])
-        # Skip the checks for a repeated reply, but only if its epoch is known. A newer epoch must
-        # reach `_refuse`, because the client may not hear of that epoch in any other way.
+        # Skip the checks for a repeated reply, unless it names a newer epoch than we know. Such a
+        # reply goes on to `_refuse`, which notes the epoch. It might be our only news of that
+        # epoch.
         if reply.epoch <= self._checker.epoch and any(content_of(vote) == content for vote in own):
             # Count again: the cluster may have shrunk, so that fewer votes are needed now.
             return self._decide(reply) if self.answer is None else NOTHING
@@ -538,7 +539,7 @@ class SettledRequests:
     """Keeps the collectors of finished requests for a while, to detect lies in late replies.
 
     Both the number of collectors and their total size are limited. A collector's size is measured
-    only once, when the collector is added.
+    when the collector is added, so late replies do not count toward the size.
     """
 
     def __init__(self, requests_max: int = 256, bytes_max: int = 8 * 1024 * 1024) -> None:

@@ -17,8 +17,8 @@ answered. They are sent earlier in two cases:
 - The replicas are far away. The client then starts a request every quarter of a round trip.
 - The request in flight has already taken three times as long as usual.
 
-A caller can mark its call as not urgent. The gateway does this for lease renewals. Such a call is
-sent together with the next call that is due, or when enough calls are waiting to fill a request.
+A caller can mark a call as not urgent, for example a lease renewal. Such a call waits until another
+call causes a request to be sent, or until enough calls are waiting to fill a request.
 
 If there are very many callers, their operations are split over a few requests. The client can then
 prepare one request while the replicas work on another.
@@ -48,7 +48,7 @@ FAR_MS: Final = 50
 The fastest answer is a good measure of distance, because it is rarely affected by load.
 """
 LATE: Final = 3
-"""A request stops holding back the next request after this multiple of the usual round trip."""
+"""If a request is unanswered after this many usual round trips, the next one is sent anyway."""
 FULL_ENVELOPE: Final = 320
 FULL_QUERY: Final = 96
 """The number of calls that fill a write request (an envelope) or a read request (a query).
@@ -62,8 +62,9 @@ OVERLAP_MAX: Final = 3
 class RequestPacer:
     """Paces the requests of one kind, such as writes. All times are in milliseconds.
 
-    With a nearby leader, an unanswered request holds back the next request for at least `apart_ms`.
-    An `apart_ms` of 0 turns pacing off. `full` is the number of calls that fill a request.
+    If the leader is nearby and a request is still unanswered, the next request follows at least
+    `apart_ms` later. An `apart_ms` of 0 turns pacing off. `full` is the number of calls that fill a
+    request.
     """
 
     def __init__(self, apart_ms: int, full: int) -> None:
@@ -101,7 +102,7 @@ class RequestPacer:
         self._extend_wait(now_ms)
 
     def note_readers(self, readers: int, now_ms: int) -> None:
-        """Note how many callers are reading when a write is answered."""
+        """Wait longer for more writes if most callers are reading. Call this after a write."""
         if readers > self._expected:
             self._until_ms = now_ms + min(READING_MS_MAX, round(self._usual_ms))
 

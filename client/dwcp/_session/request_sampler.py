@@ -23,7 +23,7 @@ A larger request is expensive to send to all members, and its latency is not typ
 """
 FACTOR: Final = 1.5
 SLACK_MS: Final = 2
-"""A request is allowed `FACTOR` times the latency of the last sample, plus `SLACK_MS`.
+"""A request should take at most `FACTOR * latency of the last sample + SLACK_MS`.
 
 Any time beyond that is counted as *lost*.
 """

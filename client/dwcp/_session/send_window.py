@@ -5,8 +5,8 @@ backlog should therefore stay in the client, where calls can still be dropped. T
 as much work as they can execute in a short time (docs/design/limits.md).
 
 After each answer, the window is adjusted as in FAST TCP (Wei, Jin, Low and Hegde 2006). The new
-size is `bytes in flight * allowed latency / measured latency`, plus a constant. Because of the
-constant, competing clients end up with equal windows.
+size is `bytes in flight * allowed latency / measured latency + BYTES_MIN`. Adding `BYTES_MIN`
+matters more for a small window than for a large one, so competing clients end up with equal shares.
 
 This module does no I/O and reads no clock. Each `OperationQueue` has one window.
 """
@@ -24,7 +24,7 @@ While the window is fully used, it grows with each quick answer.
 QUEUED_MS: Final = 250
 """The allowed latency is twice the lowest latency seen, plus this much time for queueing."""
 QUICKEST_MS_MAX: Final = 500
-"""An upper bound for the lowest latency.
+"""If even the quickest answer took longer than this, use this value as the lowest latency.
 
 A client that starts during an overload sees only slow answers, and must not take them as normal.
 """
@@ -35,7 +35,7 @@ LARGE_IN_FLIGHT: Final = 4
 """This many requests may be in flight even if large values have filled the window.
 
 Otherwise the network would be idle while the members vote on a large value. Voting takes three
-rounds of messages. With one request in each round, a fourth request keeps the network busy.
+rounds of messages. So the members can vote on three requests while the client sends a fourth.
 """
 
 
@@ -61,7 +61,7 @@ class SendWindow:
         """How large the next request may be, or 0 if the window is full."""
         left = self.size_bytes - self._used_bytes
         if len(self.sent) < LARGE_IN_FLIGHT and self._used_bytes >= LARGE_BYTES:
-            left = max(left, BYTES_MIN)  # enough for one more call, and not for a batch
+            left = max(left, BYTES_MIN)  # allow one more call, but not a large batch of calls
         if left < BYTES_MIN:
             return 0
         # One request gets at most half of the window. The client can then prepare a second request
@@ -84,7 +84,7 @@ class SendWindow:
         self.usual_ms += (took_ms - self.usual_ms) / NEWEST_SHARE
         self._answered_ms = answered_ms
         # If answers are slow even with a small window, a disk or a link may have become permanently
-        # slower. In that case, let the lowest latency rise gradually.
+        # slower. In that case, raise `_quickest_ms` gradually, so that the window can grow again.
         forgotten_ms = 1 if self.size_bytes < 4 * BYTES_MIN else 0
         self._quickest_ms = min(self._quickest_ms + forgotten_ms, took_ms, QUICKEST_MS_MAX)
         ratio = (2 * self._quickest_ms + QUEUED_MS) / took_ms

@@ -3,9 +3,10 @@
 Each call gets a number, its *ticket*, under which the outcome is reported. The call's operations
 form a *group*. Several groups are combined (*folded*) into one signed request, an *envelope*.
 
-Up to f members may lie. Up to d members may refuse a request even though the rest of the cluster
-executes it (`ReplyChecker.refusals_max`). The current members are listed in a signed *record*, and
-each new record starts a new *epoch*.
+Up to f members may lie, so an answer needs f+1 matching replies. A request can be executed even
+though a few members have refused it. Their maximum number is d (`ReplyChecker.refusals_max`), so
+the client gives up only after d+1 rejections. The current members are listed in a signed *record*,
+and each new record starts a new *epoch*.
 
     submit ──> waiting ──fold──> in flight ──f+1 matching──> Answered
                   │                  ├──d+1 rejected, never executed──> Declined
@@ -35,9 +36,11 @@ The client finds the primary from the views that the members report. It uses the
 view, because at least one honest member has reached that view.
 
 A large envelope gets a longer timeout, and is normally sent to each member only once. A member gets
-a second copy after a refusal or an unusable reply. It also gets one when enough time has passed for
-even the slowest link. A small envelope keeps its short timeout. If it is stuck behind large
-envelopes on the link to the primary, its retry gets through via the other members.
+a second copy if it has refused the first or has sent an unusable reply. The envelope is also resent
+once even the slowest link should have delivered it.
+
+A small envelope can be stuck behind large ones on the link to the primary. It still times out
+quickly. The retry then goes to the other members, which forward it to the primary.
 
 Only one member sends large results in full. The other members send a hash (large_reply.py).
 
@@ -47,22 +50,22 @@ session. The client replaces its session in three cases:
 
 - The session has been idle for a long time.
 - The replicas reject the session.
-- A lease renewal is waiting, but the session is blocked by a late answer. This can happen because
-  sequence numbers may be at most `Limits.window` ahead of `acked`.
+- The session is blocked, and a lease renewal is waiting to be sent. One overdue answer can block a
+  session, because sequence numbers may be at most `Limits.window` ahead of `acked`.
 
 A session is tied to the client's signing key. After that key is rotated, the members no longer
 answer the session's envelopes. Writes in flight then get the outcome `Unknown`. Sending them again
 with the new key could execute them twice.
 
 An answer may prove that the cluster has lost writes (history_guard.py). `poll` then withholds that
-answer and all further output, and `Driver` ends all calls with an error.
+answer and all further output, and all calls end with an error.
 
 This module does no I/O. Its caller, the *shell*, does the I/O and supplies time and randomness. The
 shell is either `Driver` or the simulator. After any input, the shell calls `open` if
 `wants_session` returns True. It then calls `poll`.
 
-Most reads bypass the log, and are handled by `Reads` (reads.py). If that fails, `Reads` hands the
-read back to this module, which sends it in an envelope.
+Most reads bypass the log, and are handled by `Reads` (reads.py). If `Reads` cannot get an answer,
+it hands the read back to this module, which sends the read in an envelope.
 """
 
 from __future__ import annotations
@@ -205,9 +208,9 @@ class SessionCore:
         """
         before = self.checker.epoch
         for pending in self._in_flight.values():
-            if (
-                pending.session and pending.groups[0].wants_receipt
-            ):  # the receipt may need old records, which `checker.learn` can discard
+            # A receipt (a signed proof of a write) may need old records. Copy them now, because
+            # `checker.learn` can discard them.
+            if pending.session and pending.groups[0].wants_receipt:
                 pending.records |= {
                     known.record.epoch: known for known in self.checker.records.certified
                 }
@@ -221,8 +224,8 @@ class SessionCore:
     def stamp_ms(self) -> int:
         """A recent value of the cluster's shared clock.
 
-        This is the (f+1)-th highest time that the members have reported. With that choice, f liars
-        can make the value neither too high nor too low.
+        This is the (f+1)-th highest time that the members have reported, so f liars cannot push
+        the value outside the range of the honest reports.
         """
         named = (self._stamps_ms.get(member, 0) for member in self.checker.current)
         return agreed_highest(named, self.checker.f, 0)
@@ -275,7 +278,7 @@ class SessionCore:
         return TicketProgress(sent=True, needed=needed)
 
     def tickets_of(self, request: bytes) -> list[int]:
-        """Return the tickets in an envelope in flight. `request` is the envelope's digest."""
+        """Return the tickets of the in-flight envelope whose digest is `request`."""
         pending = self._in_flight.get(request)
         return [] if pending is None else [group.ticket for group in pending.groups]
 
@@ -406,8 +409,8 @@ class SessionCore:
             if pending.large_reply is None:
                 source = self.sources.choose(self._connected | {member})
                 pending.large_reply = LargeReply(self.sources, source, pending.timeout_ms)
-            # Ask for the results again, in case our first request was lost. Otherwise the member
-            # would keep the results forever.
+            # If we have asked this member for the full results but get only a hash, our message may
+            # have been lost. Ask again, because the member keeps the results until we answer.
             if isinstance(message, ReplyHash) and pending.large_reply.has_asked(member):
                 self._out.releases.append((member, ReleaseReply(request, is_wanted=True)))
             for signer, reply in pending.large_reply.add(member, message):
@@ -432,7 +435,8 @@ class SessionCore:
             self.refused["unknown-request"] += 1
             return False
         if pending is not None and (finding.refused or not isinstance(message, _CARRY_VIEW)):
-            # This member will not answer again unless we resend the envelope, so allow that.
+            # The member has refused the envelope, or its reply is unusable. It will answer again
+            # only if it gets another copy, so let the next retry include this member.
             pending.repeat_at_ms.pop(member, None)
         if finding.refused is not None:
             self.refused[finding.refused] += 1
@@ -644,18 +648,20 @@ class SessionCore:
         if pending.session:
             took_ms = now_ms - pending.started_ms
             self._waiting.window.remove(pending.groups[0].ticket, now_ms)
-            # Only callers without `wait_ms` are likely to call again at once.
+            # Tell the pacer how many callers will probably make their next call at once. Leave out
+            # the callers that allowed a delay (`due_ms` is not 0).
             callers = [group.due_ms for group in pending.groups].count(0)
             self._pacer.answered(callers, len(self._waiting.groups), took_ms, now_ms)
             self._pacer.note_readers(self.reads.callers if self.reads else 0, now_ms)
-            # The sampler judges the leader by this latency, so leave out delays that a slow link
-            # may have caused. A small envelope is used only if no large envelope was ahead of it. A
-            # large envelope is used only if it was answered after exactly one retry. The link was
-            # then fast enough, but the leader did not act until the backups had the envelope too.
+            # The sampler uses `took_ms` to detect a slow leader. A slow link must not be blamed on
+            # the leader, so the latency counts in only two cases:
+            # - The envelope is small, and no large envelope was ahead of it.
+            # - The envelope is large, and was answered after exactly one retry. This suggests that
+            #   the leader ignored the envelope until the retry reached the backups.
             is_small = pending.size_bytes <= SAMPLE_BYTES_MAX
             is_comparable = not pending.is_behind_bulk if is_small else pending.retries == 1
-            # If more than d members were busy, the cluster is really overloaded. That is not the
-            # leader's fault either.
+            # Overload must not be blamed on the leader either. The cluster is overloaded if more
+            # than d members were busy.
             is_comparable &= len(pending.was_busy) <= self.checker.refusals_max
             if pending.sent_first_to is None:
                 self._sampler.broadcast_answered(took_ms)
@@ -682,7 +688,8 @@ class SessionCore:
     def _open_failed(self, outcome: Declined, now_ms: int) -> None:
         """Try again to open a session, and fail the waiting calls after a few attempts.
 
-        A retry can help, because the request may have been delayed until its timestamp was too old.
+        A retry can help: the members refuse a request whose timestamp is too old, and the retry
+        has a fresh timestamp.
         """
         if not self._session.schedule_reopening(now_ms):
             self._fail_waiting(outcome)
@@ -700,9 +707,8 @@ class SessionCore:
             case tuple() if len(results) == count:
                 receipt = b""
                 chain = self.checker.records
-                if pending.groups[
-                    0
-                ].wants_receipt:  # build it now: the next record may no longer list a signer
+                # Build the receipt now. Its signers may no longer be members in the next epoch.
+                if pending.groups[0].wants_receipt:
                     receipt = make_receipt(chain, pending.records, pending.envelope, answer.replies)
                 outcomes, deferred = share_out(pending.groups, answer, results, receipt)
                 self._out.outcomes += outcomes
@@ -721,7 +727,8 @@ class SessionCore:
     def _envelope_failed(self, pending: InFlight, failure: EnvelopeFailure, now_ms: int) -> None:
         """Handle an envelope that reached the log, but was refused there.
 
-        Another copy of the envelope may have been executed at a different log index.
+        The operations may still have run: a retried envelope can be in the log twice, and the
+        other copy may have been executed.
         """
         code = failure.code
         message = failure.message
@@ -767,9 +774,9 @@ class SessionCore:
     def _give_up_session(self, pending: InFlight, now_ms: int) -> None:
         """Continue in a new session, and resend the other envelopes to learn their outcomes.
 
-        A single refused envelope is enough to make this necessary. Its sequence number is never
-        executed, and the replicas accept no acknowledgement beyond such a gap. The old session
-        would soon reach its limit of unacknowledged envelopes.
+        One refused envelope makes a session useless. Suppose that envelope 5 is refused, and thus
+        never executed. The replicas then accept no `acked` above 4. All later envelopes stay
+        unacknowledged, and the session soon reaches `Limits.window`.
         """
         if pending.session != self._session.number:
             return

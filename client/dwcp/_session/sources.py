@@ -5,20 +5,20 @@ once (Castro and Liskov 1999, section 5.1). It requests the data from the neares
 called the *source*. The data is accepted only if f+1 members have signed its hash. This module
 therefore cannot affect safety: a bad choice costs only time and traffic.
 
-Usually the data arrives before the hashes. If it does not, a `Download` decides when to ask another
-member:
+Usually the data arrives before the hashes. If the hashes arrive first, the class `Download` decides
+when to ask another member for the data. `read_ms` and `retry_ms` are timeouts from `Limits`:
 
     the source is gone, or sent other data ──at once──────────────┐
     the source is silent ──after `read_ms` and two round trips────┼──> ask one more member
     the source is still sending ──after `retry_ms` or more────────┘
 
-The earlier transfers are not cancelled. The bottleneck may be the client's own link, and then a new
-source would be no faster.
+Asking one more member does not cancel the running transfers. The bottleneck may be the client's own
+link, and then a new source would be no faster.
 
 If a source fails to deliver, the client avoids it for a while, so that one member cannot delay
-every answer. If a source is merely slow, the client treats it as farther away than it is. That
-source can still be chosen, because a busy member nearby may be quicker than a member in another
-region.
+every answer. If a source is merely slow, the client only adds a penalty to the source's distance. A
+slow source can still be chosen, because a busy member nearby may be quicker than a member in
+another region.
 
 This module is used for direct reads, for watches, and for requests that go through the log. It does
 no I/O and reads no clock.
@@ -34,7 +34,7 @@ from dwcp._session.operation_queue import Limits
 
 AVOIDED_MS: Final = 10_000
 SLOW_MEMORY_FACTOR: Final = 20
-"""How long a slow delivery is remembered, as a multiple of the time that the client waited."""
+"""If a slow delivery took 100 ms, its source is penalized for 20 * 100 ms."""
 SLOW_MS_MIN: Final = 20
 SLOW_BYTES_PER_MS: Final = 20_000
 """A delivery is slow if it takes longer than `SLOW_MS_MIN + size / SLOW_BYTES_PER_MS`."""
@@ -127,11 +127,11 @@ class Download:
         """True if the data is late, and nobody is left to ask."""
         self._sources = sources
         self._since_ms = dict.fromkeys(first, sources.now_ms)
-        """When the client began to wait for each source. The source asked first comes first."""
+        """When the client began to wait for each source, in the order in which they were asked."""
         self._last_asked_ms = sources.now_ms
         usual_ms = max(sources.limits.retry_ms, 2 * sources.last_download_ms)
-        # A liar that sends very slowly cannot be told from a slow link. So give a source at most a
-        # third of the timeout, and keep the rest for other members.
+        # A liar may send slowly on purpose, which looks just like a slow link. So give a source at
+        # most a third of the timeout, and keep the rest for other members.
         sending_ms_max = timeout_ms // 3
         if not sending_ms_max:
             sending_ms_max = sources.limits.retry_ms_max
@@ -146,8 +146,8 @@ class Download:
         self.due_ms = sources.now_ms + sources.limits.read_ms
         self.is_exhausted = False
         sending = sum(map(sources.is_sending, awaited))
-        # A member that crashed in the middle of a message appears to be still sending. But if more
-        # than `faulty_max` members are sending, at least one transfer is really running.
+        # Up to `faulty_max` members may have crashed in the middle of a message, and only seem to
+        # be sending. If more members than that are sending, at least one transfer really runs.
         if sending > faulty_max:  # another copy would only slow down that transfer
             return None
         is_arriving = sending > 0

@@ -11,9 +11,9 @@ A watch may start in the past, or fall behind because its consumer is slow. Such
 on its own stream. It moves to a wider stream as soon as it can do so without missing an event.
 
 If there are more than STREAMS_MAX streams, they are replaced by one common stream for all watched
-keys. The common stream fails if the client may not read its whole range, or if the events of one
-revision are too large. The watches then return to narrower streams, so that the error ends only
-those watches that would also have failed alone.
+keys. The common stream fails if its range includes a key that the client may not read, or if the
+events of one revision are too large. The watches then return to narrower streams. A watch gets the
+error only if its own stream fails too.
 
 A `position` is a revision up to which all events have been delivered. This module does no I/O.
 Its caller, subscription.py, connects it to the network.
@@ -82,7 +82,8 @@ class Interest(Struct, frozen=True):
 class Subscriber(Protocol):
     """The interface through which a stream delivers to a watch.
 
-    `position` is not updated while the watch is on a stream. Use `Streams.position` then.
+    `position` is updated only when the watch leaves a stream. For the current value, call
+    `Streams.position`.
     """
 
     interest: Interest
@@ -223,9 +224,9 @@ class EventStream:
         self.subscribers.remove(subscriber)
 
     def deliver(self, response: WatchResponse, now_s: float) -> list[Subscriber]:
-        """Deliver events to the watches that match, and return their subscribers.
+        """Deliver events to the matching subscribers, and return those subscribers.
 
-        From time to time, the other watches get the current revision.
+        From time to time, the other subscribers get a progress notification.
         """
         self.position = response.revision
         notified = self.subscribers.deliver(response)
@@ -240,7 +241,7 @@ class EventStream:
             busy = set(notified)
             due |= {idle: None for idle in self.subscribers if idle not in busy}
         for subscriber in due:
-            # a watch that starts in the future needs no earlier events
+            # A watch may start at a future revision. Never report less than its own position.
             subscriber.take(WatchResponse(max(response.revision, subscriber.position), ()))
         return notified
 
@@ -268,16 +269,20 @@ class Streams:
         self._progress_wanted: dict[Subscriber, int] = {}
         """The open progress requests of subscribers that are on no stream at the moment."""
         self._common_from: float = 0
-        """The common stream would fail if it started below this position.
+        """The lowest position at which a new common stream may start.
 
-        The value is infinite if the client was denied access to the common stream.
+        If a stream fails at a revision, the next common stream must start after that revision. If
+        the client was denied access to the common stream, the value is infinite.
         """
 
     def __len__(self) -> int:
         return len(self._streams)
 
     def add(self, subscriber: Subscriber, *, resumes: bool = True) -> None:
-        """Subscribe to all events after the subscriber's position. See `Pull.resumes`."""
+        """Subscribe to all events after the subscriber's position.
+
+        `resumes` is False for a new watch, which may not start at a compacted revision.
+        """
         if (stream := self._find(subscriber)) is not None:
             return self._join(stream, subscriber)
         wanted = subscriber.interest
@@ -431,7 +436,8 @@ class Streams:
     def _denied(self, stream: EventStream, denied: WatchEnded) -> None:
         """Handle a stream that has ended with an error.
 
-        A watch fails too if it needs exactly the same events. The other watches try again.
+        A watch gets the error only if it selects exactly the same events as the stream. The other
+        watches try again on other streams.
         """
         subscribers = self._dissolve(stream)
         whole = (stream.interest.key, stream.interest.range_end)
@@ -446,7 +452,7 @@ class Streams:
         for subscriber in subscribers:
             if subscriber.interest == stream.interest and subscriber.position < denied.revision:
                 subscriber.fail(refused)
-            elif subscriber.interest.filters:  # `add` would ask for the unwanted events again
+            elif subscriber.interest.filters:  # `add` would open another stream without filters
                 self._join(self._open(subscriber.interest, subscriber.position), subscriber)
             else:
                 self.add(subscriber)

@@ -5,31 +5,32 @@ gets a signed *page* of events (wire/watch.py). A member's reports are only *cla
 confirm them. All claims describe the same history, so they can be compared revision by revision:
 
     quiet    f+1 members claim that nothing happened up to a revision
-    events   f+1 members report exactly the same events for the next revision that has any
+    events   f+1 members report exactly the same events for the first revision that is not quiet
 
 At least one of these f+1 members is honest, so their claim is true. If another member has signed a
 contradicting claim, that member has lied and is not asked again. After a member reconnects, the
 client asks it for the events after the watch's current position.
 
 *Large events.* To save traffic, only one member, the *source*, is asked for the whole events
-(sources.py). The other members replace long keys and values with hashes. If the hashes agree before
-the whole events have arrived, a timed wait begins, which is called a *download*. Each time the
-timeout expires, one more member is asked for the whole events.
+(sources.py). The other members replace long keys and values with hashes. If f+1 members agree on
+the hashes before the whole events have arrived, the client waits with a timeout. This wait is
+called a *download*. Each time the timeout expires, one more member is asked for the whole events.
 
-A download waits for all revisions that were agreed when it began, or for DOWNLOAD_BYTES of them.
-If one revision were enough, a source could send each revision just before the timeout, and the
-watch would fall further and further behind. A silent member causes a delay only if it is a source.
+One download covers all revisions that were agreed when it began, up to a size of DOWNLOAD_BYTES.
+If each revision had its own timeout, a source could send each one at the last moment, and the watch
+would fall further and further behind.
 
-*Previous values.* An event loses its previous value (`prev_kv`) when that value is compacted. One
-honest member may answer before the compaction and another after it, so their events can differ.
-If one event of a revision lacks its previous value, the client removes the previous values from all
-events of that revision. Only two honest versions of a revision remain: with and without previous
-values. Among 2f+1 honest members, at least f+1 report the same version. Neither version is a lie.
+*Previous values.* An event loses its previous value (`prev_kv`) when that value is compacted.
+Honest members answer at different times, so they may have lost different previous values. The
+client therefore normalizes each report: if one event of a revision has lost its previous value, the
+client removes all previous values of that revision. An honest report then has either all previous
+values or none, and neither form counts as a lie. With only two forms, at least f+1 of the 2f+1
+honest members agree.
 
 *Membership changes.* An *epoch* is a period with fixed members, who are listed in a signed record.
 The history continues across epochs. So when a new epoch begins, only the claims of removed members
-are dropped. All open pulls are sent again, because the client has discarded any answers from the
-new epoch that arrived before it knew the record.
+are dropped. All open pulls are sent again, because their answers may have been discarded: the
+client cannot verify an answer from the new epoch until it has that epoch's record.
 
 *Compaction.* A member reports a compaction if the watch may have missed events that are now
 compacted. The report can be a false alarm, for example after the member has restarted. So after f+1
@@ -40,9 +41,9 @@ the watch is cancelled.
 It also stops pulling while the consumer is behind. Empty pages use no memory, but they cost time.
 If a member sends too many empty pages, it gets no more pulls until the next call of `tick`.
 
-A revision is delivered whole, so its events must fit into memory. Even an honest member can exceed
-that limit, because one delete can remove any number of keys. If f+1 members exceed the limit, the
-watch ends with an error, and no member is treated as a liar.
+All events of a revision are delivered together, so their size is limited to REVISION_BYTES_MAX. A
+larger revision is not a sign of lying, because one delete can remove any number of keys. If f+1
+members report such a revision, the watch ends with an error.
 
 *Disagreement.* Bad answers never make a watch hang. If all but f members have answered without
 agreeing, they are asked again. If more than f members have lied, all watches end with an error.
@@ -90,9 +91,9 @@ AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 REVISION_BYTES_MAX: Final = 256 * 1024 * 1024
 """The limit for the events of one revision. A larger revision ends the watch."""
 DOWNLOAD_BYTES: Final = 256 * 1024
-"""A download ends after this many bytes have arrived. A full page always has enough."""
+"""A download ends after this many bytes have arrived. One full page is enough to reach it."""
 EMPTY_PAGES_MAX: Final = 128
-"""A member may send this many empty pages between two ticks, and one more for each watch."""
+"""Between two ticks, a member may send this many empty pages, plus one per watch."""
 COMPACTION_TICKS_MAX: Final = 3
 """After a compaction is reported, other members have this many ticks to continue the watch."""
 TOO_MANY_LIARS: Final = "too many members sent wrong events: check the cluster, and watch again"
@@ -151,10 +152,10 @@ class _Claims(Struct):
     asked: bytes | None = None
     """The digest of the pull that the member has yet to answer."""
     prompt_at: int = 0
-    """If not 0, the member must answer the open pull at this revision, even without events."""
+    """If not 0, the member must answer as soon as it reaches this revision, even without events."""
     revisions: deque[RevisionEvents] = field(default_factory=deque)
     whole: dict[int, bytes] = field(default_factory=dict)
-    """The encoded events of those `revisions` that the member has sent without hashes."""
+    """Maps a revision to its encoded events, if the member sent them whole instead of hashed."""
     hash_only: bool = True
     part: list[WatchEvent] = field(default_factory=list)
     part_bytes: int = 0
@@ -462,7 +463,7 @@ class WatchCore:
             return
         is_prompted = watch.heard is not None and member not in watch.heard
         claims.prompt_at = watch.progress_revision if is_prompted else 0
-        if not claims.part:  # all events of a revision must have the same form
+        if not claims.part:  # never switch between whole and hashed events within a revision
             claims.hash_only = not self._is_source(watch, member)
         pull = Pull(
             watch.number,
@@ -489,8 +490,8 @@ class WatchCore:
     def _deny(self, watch: _Watch, member: int, message: Rejected) -> None:
         """Count a refusal, and end the watch once all but f members have refused it.
 
-        Fewer refusals are not enough. If the client has just been granted access, only f+1 members
-        may have executed the grant so far. All the other members could still refuse.
+        Fewer refusals are not enough, because even honest members may refuse by mistake. If the
+        client has just been granted access, perhaps only f+1 members have executed the grant yet.
         """
         claims = watch.claims[member]
         self._forget(member, claims)
@@ -523,7 +524,7 @@ class WatchCore:
         problem = _page_problem(watch, claims, page, events)
         if problem is not None:
             return self._convict(member, problem)
-        # A liar could keep the client busy by answering every pull at once with nothing.
+        # Limit empty pages. Otherwise a liar could keep the client busy with instant empty answers.
         if not events and not (claims.prompt_at and page.upto >= (claims.prompt_at, LAST)):
             self._empty_pages[member] += 1
             if self._empty_pages[member] > EMPTY_PAGES_MAX + len(self._watches):
@@ -537,7 +538,7 @@ class WatchCore:
         claims.after = page.upto
         if claims.part and claims.part[0].kv.mod_revision <= claims.last_complete:
             self._close_part(watch, claims)
-        # A liar could fill our memory with a revision that never ends.
+        # Without this limit, a liar could fill our memory with a revision that never ends.
         if claims.part_bytes > self.revision_bytes_max:
             claims.is_too_large = True
             self._restart_part(claims)
@@ -640,8 +641,8 @@ class WatchCore:
     def _settle(self, watch: _Watch, revision: int, data: bytes | None) -> None:
         """Compare each member's claims with the agreed history, to detect lies.
 
-        The agreed history has no new events before `revision`. `data` holds the hashed events of
-        `revision` itself, or is None if that revision has no events either.
+        The members have agreed that the revisions between the last delivery and `revision` have no
+        events. `data` holds the agreed, hashed events of `revision`, or is None if it has none.
         """
         self._checker.history.advance(revision)
         watch.resumes = True
@@ -659,7 +660,7 @@ class WatchCore:
             truth = None if data is None else (revision, data)
             if _agree(reported, truth):
                 continue
-            # A member that has not reached this revision yet is only behind.
+            # Missing events are a lie only if the member claims to have reached this revision.
             if reported is not None or claims.last_complete >= revision:
                 what = f"reported different events than f+1 others, up to revision {revision}"
                 self._convict(member, what)

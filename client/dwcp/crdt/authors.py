@@ -46,9 +46,9 @@ class EpochAuthors:
         clients = {key: rights.write for key, rights in rights_in(record).items()}
         if (sites := sites_of(record)) is not None:
             if self.policy is None and sites.approvals:
-                # The cluster has just got its first policy. Assign all earlier authors to the
-                # founding site. That site may have kept their private keys, and could use them to
-                # sign edits for the earlier epochs.
+                # This is the cluster's first policy, so earlier authors have no site yet. Make the
+                # site that founded the cluster responsible for them. It may still have their
+                # private keys, and could sign new edits that claim to be from an earlier epoch.
                 founder = sites.policy.founder or sites.approvals[0].site
                 self._sites = {key: founder for earlier in self._clients for key in earlier}
             self._sites.update(sites.owners())
@@ -82,9 +82,9 @@ class EpochAuthors:
     def vouches(self, member: bytes, author: bytes) -> bool:
         """True if the member and the author belong to different sites.
 
-        We assume that at most one site is hostile, so either the member or the author is honest.
-        All honest members therefore accept the author's edit when they get it from this member
-        (documents.md, Sites).
+        `member` is the member that has sent us an edit by `author`. We assume that at most one site
+        is hostile. If their sites differ, then the edit was either written by an honest author or
+        checked by an honest member. So we can accept it (documents.md, Sites).
         """
         member_site = self.site_of(member)
         author_site = self.site_of(author)

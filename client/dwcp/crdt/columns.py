@@ -40,8 +40,8 @@ class Column(Struct, frozen=True, array_like=True):
         previous_steps = chain((None,), steps)
         starts_a_run = map(ne, steps, previous_steps)
         run_starts = list(compress(range(len(steps)), starts_a_run))
-        # Each run is stored as a step and a count. That saves space only if the average run has
-        # more than two steps.
+        # A run of equal steps is stored as two numbers: the step and its count. That saves space
+        # only if the average run has more than two steps.
         if 2 * len(run_starts) >= len(steps):
             return cls(steps)
         run_ends = (*run_starts[1:], len(steps))
@@ -57,5 +57,6 @@ class Column(Struct, frozen=True, array_like=True):
             if all_are_equal:
                 return array("q", self.steps[:1]) * len(self)
             steps = chain.from_iterable(map(repeat, self.steps, self.counts))
-        # An unsigned array fills almost twice as fast.
+        # Build an unsigned ("Q") array and convert it. That is almost twice as fast as filling a
+        # signed ("q") array directly.
         return array("q", array("Q", accumulate(steps)).tobytes())

@@ -2,13 +2,12 @@
 
 A *register* holds the value at one path. Its kind is "lww" (last write wins) or "mv" (multi-value).
 
-Two writes conflict if neither author had seen the other's write. The document
-keeps all concurrent values. A strategy looks at them and returns the value to show, without
-changing the document. Replicas can therefore use different strategies, or switch to another one,
-and their documents stay the same.
+Two writes conflict if neither author had seen the other's write. The document keeps all such
+concurrent values, in a total order that is the same on every replica. A strategy receives the
+values in that order, and returns the value to show. It never changes the document. So replicas
+store identical documents even if they use different strategies.
 
-To end a conflict, call `settle`, which overwrites all concurrent values. Strategies receive the
-values in the document's total order, which is the same on every replica.
+To end a conflict, call `settle`, which overwrites all concurrent values.
 """
 
 from __future__ import annotations
@@ -35,9 +34,9 @@ FALLBACK_ERRORS: Final = (
     ValueError,
     RecursionError,
 )
-"""Errors that a user's resolver may raise.
+"""The errors that are caught if a user's function (see `Resolver`) raises them.
 
-The conflict then shows the last write, and the failure is counted.
+After such an error, the last write is shown, and the failure is counted.
 """
 
 
@@ -158,7 +157,7 @@ Resolver = Callable[[Sequence[Value]], Value]
 
 @dataclass(frozen=True, slots=True)
 class Custom:
-    """Use a user's function. `check_resolver` tests whether the function is suitable."""
+    """Use a user's function. Users can test their function with resolver_check.py."""
 
     name: str
     function: Resolver
@@ -173,8 +172,10 @@ class Custom:
 class Strategies:
     """Which strategy applies to which part of which document.
 
-    - `chosen` is indexed by (document name, path prefix). The name "" stands for all documents.
-    - `below` is indexed by (prefix of a document name, path prefix).
+    - `chosen` has the choices for single documents. Its key is (document name, path prefix). As a
+      special case, the name "" stands for all documents.
+    - `below` has the choices for documents whose names share a prefix, such as "plans/". Its key is
+      (name prefix, path prefix).
     """
 
     default: Strategy = field(default_factory=LastWriteWins)

@@ -6,23 +6,26 @@ hashes would grow forever, so the image keeps a version vector instead (Parker e
 
 A *session* is one run of an author's program. Each operation in a session builds on the previous
 one, and has a higher timestamp, or *stamp*. The triple (author, session, stamp) is the operation's
-*dot*. For each session, an image stores the last stamp that it contains. The image *covers* the
-session's operations up to that stamp. Any other operation is treated as new.
+*dot*. For each session, an image stores the stamp of the last included operation. The image
+*covers* the session's operations up to that stamp: if they arrive again, they are ignored.
 
 The list of sessions must not grow forever either. An author's old sessions are therefore replaced
 by a single stamp, the author's *floor* (Liskov, Shrira and Wroclawski 1991, "Efficient at-most-once
 messages based on synchronized clocks"). If a session is not listed, its operations are covered up
-to the floor, even those that never reached the image. Raising the floor could thus lose an edit
-that the cluster has confirmed to its author. To prevent that, the floor rises in two steps:
+to the floor.
 
-1. An image *closes* an author's old sessions. The newest AUTHOR_SESSIONS_MAX sessions stay open.
-   An operation is *late* if its stamp is no higher than the last stamp of a closed session. Late
-   operations are still merged, but the cluster's members no longer confirm them.
-2. A later image *forgets* the closed sessions and raises the floor. Every member must vote for this
-   image. An honest member may hold late operations that it confirmed before step 1. It therefore
-   refuses to vote if the image lacks any of its late operations.
+Raising the floor can lose edits. Suppose that the cluster has *confirmed* an operation with stamp
+90, that is, told the author that it is safely stored. If an image lacks this operation and raises
+the floor to 100, the operation is ignored forever. To prevent that, the floor rises in two steps:
 
-If an author uses a stamp twice, only that author's operations can be lost.
+1. An image *closes* all but the newest AUTHOR_SESSIONS_MAX sessions of an author. Suppose that the
+   highest stamp in the closed sessions is 100. The author's operations with stamps up to 100 are
+   now *late*. The cluster's members still merge late operations, but no longer confirm them.
+2. A later image *forgets* the closed sessions and raises the floor to 100. This image needs the
+   vote of every member. A member refuses to vote if it has a late operation that the image lacks,
+   because that operation may have been confirmed before step 1.
+
+A faulty author that uses a stamp twice can lose its own operations, but not those of other authors.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ from dwcp.wire.documents.operations import DOT_BYTES, OperationHeader
 from dwcp.wire.signing import Count
 
 NO_DOT: Final = bytes(DOT_BYTES)
-"""A placeholder for the dot of an operation that no replica has. Every image covers this dot."""
+"""Replaces the dot of a lost operation. Every image covers this dot, so nobody waits for it."""
 _AUTHOR_END: Final = 8
 _SESSION_END: Final = 14
 
@@ -91,7 +94,7 @@ class Coverage(Struct, frozen=True, array_like=True):
     closed: dict[bytes, Count] = {}
 
     def is_late(self, dot: bytes) -> bool:
-        """True if the next image may cover this operation without containing it."""
+        """True if the operation is late: the next image may raise the floor to cover it."""
         return stamp_of(dot) <= self.closed.get(author_of(dot), -1)
 
     def last_stamp(self, dot: bytes) -> int:
@@ -107,7 +110,10 @@ class Coverage(Struct, frozen=True, array_like=True):
         return stamp_of(dot) <= self.last_stamp(dot) or dot == NO_DOT
 
     def proves(self, dot: bytes) -> bool:
-        """True if the image certainly contains the operation. `covers` does not promise that."""
+        """True if the image certainly contains the operation.
+
+        This is stricter than `covers`, because a floor can also cover missing operations.
+        """
         floor, last = self.sessions.get(session_of(dot), (0, 0))
         return floor < stamp_of(dot) <= last
 

@@ -15,10 +15,12 @@ operations form the *frontier*. All other operations are merged on top of the im
 were made on a much older version. If a check needs an operation that compaction has deleted, the
 check is skipped. Compaction therefore never makes an operation invalid.
 
-An image drops most hashes, so a predecessor may be known only by its *dot*. A dot consists of the
-author, the session (one run of the author's program) and a timestamp (see `coverage`). A lying
-author can give two operations the same dot. If a predecessor was found only by its dot, we
-therefore use it for merging, but never for validation.
+An operation identifies each predecessor in two ways: by hash and by *dot*. A dot consists of the
+author, the session (one run of the author's program) and a timestamp. An image drops most hashes,
+but remembers which dots it *covers*, meaning which operations it has replaced (coverage.py).
+
+Dots are less reliable than hashes, because a lying author can give two operations the same dot. So
+edits are validated only against predecessors found by hash. Merging also uses those found by dot.
 
 If a bug raises an exception while an operation is merged, the document is computed again without
 that operation. The operation has no effect, and is not retried until the document is next loaded.
@@ -148,7 +150,10 @@ class ImageInput:
     operations: tuple[Operation, ...]
 
     def image(self, *, forgets: bool = False) -> bytes:
-        """Compute the image. All replicas get the same bytes. Raises OperationRefused."""
+        """Compute the image. All replicas get the same bytes. Raises OperationRefused.
+
+        With `forgets`, the image stops listing old sessions (coverage.py).
+        """
         scratch = Document(self.name, self.rules)
         return scratch.build_image(self.last, self.operations, forgets=forgets)
 
@@ -164,8 +169,8 @@ class _Unseen:
     def __contains__(self, number: object) -> bool:
         if not isinstance(number, int) or number >= self._graph.floor:
             return number in self._concurrent
-        # An image doesn't store predecessors, so we cannot search the graph. Instead, compare the
-        # timestamp with the newest one that the author has listed for the same session.
+        # This operation is in the image, where we cannot follow links. So use timestamps instead.
+        # For each session, `_stamps` has the newest timestamp that the author says it has seen.
         dot = self._graph.dot(number)
         return stamp_of(dot) > self._stamps.get(session_of(dot), -1)
 
@@ -321,7 +326,7 @@ class Document:
             raise OperationRefused("edit", str(error)) from None
         except msgspec.DecodeError as error:
             raise OperationRefused("malformed", str(error)) from None
-        # All documents share one signing scope, so an edit could be replayed in another one.
+        # Without this check, an attacker could replay a signed edit in a different document.
         if body.document != self.name:
             raise OperationRefused(
                 "document", f"an operation of {body.document!r} for {self.name!r}"
@@ -364,9 +369,10 @@ class Document:
         for name, dot in zip((*body.heads, *body.names), dots_in(body), strict=True):
             number = graph.numbers.get(name)
             if number is None or graph.dot(number) != dot:
-                # The author may have stated a false dot. If the image covers that dot, treat the
-                # predecessor as deleted by compaction. A replica that lacks the predecessor cannot
-                # detect the lie, and all replicas must reach the same decision.
+                # Either we don't know this hash, or the author has stated a false dot. A replica
+                # that doesn't know the hash cannot detect a false dot. All replicas must decide
+                # alike, so both cases follow one rule: if the image covers the dot, the
+                # predecessor counts as deleted by compaction.
                 if name != NO_HASH and not graph.coverage.covers(dot):
                     raise OperationRefused("links", "a dot is not that of its predecessor")
                 number = FORGOTTEN
@@ -386,13 +392,14 @@ class Document:
             if graph.coverage.covers(dot):
                 number = graph.row_with(dot)
             else:
-                # The author has a newer image than we do. Search only the operation's ancestors,
-                # which are the same on all replicas. Another operation with this dot may have
-                # reached only some replicas.
+                # The author has already compacted this predecessor, but we have not. Look for the
+                # dot only among the operation's ancestors, which are the same on all replicas.
+                # Searching the whole graph could give different results on different replicas.
                 if past is None:
                     past = graph.past_by_dot(parent for parent in by_hash if parent != FORGOTTEN)
                 number = past.get(dot, FORGOTTEN)
-            # As in `_check_links`, a removed client must not edit content from after its epoch.
+            # Ignore a predecessor from a later epoch than the operation's own. Otherwise a removed
+            # client could edit content that was written after its removal.
             if number != FORGOTTEN and graph.links(number).epoch <= body.epoch:
                 numbers[at] = number
         return numbers
@@ -433,7 +440,7 @@ class Document:
                 return self._merge(name, operation, body)
             except OperationRefused:
                 raise
-            except Exception as error:  # noqa: BLE001 - every replica would stop at this operation
+            except Exception as error:  # noqa: BLE001 - raising would crash every replica
                 self._fail(name, error)
             self._rebuild(self._operations[:count])
         raise OperationRefused("internal", "merging the operation failed")
@@ -478,9 +485,10 @@ class Document:
             if own.author != author:
                 raise OperationRefused("links", "`previous` refers to another author's operation")
             counter = own.counter + 1
-        # With an invented Lamport time, an author would win every conflict. But after a compaction
-        # we cannot refuse an unexpected time: an honest author may have derived it from an
-        # operation that we have deleted. In that case, we use the time that we computed above.
+        # Never use the Lamport time that the author states without checking it: a huge time would
+        # win every conflict. Without an image, a mismatch proves a lie, so we refuse the operation.
+        # With an image, a mismatch can be honest, because we may have deleted a predecessor. We
+        # then accept the operation, but give it the time that we computed above.
         has_false_lamport = body.lamport != lamport and self._image is None
         if body.counter != counter or has_false_lamport:
             raise OperationRefused("links", f"lamport must be {lamport}, and counter {counter}")
@@ -609,13 +617,13 @@ class Document:
         self.adopt(self.image_input(frontier).image())
 
     def client_of(self, author: bytes) -> str:
-        """The name of the client with this public key, even if it predates a cluster restore."""
+        """The name of the client with this public key. Clients from a restored backup count too."""
         return self.rules.authors.name_of(author) or self.graph.restored_names.get(author, "")
 
     def restored_image(self) -> tuple[bytes, bytes]:
-        """The head and the image with which this document starts in a restored cluster.
+        """Return (head hash, image) for restoring this document from a backup into a new cluster.
 
-        The old signatures are not valid in the restored cluster, so the image must replace all
+        The old signatures are not valid in the new cluster, so the image must replace all
         operations. Raises OperationRefused.
         """
         whole = self.image_input(self.heads)
@@ -650,8 +658,8 @@ class Document:
         # If an operation was left out, our image would differ from those of the other members.
         if self.failed:
             raise OperationRefused("internal", "the image would lack an operation that failed")
-        # Retire the authors that have lost the right to write. An image normally lists the newest
-        # sessions of each author, and would otherwise list theirs forever.
+        # An image lists the newest sessions of each author. To keep that list from growing forever,
+        # *retire* the authors that may no longer write. Their sessions can then be dropped.
         latest = [self.graph.links(number) for number in self.graph.latest_of_all()]
         epoch = max((links.epoch for links in latest), default=0)
         may_write = self.rules.authors.may_write

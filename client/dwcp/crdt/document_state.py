@@ -1,14 +1,17 @@
 """The content of a document: a tree of objects. This module checks edits and applies them.
 
-Authors group their edits into signed *operations*. `Document` passes in the edits of one operation
-at a time, together with a list called `names`. Each entry in the list is the local number of
-an operation. `names[0]` is the current operation. The other entries are its predecessors: the
+Authors group their edits into signed *operations*. Each replica gives the operations its own local
+numbers. The caller passes in the edits of one operation at a time, together with `names`, a list of
+such numbers. `names[0]` is the current operation. The other entries are its predecessors: the
 operations that it builds on. An edit points to an operation with a *reference*, which is an index
 into `names`.
 
 `check` depends only on the edits and on these predecessors, so every replica reaches the same
-result. After a successful `check`, `apply` cannot fail. Compaction may have forgotten an element of
-a text or list. An edit that refers to such an element cannot be checked, and is accepted.
+result. After a successful `check`, `apply` cannot fail.
+
+The characters of a text and the items of a list are called *elements*. When a document is
+compacted, it forgets some old elements. `check` cannot verify a reference to a forgotten element,
+so it accepts the reference.
 """
 
 from __future__ import annotations
@@ -77,7 +80,8 @@ class DocumentState:
     def get(self, path: tuple[str, ...], kind: Kind) -> Value:
         """Return one object as JSON, or None.
 
-        A value that was set is combined with its later increments and changes of fields.
+        The result includes later changes to an assigned value. For example, if 5 was assigned and
+        then incremented by 2, the result is 7.
         """
         *_, (objects, values) = self.root.along(path)
         start = None
@@ -161,9 +165,10 @@ class DocumentState:
         reference: int,
         needed: int,
     ) -> None:
-        """Check that an operation inserted at least `needed` elements into this edit's sequence.
+        """Check that the operation `names[reference]` has inserted at least `needed` elements.
 
-        `own` is the number of elements that the edit's own operation has inserted there so far.
+        Only elements in the text or list at `edit.path` count. `own` is the number of elements that
+        the current operation has inserted there so far.
         """
         _check_references((reference,), names)
         if reference == 0:
@@ -175,8 +180,9 @@ class DocumentState:
                 count = sequence.elements.count_of(names[reference])
             if not count and names[reference] < self._floor:
                 return
-        # Elements are numbered in their order of arrival. An offset that is too large would point
-        # to an element of another operation, and that element could differ between replicas.
+        # An edit identifies an element by an operation and an offset. Each replica numbers elements
+        # in their order of arrival. So an offset past the operation's last element would select
+        # whatever arrived next, and that can differ between replicas.
         if count < needed:
             raise BadEdit(f"an edit refers to element {needed - 1} of {count} inserted ones")
 
@@ -185,9 +191,9 @@ class DocumentState:
     def apply(self, edits: Sequence[Edit], names: Sequence[int], concurrent: Concurrent) -> None:
         """Apply edits that have passed `check`. The result is the same as applying them in order.
 
-        A removal has to look at everything below its key. An operation could repeat a removal many
-        times, and make that expensive. So we apply each removal once, before the other edits, and
-        skip the edits that a later removal would undo.
+        Removing a key is expensive, because it visits all objects nested under that key. A hostile
+        operation could remove the same key many times. So we remove each key only once, before the
+        other edits. We then skip any edit that is followed in `edits` by a removal of its key.
         """
         removals = _Removals()
         undone = [removals.undo(edit) for edit in reversed(edits)]
@@ -198,7 +204,8 @@ class DocumentState:
         for edit, is_undone in zip(edits, reversed(undone), strict=True):
             if not is_undone:
                 self._apply_one(edit, names)
-            elif isinstance(edit, Insert):  # later edits may refer to the inserted elements
+            elif isinstance(edit, Insert):
+                # Later edits may refer to these elements, so insert them and mark them as deleted.
                 elements = cast("SequenceObject", self.object_at(edit.path, edit.kind)).elements
                 parent, right = _place(elements, edit, names)
                 first = elements.insert(names[0], parent, edit.content, right=right)
@@ -230,8 +237,8 @@ class DocumentState:
         for reference, offset, count in edit.ranges:
             first = _element(elements, (reference, offset), names)
             if first is not None:
-                # `check` skips some references to compacted operations. Limit the range, so that
-                # it cannot reach the elements of another operation.
+                # If the referenced operation is compacted, `check` may not have verified `count`.
+                # Cap `count`, so that we never delete the elements of another operation.
                 elements.delete(first, min(count, elements.count_of(names[reference]) - offset))
 
 
@@ -273,7 +280,10 @@ class _Removals:
 
 
 def _place(elements: ElementSequence, edit: Insert, names: Sequence[int]) -> tuple[int, bool]:
-    """Return the parent element of an insertion, and True if it goes to the parent's right."""
+    """Return (parent, right): the place of an insertion in the tree that orders the elements.
+
+    `right` is True if the first new element becomes a right child of `parent`.
+    """
     parent = _element(elements, edit.parent, names)
     if parent is not None:
         return parent, edit.right

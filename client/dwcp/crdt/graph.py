@@ -9,14 +9,17 @@ Eventual Consistency").
 A replica gives each operation a number, in the order in which it applies them. These numbers are
 local. Where replicas must agree, they use `order` and `rank`, which are the same everywhere.
 
-Compaction replaces old operations with an *image*, a snapshot of the document. New edits can still
-refer to some of the old operations. For each of these, the image keeps a *row* with the author and
-the counters. The remaining old operations are FORGOTTEN. Rows are numbered from 0 to `floor - 1`.
-They have no edges and come before all other operations, so searches can skip them.
+Each operation also has two counters. `counter` counts the operations of its author. `lamport` is a
+Lamport clock: it is higher than the `lamport` of every predecessor.
 
-Most rows store no hash (NO_HASH), because a hash is much larger than a typical edit, which is one
-keystroke. Such a row is found by its *dot*. A dot consists of the author, the *session* (one run of
-the author's program) and the *stamp* (a timestamp).
+Compaction replaces old operations with an *image*, a snapshot of the document. If new edits can
+still refer to an old operation, the image keeps a *row* with that operation's author and counters.
+All other old operations are FORGOTTEN. In the graph, the rows get the lowest numbers, and
+`Graph.floor` is the first number after them. Rows have no predecessors, so searches stop there.
+
+Most rows omit the operation's hash, because a hash is much larger than a typical edit (one
+keystroke). A row without a hash is found by its *dot*. A dot is a short id that consists of the
+author, the *session* (one run of the author's program) and the *stamp* (a timestamp).
 """
 
 from __future__ import annotations
@@ -39,10 +42,10 @@ from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, digest
 
 NO_AUTHOR: Final = bytes(32)
 _FOLLOWED_STAMP_MAX: Final = STAMP_MAX // 4 * 3
-"""A new session starts above the author's earlier stamps, but only up to this limit.
+"""`Graph.last_stamp` caps the stamps of an author's other sessions at this value.
 
-No real clock reaches the limit. Without it, one invented stamp near STAMP_MAX would leave no stamps
-for the author's later sessions.
+A new session normally starts above all earlier stamps of its author. Without the cap, one bogus
+stamp near STAMP_MAX would leave no stamps for later sessions. No real clock reaches the cap.
 """
 # `Graph.beyond` searches from two sides. These bits record which sides have reached an operation.
 _FROM_TIPS: Final = 1
@@ -51,7 +54,7 @@ _FROM_BASE: Final = 2
 FORGOTTEN: Final = -1
 """Used instead of a number if an operation was compacted and has no row."""
 NO_HASH: Final = ZERO_HASH
-"""Used instead of a hash that the image has dropped. It appears in rows and in new operations."""
+"""The placeholder for a row's omitted hash. New operations also use it to refer to such a row."""
 Order = tuple[int, bytes, bytes, bytes]
 """(lamport, author, dot, hash): a total order that puts an operation after its predecessors.
 
@@ -63,7 +66,7 @@ Rank = tuple[bytes, int, bytes, bytes]
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """An operation's author, counters, epoch and dot."""
+    """An operation's author, counters, dot and epoch (version of the cluster's configuration)."""
 
     author: bytes
     counter: int
@@ -79,8 +82,8 @@ class Table(Struct, frozen=True, array_like=True):
     - `author` and `session` contain indexes into `authors` and `sessions`.
     - `is_minimal` means that no operations were added between the previous image and this one.
       Another compaction would then free nothing.
-    - `restored_names` has the client name for each public key that was used before the cluster was
-      restored from a backup. The restored cluster's configuration does not list these keys.
+    - `restored_names` is set if the cluster was restored from a backup. It maps the public keys of
+      earlier authors to their client names, because the restored cluster does not know these keys.
     """
 
     hashed: Column
@@ -178,7 +181,7 @@ class Graph:
 
     @property
     def equivocations(self) -> dict[tuple[bytes, int], list[bytes]]:
-        """The hashes of operations that share an author and a counter, by (author, counter)."""
+        """For each (author, counter) that several operations have used, their hashes."""
         return self._authors.equivocations
 
     # The next two columns are decoded on first use. They are the slowest to decode, and are not
@@ -257,9 +260,9 @@ class Graph:
     def last_stamp(self, dot: bytes) -> int:
         """The stamp that the next operation of this dot's session must exceed, or -1.
 
-        The result also reflects the author's other sessions, in case the author's clock is behind.
-        Images forget the sessions with the lowest stamps, so a new edit with a low stamp could be
-        mistaken for an edit that was already compacted.
+        The next operation must also exceed the stamps of the author's other sessions, even if the
+        author's clock is behind. The reason is that an image sums up old sessions as "contains all
+        edits of this author up to stamp 100". A new edit with stamp 90 would look like a duplicate.
         """
         newest = self.newest_in_session(dot)
         stamp = -1 if newest is None else self._stamp[newest]
@@ -267,7 +270,7 @@ class Graph:
         return max(stamp, others, self.coverage.last_stamp(dot))
 
     def is_late(self, number: int) -> bool:
-        """True if the operation is too old for the cluster to confirm it (see `coverage`)."""
+        """True if the operation's stamp is so old that compaction may lose it (see coverage.py)."""
         return number >= self.floor and self.coverage.is_late(self.dot(number))
 
     def late(self) -> set[int]:
@@ -325,10 +328,10 @@ class Graph:
     def restart(self, client_of: Callable[[bytes], str]) -> None:
         """Prepare the graph for a cluster that is restored from a backup.
 
-        Such a cluster counts its epochs (the versions of its configuration) from 0 again.
+        The restored cluster counts its epochs and compactions from 0 again, so both are reset.
 
-        An image can have only a limited number of heads, so an empty operation without an author
-        is added to join them all. The next image is the first of the restored cluster.
+        This method also adds an empty operation that joins all heads, like a merge commit in Git.
+        The reason is that an image can have only a limited number of heads.
         """
         self.restored_names = {author: client_of(author) for author in self._authors.keys}
         latest = self.latest(NO_AUTHOR)

@@ -31,8 +31,9 @@ QUEUE_MAX: Final = 1000
 KNOWN_MAX: Final = 256
 """Limits how often custom strategies are called, because they run user code that may be slow.
 
-The cache holds this many results. Also, at most this many conflicts per document are passed to
-custom strategies. Any further conflict shows the last write, and is counted as failed.
+`Resolutions` caches this many results of custom strategies. Also, custom strategies are called for
+at most this many conflicts per document. For further conflicts, the last write is shown, and the
+outcome is "failed".
 """
 
 Outcome = Literal["resolved", "failed", "waiting"]
@@ -90,7 +91,7 @@ class StrategyStats:
 class Resolutions:
     """Resolves conflicts with the chosen strategies and keeps a limited history.
 
-    Each set of concurrent values is counted once, however often it is shown.
+    A conflict is counted once, however often it is shown. It is counted again if its values change.
     """
 
     strategies: Strategies = field(default_factory=Strategies)
@@ -125,7 +126,7 @@ class Resolutions:
         return LastWriteWins().resolve(conflict)
 
     def due(self, document: Document) -> Sequence[tuple[Strategy, Conflict]]:
-        """Find the conflicts for which a user's function has to run.
+        """Find the conflicts that have a custom strategy, but no cached result.
 
         Call `answer_of` for each, on any thread, and pass the result to `remember`.
         """
@@ -215,7 +216,7 @@ class Resolutions:
         self.queue[key] = conflict
 
     def _trim(self) -> None:
-        """Forget the oldest entries. Their conflicts are counted again if they are shown again."""
+        """Forget the oldest conflicts. If one of them is shown later, it is counted as new."""
         for notes in (self._first_seen_ms, self._counted):
             while len(notes) > 10 * HISTORY_MAX:
                 del notes[next(iter(notes))]

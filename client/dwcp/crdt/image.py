@@ -6,10 +6,15 @@ image keeps everything that a concurrent edit may need: deleted elements, replac
 contributed what. For old operations, it keeps only the visible content. The size of an image
 therefore depends on the content, and not on the length of the history.
 
-The image has a table with one *row* for each operation that it still refers to. Only three kinds of
-rows keep their hash: the heads (operations without successors), each author's latest operation, and
-the writes that may become part of a conflict. All other hashes and all signatures are dropped. They
-are not needed to verify the image, because the cluster's members agree on its digest.
+The image has a table with one *row* for each operation that the image refers to. A row includes the
+operation's hash in only three cases:
+
+- The operation is a *head*: no later operation builds on it.
+- The operation is its author's latest.
+- The operation wrote a current value, which may later conflict with a concurrent write.
+
+All other hashes and all signatures are dropped. They are not needed to verify the image, because
+the cluster's members agree on the image's digest.
 """
 
 from __future__ import annotations
@@ -91,7 +96,10 @@ _decode: Callable[[bytes], Image] = canonical_decoder_of(Image)
 def encode_image(
     graph: Graph, state: DocumentState, retired: Container[bytes] = (), *, forgets: bool = False
 ) -> bytes:
-    """Encode the document's current state as the next image. See `Coverage.extended`."""
+    """Encode the document's current state as the next image.
+
+    `retired` and `forgets` are explained in `Coverage.extended`.
+    """
     dots = map(graph.dot, range(graph.floor, len(graph)))
     coverage = graph.coverage.extended(dots, retired, forgets=forgets)
     pruner = _Pruner(graph, coverage)
@@ -126,13 +134,14 @@ def _load(encoded: bytes) -> tuple[Graph, DocumentState, int]:
 
 
 def content_bytes(edits: Iterable[Edit]) -> int:
-    """Estimate the memory that these edits will take in an image.
+    """Estimate the memory that one operation's edits will take in an image.
 
-    The estimate excludes the edits' values and the first object, which the caller adds itself.
+    The edits touch objects, such as maps and texts. We count all but one of these objects, because
+    the caller adds a fixed cost per operation that covers one object. The caller also adds the size
+    of the written values.
 
-    The estimate must not be too low. A compaction starts when the estimated size of the operations
-    reaches a fraction of the image's size. With a low estimate, each image would grow by more than
-    expected, and the intervals between compactions would get longer and longer.
+    The estimate decides when the next image is built. If it were too low, images would be built too
+    rarely.
     """
     objects: set[object] = set()
     size_bytes = 0
@@ -153,7 +162,7 @@ def bytes_by_payer(data: bytes, payer_of: Callable[[bytes], str]) -> Tally[str]:
     """Estimate how much of an image's memory to charge to each payer.
 
     A payer is a group of authors that share a storage quota. If several payers have changed an
-    object, each is charged for it in full. That way, one payer cannot increase another's total.
+    object, each pays the object's full overhead. Their totals therefore don't depend on each other.
     """
     image = _decode(decompress_image(data))
     table = image.table
@@ -250,9 +259,9 @@ class _Pruner:
     def _group(self, number: int) -> bytes | int:
         """Return the ID of the group that an operation belongs to.
 
-        All old operations from one run of an author's program form a group. The image treats them
-        as one operation, because anyone who has seen the newest has also seen the earlier ones.
-        Each recent operation is a group of its own.
+        Old operations are grouped by session, which is one run of an author's program. The newest
+        operation can stand for its whole group, because anyone who has seen that operation has also
+        seen the earlier ones. Each recent operation is a group of its own.
         """
         is_old = number < self._graph.floor
         return self._coverage.group(self._graph.dot(number)) if is_old else number
@@ -275,7 +284,11 @@ class _Pruner:
                 yield number, part if total > 0 else -part
 
     def _writes(self, register: Register) -> tuple[tuple[int, Any, tuple[int, ...], bool], ...]:
-        """The current writes, and the replaced ones that a three-way merge may need as its base."""
+        """Return the register's writes that the image must keep.
+
+        Besides the current writes, we keep some replaced writes. A three-way merge may need one of
+        them as the common ancestor of two conflicting writes.
+        """
         history = register.history
         floor = self._graph.floor
         base = register.base()

@@ -104,9 +104,9 @@ def decode_metered(data: bytes) -> OperationBody:
 def _steps_of_items(data: bytes) -> int:
     """Count the steps for all MessagePack items in `data`, without decoding the items.
 
-    Map keys must be strings, and this must be checked before decoding. With other types, an
-    attacker can choose keys whose Python hashes collide. Building one such dict takes minutes, and
-    blocks all other threads.
+    Map keys must be strings, and we check this before decoding. If other types were allowed, an
+    attacker could choose keys whose Python hashes collide. Building a dict with those keys would
+    take minutes, and block all other threads.
 
     The nesting depth is limited too. Without a fixed limit, a deeply nested operation could
     overflow Python's stack on some replicas and be accepted by others.

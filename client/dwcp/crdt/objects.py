@@ -9,18 +9,21 @@ A contribution is dropped in three cases, which are the same on all replicas:
 - A later edit refers to it explicitly. Such an edit overwrites a register's value, deletes an
   element of a sequence, or removes a value from an observed-remove set (or-set).
 - A value is removed from a two-phase set (2P-set), where removal is permanent.
-- A map key is removed. This drops everything that the author had seen below the key, and keeps
-  concurrent changes (`retain`).
+- A map key is removed. This drops all contributions under the key that the removal's author had
+  seen. Concurrent contributions are kept (`retain`).
 
 A dropped contribution never comes back, and dropping it twice changes nothing. See Shapiro et al.
 2011, "A comprehensive study of Convergent and Commutative Replicated Data Types", sections 3.2 to
 3.4.
 
 A map key can hold one object of each kind. These objects are stacked in layers (`LAYERS`). The
-bottom layer is a *plain value*: JSON in a last-write-wins (`lww`) register. A counter on top adds
-to a plain number, and a map on top changes the fields of a plain dict. We never convert a plain
-number into a counter: if two authors converted the number 5 concurrently, the counter would be 10.
-To remove a field from a plain dict, the map stores an empty `lww` register under the field's name.
+bottom layer is a *plain value*: JSON in a last-write-wins (`lww`) register. Higher layers modify
+the plain value:
+
+- A counter adds to a plain number. For example, a plain 5 under a counter of 2 is shown as 7. We
+  never move the 5 into the counter: if two authors did so concurrently, the 5 would count twice.
+- A map changes the fields of a plain dict. To remove a field, the map stores an empty `lww`
+  register under the field's name.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ class Orders:
 
 
 def _save_entry(undo: ExitStack, table: dict[Any, Any], key: object) -> None:
-    """Make `undo` restore one entry of a dict. Until then, changes go to a copy of its value."""
+    """Make `undo` restore `table[key]`. `undo` keeps the original, and `table` gets a copy."""
     if key in table:
         undo.callback(table.update, {key: table[key]})
         table[key] = copy(table[key])
@@ -85,9 +88,10 @@ class Object:
             self.touched.append(operation)
 
     def contributors(self) -> Iterator[int]:
-        """The operations that contributed to this object. Removing the object drops their changes.
+        """The operations that contributed to this object.
 
-        After a compaction, `touched` may no longer list them all.
+        Compacting a document shortens `touched`. Some subclasses therefore override this method, to
+        add the operations that their content refers to.
         """
         return iter(self.touched)
 
@@ -100,15 +104,16 @@ class Object:
     def _retain(self, operations: Container[int]) -> bool:
         """Do the type-specific part of `retain`.
 
-        Returns True if the object may still have content from operations that are not in `touched`.
+        Return True if content may remain. A type can always return False if `touched` alone shows
+        whether content remains, because `retain` checks `touched` itself.
         """
         raise NotImplementedError
 
     def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:  # noqa: ARG002
         """Add callbacks to `undo` that roll back a local edit. Call this before the edit.
 
-        Saving must not cost much more than the edit, so the object is not copied. This method
-        covers attributes that are replaced and arrays that grow. Each type saves the rest.
+        Copying the whole object would be too slow. So this method only remembers what each
+        attribute refers to, and how long each array is. Subclasses save whatever else they change.
         """
         undo.callback(vars(self).update, dict(vars(self)))
         for numbers in vars(self).values():
@@ -148,8 +153,9 @@ class Register(Object):
 
     def assign(self, operation: int, value: Value, over: Collection[int]) -> None:
         """Write a value and drop the writes of the operations in `over`."""
-        # An operation can write, remove the key, and write again. Its first write must then leave
-        # no trace, because other replicas skip that write.
+        # One operation can write twice. `history` then lists everything that either write replaced.
+        # But if the operation removed the key in between, forget the first write. Other replicas
+        # never apply such a write (document_state.py), and all replicas need the same history.
         earlier = self.history[operation][1] if operation in self.writes else set()
         for replaced in over:
             self.writes.pop(replaced, None)
@@ -192,17 +198,17 @@ class Register(Object):
 
     def ordered(self) -> list[tuple[int, Value]]:
         """The remaining writes as (operation, value). The last write comes last."""
-        # A single write may belong to an open transaction, which has no place in the order yet.
+        # Don't sort a single write. If its transaction is still open, it has no sort key yet.
         if len(self.writes) == 1:
             return list(self.writes.items())
         orders = {number: self._orders.order(number) for number in self.writes}
         highest = {author: lamport for lamport, author, _, _ in sorted(orders.values())}
 
         def position(write: tuple[int, Value]) -> tuple[object, ...]:
-            # If a program edits before it has synced, its write gets a low Lamport time, although
-            # it is the author's newest write. We therefore order the writes of one author by that
-            # author's clock. Clocks of different authors are never compared, so an author cannot
-            # win a conflict by lying about the time.
+            # First, sort the authors by their highest Lamport time. Then sort each author's writes
+            # by that author's wall clock (`stamp_of`). Lamport time would be wrong for that: an
+            # author who restarts and edits before syncing gives a new write a low Lamport time.
+            # Wall clocks of different authors are never compared, so a false clock gains nothing.
             number, _ = write
             order = orders[number]
             _, author, dot, _ = order
@@ -286,7 +292,7 @@ class SetObject(Object):
         return self._members.setdefault(canonical(value), _Member(value, {}, {}))
 
     def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
-        """Save the edited value for `undo`, too. Before a removal of the set, save all values."""
+        """Also save the value that the edit affects, or all values if the edit removes the set."""
         super().save(undo, edit, operation)
         if isinstance(edit, Add | Discard):
             _save_entry(undo, self._members, canonical(edit.value))
@@ -357,7 +363,7 @@ class SetObject(Object):
 
 
 class SequenceObject(Object):
-    """A list or a text. Removing its key deletes the elements, but keeps their positions."""
+    """A list or a text. Deleted elements keep their positions, even if the object is removed."""
 
     def __init__(self, kind: Literal["list", "text"], orders: Orders) -> None:
         super().__init__(orders)
@@ -378,7 +384,7 @@ class SequenceObject(Object):
         return self._elements
 
     def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
-        """Before a removal of the sequence, save its elements for `undo`, too."""
+        """Also save the elements for `undo`, if the edit removes the whole sequence."""
         elements = self.elements  # loading is never undone
         super().save(undo, edit, operation)
         if isinstance(edit, Remove) and elements:
@@ -451,9 +457,9 @@ class MapObject(Object):
         return [kinds[kind] for kind in LAYERS if kind in kinds]
 
     def along(self, path: tuple[str, ...]) -> Iterator[tuple[Collection[Object], list[Value]]]:
-        """Walk down a path. For each key, yield the result of `ordered` and the plain values.
+        """Walk down a path, and yield (objects, plain values) for each key on the path.
 
-        There are several values if they are in conflict. The last write comes last.
+        A key has several plain values if writes are in conflict. The last write comes last.
         """
         place: Object | None = self
         values: list[Value] = []
@@ -479,7 +485,7 @@ class MapObject(Object):
                 child.save_path(undo, edit, operation, depth + 1)
 
     def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
-        """Before a removal of the map, save everything in it for `undo`, too."""
+        """Also save all children for `undo`, if the edit removes the whole map."""
         super().save(undo, edit, operation)
         if isinstance(edit, Remove):
             self._used = dict(self._used)
@@ -517,8 +523,9 @@ class MapObject(Object):
                     view[key] = layered(child, view.get(key))
                     if child not in resolved:
                         continue
-                    # A strategy may return another type, such as a list of all values. A counter
-                    # or a map in a higher layer could not build on that.
+                    # Resolving a conflict may change the type, for example from a number to a list
+                    # of numbers. A counter on top could not add to that list. So accept a new type
+                    # only if the register is the top layer.
                     keeps_type = type(resolved[child]) is type(view[key])
                     if keeps_type or child is self.kinds(key)[-1]:
                         view[key] = plain(resolved[child])

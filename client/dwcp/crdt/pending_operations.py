@@ -5,9 +5,9 @@ An operation waits here for one of two things:
 - A *predecessor*: an earlier operation that it builds on.
 - Its *epoch*: the version of the cluster's configuration that says whether its author may write.
 
-Each author gets a limited share of the space, so that one author cannot crowd out the others. That
-is not enough for unknown epochs. We cannot check their authors yet, and an attacker can invent any
-number of authors. All operations that wait for an epoch therefore use one common share.
+Each author gets a limited share of the space, so that one author cannot crowd out the others. But
+all operations that wait for an epoch use one common share. We cannot check their authors yet, so an
+attacker could otherwise get any number of shares by inventing authors.
 
 If a share is full, new operations are dropped. A later synchronization fetches them again.
 
@@ -67,8 +67,8 @@ class PendingOperations:
     def missing(self) -> list[bytes]:
         """The hashes of the predecessors that have not arrived, so that we can request them.
 
-        The list alternates between authors, because a long list is truncated to fit the request.
-        Otherwise one author could fill the whole request with invented hashes.
+        The list takes one hash from each author in turn. Only the start of a long list fits into a
+        request, and one author must not be able to fill the request with invented hashes.
         """
         by_author: dict[bytes, list[bytes]] = {}
         for reason in sorted(name for name in self._waiting if isinstance(name, bytes)):

@@ -8,8 +8,9 @@ assigns the incarnation number when it creates the document. A client must sign 
 
 No member accepts the old signatures, so no edit is applied twice.
 
-The content of the edits stays the same. But each operation refers to its predecessors by hash and
-by *dot* (author, session and timestamp). Both can change here, so the references are updated too.
+The content of the edits stays the same. But signing again can change an operation's hash and its
+*dot*, an id made of author, session and timestamp. Each operation refers to its predecessors by
+hash and dot, so these references are updated too.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ def resign(
     `epoch` is the version of the cluster's configuration to sign for. If it is None, each operation
     keeps its own epoch.
 
-    `session` identifies the current run of the program. Operations from this run get higher
-    timestamps than the author's earlier operations in the document. Otherwise, if our clock is
-    behind, they could be mistaken for old operations and ignored.
+    `session` identifies the current run of the program. An operation from this run gets a higher
+    timestamp than the author's earlier operations, even if our clock is behind. With a lower
+    timestamp, the operation could be mistaken for a duplicate and ignored.
 
-    Operations from earlier runs keep their timestamps, so that duplicates can be recognized. They
-    were loaded from a file, and a client with a copy of that file may already have sent them.
+    An operation from an earlier run keeps its timestamp, because it may really be a duplicate. Such
+    an operation was loaded from a file, and a client with a copy of that file may have sent it too.
     """
     renamed: dict[bytes, tuple[bytes, bytes]] = {}  # the new hash and dot, by the old hash
     applied = []
@@ -55,7 +56,8 @@ def resign(
             if name in renamed:
                 names[at], dots[at] = renamed[name]
             elif name not in graph and not graph.coverage.covers(dots[at]):
-                # The backup lacked this predecessor. Clear the reference, so nobody waits for it.
+                # This predecessor was lost when the cluster was restored from a backup. Clear the
+                # reference, or the operation would wait for its predecessor forever.
                 names[at] = ZERO_HASH
                 dots[at] = NO_DOT
         known = (graph.links(graph.numbers[name]) for name in names if name in graph)

@@ -37,7 +37,7 @@ class Violation:
 def check_resolver(resolver: Resolver, samples: Sequence[Value]) -> list[Violation]:
     """Test a resolver. Returns one example for each law that it breaks, or an empty list.
 
-    - total: it returns JSON for all values.
+    - total: it always returns a JSON value, and never raises an exception.
     - idempotent: if all values are equal, it returns that value.
     - commutative: the order of the values does not matter.
     - associative: resolving the values in groups gives the same result.

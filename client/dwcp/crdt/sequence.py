@@ -4,29 +4,32 @@ This module implements the Fugue algorithm (Weidner and Kleppmann 2023, "The Art
 replicas get the same order, and words that two people type concurrently are not interleaved.
 
 The elements form a tree: each is a left or right child of another element. An in-order traversal
-gives the sequence (section 3). Suppose that a new element is inserted after the element L. If L has
-no right child, the new element becomes its right child. Otherwise it becomes the left child of the
-next element after L, even if that element is deleted. Siblings are sorted by *rank*. The rank comes
-from the *operation* (signed edit) that inserted the element, and is the same on all replicas.
+gives the sequence (section 3). Suppose that X is inserted between the neighbours L and R. If L has
+no right child, X becomes a right child of L. Otherwise X becomes a left child of R. (R may be a
+deleted element.) Concurrent edits can give a parent several children on the same side. These
+*siblings* are sorted by *rank*. The rank comes from the *operation* (signed edit) that inserted the
+element, and is the same on all replicas.
 
 Each replica assigns numbers to the elements in their order of arrival. Usually element e+1 is the
 right child of e, so only the exceptions are stored (`_parents`). A *span* is a run of neighbours
 with consecutive numbers. Continuous typing extends one span, even if each letter is a separate
 operation. A deleted element keeps its number and loses its content.
 
-A hostile author could make the tree very deep, so we never walk the tree. But a new child goes next
-to a sibling's subtree, and we must find where that subtree ends. For this purpose, each element has
-a depth called `rights`: the number of right turns on the path from the root. Start at an element E,
-and read forward. The first element whose `rights` is not greater than E's is outside E's subtree.
-In the same way, `lefts` is the number of left turns, and is used to find where a subtree starts.
-The class `Spans` does both searches in logarithmic time.
+To insert an element after a sibling, we must find the end of the sibling's subtree. We never walk
+the tree, because a hostile author could make it very deep. Instead, each element has a depth called
+`rights`: the number of right turns on the path from the root. Suppose that the sibling has
+`rights == 3`. Its subtree then continues as long as the following elements have `rights > 3`. In
+the same way, `lefts` counts the left turns, and is used to find the start of a subtree. The class
+`Spans` does both searches in logarithmic time.
 
-An *image* is a snapshot of the sequence. To save space, it should leave out deleted elements, but
-these may be the parents of visible elements. The image therefore rearranges the *old* elements,
-which were already in the previous image. Each becomes the right child of the one before it, and is
-sorted last among its siblings. We call such elements *flat*. Their order no longer depends on
-deleted elements. The other elements are *recent*. They keep their parents, so that they merge with
-concurrent edits exactly as before.
+An *image* is a snapshot of the sequence. To save space, it should leave out deleted elements. But a
+deleted element may be the parent of a visible element. So the image rearranges the tree:
+
+- *Old* elements were already in the previous image. They are linked into one chain, in reading
+  order: each element becomes the last right child of the element before it. We call the elements of
+  this chain *flat*. They no longer need their deleted parents.
+- *Recent* elements were inserted after the previous image. They normally keep their parents, so
+  that they merge with concurrent edits exactly as before.
 """
 
 from __future__ import annotations
@@ -60,8 +63,9 @@ class SequenceImage(Struct, frozen=True, array_like=True):
 
     - `content` is the visible text or list. Reading needs no other field.
     - `starts`, `lengths` and `flags` describe the spans, in reading order.
-    - `first` has the first element of each insertion, and `owner` has the operation that made it.
-    - `children`, `distances` and `rights` describe `_parents`. A distance is child minus parent.
+    - `first` and `owner` describe each insertion: its first element, and its operation.
+    - `children`, `distances` and `rights` encode `_parents`. The parent is `child - distance`.
+      Here, `rights` is not a depth: it holds 1 for a right child, and 0 for a left child.
     """
 
     content: str | tuple[Any, ...]
@@ -285,7 +289,10 @@ class ElementSequence:
             content = content[span.length :]
 
     def uninsert(self, first: int) -> None:
-        """Remove the newest insertion. It must have no siblings, which `place` guarantees."""
+        """Remove the newest insertion, which starts at the element `first`.
+
+        That element must have no siblings. This holds if the method `place` chose its parent.
+        """
         element = first
         end = len(self._span_of)
         while element < end:
@@ -303,7 +310,7 @@ class ElementSequence:
     # images
 
     def image(self, floor: int = 0) -> SequenceImage:
-        """Export the sequence. Operations below `floor` came from the last image, and are old."""
+        """Export the sequence. An element is old if its operation's number is below `floor`."""
         # Insertion i has the elements from bounds[i] up to bounds[i + 1].
         bounds = [*self._first, len(self._span_of)]
         old_end = bounds[bisect_left(self._owner, floor)]
@@ -353,9 +360,10 @@ class ElementSequence:
         )
 
     def _siblings_of_old(self, old_end: int) -> set[int]:
-        """Find the recent elements that have an old sibling that is not flat yet.
+        """Find the recent elements that must become flat too.
 
-        Flattening that sibling changes its rank. To keep the order, these elements become flat too.
+        When an old element becomes flat, it is sorted last among its siblings. It could thus swap
+        places with a recent sibling. To keep the order, we flatten its recent siblings as well.
         """
         places = {
             place
@@ -377,8 +385,8 @@ class ElementSequence:
         """Choose the insertions that the next image keeps, and compute how to renumber them.
 
         An insertion is kept if it is recent, if it contains the parent of a recent element, or if
-        part of it was visible in the last image. For each kept insertion, the result says how many
-        elements with lower numbers are dropped.
+        part of it was visible in the last image. The result maps each kept insertion to its shift.
+        A shift of 5 means that 5 earlier elements are dropped, so element 12 becomes element 7.
         """
         parents = [
             parent
@@ -496,11 +504,14 @@ class ElementSequence:
         return is_flat, self._ranker(self._owner[bisect_right(self._first, element) - 1])
 
     def _adopt(self, child: int, parent: int, *, right: bool) -> int | None:
-        """Add a child to the tree. Returns the adjacent sibling nearer to the parent, or None.
+        """Add a child to the tree, and return the sibling next to it on the parent's side.
 
-        Siblings from the same operation arrive in order and form one block. From such a block, this
-        method only ever returns the sibling that is farthest from the parent. `_siblings` therefore
-        stores just that sibling for each operation.
+        For a right child, that is the previous sibling. For a left child, it is the next sibling.
+        The result is None if there is no such sibling.
+
+        Siblings from the same operation form a block, and a new child never lands inside a block.
+        So `_siblings` stores only the sibling that we may have to return: the last one in a block
+        of right children, and the first one in a block of left children.
         """
         place = self._parents[child] = (parent, right)
         siblings = self._siblings.get(place)

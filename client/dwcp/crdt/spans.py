@@ -6,9 +6,10 @@ kept, because edits may still refer to them. The spans are stored in the leaves 
 which each node knows the number of visible elements below it.
 
 The order of the elements is defined by a different tree, the *Fugue tree* (see the module
-`sequence`). Each span has two depths in the Fugue tree, `lefts` and `rights`. Each B+ tree node
-stores the smallest depths of the spans below it. This lets `sequence` find both ends of a Fugue
-subtree in logarithmic time, even if the subtree is very deep.
+`sequence`). A span's depth in the Fugue tree is measured in two ways: `lefts` counts the left turns
+on the path from the root, and `rights` counts the right turns. Each B+ tree node stores the minimum
+`lefts` and `rights` of the spans below it. With these minimums, `sequence` can find both ends of a
+Fugue subtree in logarithmic time, even if the subtree is very deep.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Span:
 
 
 class Leaf:
-    """A leaf of the tree: some spans, and links to the neighbouring leaves."""
+    """A leaf of the B+ tree: some spans, and links to the neighbouring leaves."""
 
     __slots__ = ("after", "before", "lefts", "parent", "rights", "spans", "visible")
 
@@ -75,7 +76,7 @@ class Leaf:
 
 
 class Branch:
-    """An inner node of the tree."""
+    """An inner node of the B+ tree."""
 
     __slots__ = ("children", "lefts", "parent", "rights", "visible")
 
@@ -156,14 +157,15 @@ class Spans:
         return None if leaf.before is None else leaf.before.spans[-1]
 
     def last_deeper(self, span: Span, rights: int) -> Span:
-        """Go forward from `span` while the spans are deeper than `rights`. Returns the last one.
+        """Go forward from `span` as long as the next span is deeper, and return the span reached.
 
-        If the very next span is not deeper, the result is `span` itself.
+        A span `s` is *deeper* if `s.rights > rights`. The result can be `span` itself.
         """
         node: Any = span
         parent: Any = span.leaf
         boundary: Any = None
-        # Climb until a later node contains a span that is not deeper. Then descend to that span.
+        # Find `boundary`, the first later span that is not deeper. Climb the B+ tree until a later
+        # sibling contains such a span, and then descend into that sibling.
         while boundary is None and parent is not None:
             around = _below(parent)
             boundary = _first_within(around[around.index(node) + 1 :], rights)
@@ -178,7 +180,7 @@ class Spans:
         return self.preceding(boundary) or span
 
     def before_deeper(self, span: Span, lefts: int) -> Span | None:
-        """Return the nearest earlier span that is not deeper than `lefts`, or None."""
+        """Return the nearest span `s` before `span` with `s.lefts <= lefts`, or None."""
         node: Any = span
         parent: Any = span.leaf
         boundary: Any = None

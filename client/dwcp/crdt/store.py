@@ -65,10 +65,11 @@ class DocumentStore:
         return self._documents.get(name) or Document(name, self.rules)
 
     def keep(self, document: Document) -> bool:
-        """Store a document from `find` if it has content. Returns False if it may not be stored.
+        """Store a document that `find` has returned. Returns True if it is in the store afterwards.
 
-        An operation may be waiting for a newer cluster configuration (epoch) than we have. Such an
-        operation doesn't count as content, because we cannot check its author's rights yet.
+        A new document is stored only if there is room, and if it has an operation from an
+        authorized author. An operation doesn't count if it refers to an *epoch* (a version of the
+        cluster's configuration) that we don't have yet. We need the epoch to check the author.
         """
         if document.name in self._documents:
             return True

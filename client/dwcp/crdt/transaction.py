@@ -1,9 +1,11 @@
 """Collects the edits of a `with doc.edit()` block into one *operation*, which the author signs.
 
 Each edit is applied to the local document immediately. The user addresses the elements of a text or
-list by position, but concurrent edits can shift positions. The new operation therefore identifies
-each element by the operation that created the element. These operations are stored in a list.
-A *reference* is an index into this list, starting at 1. Reference 0 is the new operation itself.
+list by position, but concurrent edits can shift positions. So the new operation does not rely on
+positions. It identifies an element as, for example, "the third element that operation X inserted".
+
+The new operation carries a list of the earlier operations that it mentions, such as X. A
+*reference* is an index into this list, starting at 1. Reference 0 is the new operation itself.
 
 Consecutive keystrokes are combined into one insertion, and adjacent deletions into one range.
 
@@ -152,9 +154,9 @@ class Transaction:
 
         Args:
             path: The value's path.
-            value: Any JSON value. Concurrent writes to one path form a conflict. Later edits
-                can increment an integer, change the fields of a dict, and insert into an empty
-                string or list.
+            value: Any JSON value. Concurrent writes to one path form a conflict. Some values can
+                be edited afterwards: an integer with `increment`, a dict by changing its fields,
+                and an empty string or empty list with `insert`.
             kind: How to show concurrent writes. `"lww"` (last write wins) shows the last value.
                 `"mv"` (multi-value) shows a list of all values.
 
@@ -326,8 +328,8 @@ class Transaction:
         self._apply(self._removal(keys))
         *_, (_, values) = self._state.root.along(keys)
         if values:
-            # The key is a field of a dict that was written with `set`. To hide the field, we put an
-            # empty "lww" object on top of it.
+            # The key is a field of a dict that `set` stored as one value, so the removal missed it.
+            # Create an empty "lww" object at the same path. Such an object hides the field.
             self._apply(Make(keys[:-1], "map"), Make(keys, "lww"))
         elif parent and was_present and not parent.present:  # keep the map, which is now empty
             self._apply(Make(keys[:-1], "map"))
@@ -451,8 +453,8 @@ class Transaction:
     ) -> tuple[Collection[Object], list[Value]]:
         """Return the objects at a path, and the plain JSON values that were set there.
 
-        Raises BadEdit if the path has content that does not fit an edit of this `kind`. None stands
-        for an edit that replaces the content, and therefore fits any type.
+        Raises BadEdit if the content at the path has the wrong type for `kind`. With `kind=None`,
+        any type is allowed. That is for edits that replace or remove the content.
         """
         assert self._open, "the transaction has ended: begin another"
         for depth, (objects, values) in enumerate(self._state.root.along(keys), 1):
@@ -473,9 +475,9 @@ class Transaction:
     def _removal(self, keys: tuple[str, ...]) -> Remove:
         """Prepare a removal, which must drop only the changes that its author has seen.
 
-        A replica that has compacted its history cannot work out what the author had seen. The
-        removal therefore says so explicitly. For each session (one run of an author's program), it
-        refers to the newest operation that changed the key.
+        The operation must list what the author has seen, because a replica cannot work that out
+        after compacting its history. We group the operations that changed the key by *session* (one
+        run of an author's program), and add a reference to the newest operation of each session.
         """
         objects, _ = self._at(keys)
         numbers = {number for layer in objects for number in layer.contributors()} - {self._number}
@@ -522,7 +524,7 @@ class Transaction:
         )
 
     def _apply(self, *edits: Edit) -> None:
-        """Apply all of the edits or none. They are local, so no known operation is concurrent."""
+        """Apply all of the edits to the local document, or none of them."""
         # Decode the edits as other replicas will, so that we refuse what they would refuse.
         try:
             _decode_edits(msgspec.msgpack.encode(edits))

@@ -33,9 +33,9 @@ CHARACTERS_PER_STEP: Final = 256
 VALUE_CHARACTERS: Final = 128
 """Each item in a list or a map costs as much as this many characters."""
 INPUT_FACTOR: Final = 4
-"""The input costs more than a result, because it has to be converted."""
+"""The input's size is multiplied by this factor, because the input must be converted to CEL."""
 MESSAGE_FACTOR: Final = 8
-"""An error message costs more than a result, because it can quote all values."""
+"""An error message's size is multiplied by this factor, because it can quote all input values."""
 DEPTH_MAX: Final = 200
 """The maximum depth of the syntax tree. A pair of brackets adds about ten levels."""
 PATTERN_BYTES_MAX: Final = 1 << 20
@@ -61,8 +61,8 @@ class Expression:
             self._tree = self._environment.compile(text)
         except CELParseError as error:
             raise BadValue(str(error)) from None
-        # Use a fixed depth limit. Without it, a deep expression could overflow the stack for some
-        # callers and work for others.
+        # Use a fixed depth limit. With only Python's recursion limit, the same expression could
+        # work or fail, depending on how deep the caller's stack already is.
         level: list[Any] = [self._tree]
         for _ in range(DEPTH_MAX):
             level = [child for node in level for child in getattr(node, "children", ())]
@@ -112,7 +112,10 @@ class _Steps:
             raise _StepsExceeded
 
     def take_for(self, value: Any, factor: int = 1) -> None:
-        """Charge for a value's size. A node that just returns its child's result pays nothing."""
+        """Charge for a value's size, unless we have just charged for the same object.
+
+        Many nodes only pass on their child's result. That result is thus charged only once.
+        """
         if value is self._last:
             return
         self._last = value
@@ -192,7 +195,7 @@ def is_metered() -> bool:
 
 
 def _of_numbers(function: Callable[[Any, Any], Any], left: Any, right: Any) -> Any:
-    """CEL has `*` and `%` only for numbers. Python would repeat or format a string."""
+    """Apply `*` or `%` to numbers only, as CEL requires. Python would also accept strings."""
     if isinstance(left, str | bytes | list) or isinstance(right, str | bytes | list):
         raise TypeError("no such overload")
     return function(left, right)

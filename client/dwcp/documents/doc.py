@@ -54,7 +54,7 @@ class Doc:
         self._documents = owner
         self._outbox = owner.outbox(name)
         self._doubtful = self._outbox.reported
-        """How many possibly lost edits `safe` has already reported."""
+        """The number of edits that `safe()` has already reported as possibly lost."""
 
     @property
     def _owner(self) -> Synchronizer:
@@ -109,8 +109,8 @@ class Doc:
             kind: Its type, such as `"lww"`, `"text"`, `"list"`, `"or-set"` or `"pn-counter"`.
 
         Returns:
-            The object as JSON, or None if the path has no object of this type. If a value was
-            written with `set`, the result includes later increments and changes to its fields.
+            The object as JSON, or None if the path has no object of this type. A value written
+            with `Transaction.set` is returned with any later increments or field changes applied.
 
         Raises:
             DocumentDeleted: If the document was deleted.
@@ -174,10 +174,10 @@ class Doc:
         background. If the client has a `documents_dir`, the edit is saved there first. If the block
         raises an exception, the document stays unchanged.
 
-        Call `synced` before the first edit. An edit replaces only the values that the local copy
-        has received, and conflicts with any others. In such a conflict, your new value beats values
-        from earlier runs of this client, but may lose to an older value from another client.
-        A `SyncClient` without `documents_dir` calls `synced` automatically.
+        Call `synced` before the first edit. (A `SyncClient` without `documents_dir` does this for
+        you.) Otherwise you may write to a path whose current value has not arrived yet. Your value
+        then conflicts with the old value instead of replacing it. If this client wrote the old
+        value in an earlier run, your new value wins. If another client wrote it, yours may lose.
 
         Returns:
             A context manager that gives a `Transaction`.
@@ -292,8 +292,8 @@ class Doc:
         Later edits arrive in the background.
 
         There are two exceptions. A safe edit may still be missing if one of its confirmations came
-        from a lying member. It may also be missing if the client's `via` option lists too few
-        members for a quorum. Such an edit arrives later.
+        from a lying member. It may also be missing if the `via` option restricts the client to
+        fewer members than a quorum. In both cases, the edit arrives later.
 
         Args:
             timeout_ms: How long to wait, in milliseconds.
@@ -325,8 +325,9 @@ class Doc:
             NotEnoughReplies: If that does not happen in time. The client keeps sending the edits,
                 so don't repeat them. Call `safe` again.
             Indeterminate: If some edits were delayed for so long that they may be lost. This can
-                happen after 1,024 later program runs have edited the document with the same signing
-                key. Check the document's content before you repeat the edits.
+                happen if programs with the same signing key were started 1,024 times during the
+                delay, and edited this document each time. Check the document's content before you
+                repeat the edits.
             DocumentDeleted: If the document was deleted.
 
         Example:
@@ -372,8 +373,8 @@ class Doc:
                 await self._owner.edits.until_none()
                 event.clear()
                 heads = tuple(self.heads)
-                # Compacting the history can change the content without changing the heads: an
-                # insertion that arrived very late may move to another position.
+                # A compaction of the history also counts as a new version. It keeps the heads, but
+                # can change the content by moving an insertion that arrived very late.
                 version = (heads, self.document.compactions)
                 if version != seen:
                     seen = version

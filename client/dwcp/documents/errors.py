@@ -27,6 +27,6 @@ class DocumentFileBusy(DocumentFileError, NotExecuted):  # noqa: N818 - a tempor
 
 
 def log_failure(document: str, operation: bytes, error: Exception) -> None:
-    """Log an edit that failed to merge because of a bug. Pass this as `Rules.on_failure`."""
+    """Log an edit that failed to merge because of a bug."""
     extra = {"document": document, "operation": operation.hex()}
     _log.error("document-operation-failed", exc_info=error, extra=extra)

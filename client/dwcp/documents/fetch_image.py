@@ -1,14 +1,15 @@
 """Downloads the snapshot of a document from the cluster's members.
 
-The snapshot is called an *image*. A replica needs it when the cluster has deleted the document's
-old edits. The members have agreed on the image's digest, so we can verify a copy from any source.
+The snapshot is called an *image*. A client or a member needs the image if it lacks old edits that
+the cluster has already deleted. The members have agreed on the image's digest, so we can verify a
+copy from any source.
 
 We ask all sources for the first part in parallel, so that an unresponsive source causes no delay.
 The fastest source gets the *turn*: it sends the remaining parts while the other downloads wait.
 
 A lying source could answer first, and then send a huge false image slowly. The other downloads
-therefore wait only for a limited time, and then continue in parallel. Each download uses the speed
-of its first part to estimate its total duration, and waits about that long.
+therefore wait only for a limited time, and then continue in parallel. Each download waits about as
+long as it would need to fetch the whole image, judging by the speed of its first part.
 """
 
 from __future__ import annotations

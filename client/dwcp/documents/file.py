@@ -12,9 +12,9 @@ two processes would replace each other's rows. The tables are:
   operations. The *incarnation* is a number that changes if the document is deleted and recreated.
 - `ages`: the arrival times of operations. A member uses them to decide when to compact.
 - `waiting`: a client's *outbox*. It lists the operations that the cluster has not confirmed yet.
-- `clusters`: the cluster that the documents belong to. The row with the empty name identifies the
-  current cluster. Any other row names a document from an earlier cluster. Such rows appear after a
-  restore from a backup, because the restored cluster has a new identity.
+- `clusters`: which cluster the documents came from. One row has an empty name, and identifies the
+  current cluster. Each document from an earlier cluster has a row of its own. Such documents exist
+  after a cluster is restored from a backup, because the restored cluster has a new identity.
 """
 
 from __future__ import annotations
@@ -110,8 +110,9 @@ class DocumentFile:
     def enter(self, genesis: bytes, names: Iterable[str]) -> set[str]:
         """Record that the file now belongs to the cluster `genesis`. Raises DocumentFileError.
 
-        `names` must list all documents in the file. Returns the documents that came from another
-        cluster. Such a document stays marked until `replace` is called for it.
+        `genesis` is the hash that identifies the cluster. `names` must list all documents in the
+        file. Returns the names of the documents that came from another cluster. A document counts
+        as another cluster's until `replace` is called for that document.
         """
         with self._transaction() as db:
             last = db.execute("SELECT genesis FROM clusters WHERE name = ''").fetchone()
@@ -129,7 +130,8 @@ class DocumentFile:
         _, image, incarnation, _ = head
         damaged = 0
         if head != _head(name, image, incarnation):
-            # The incarnation can stay. If it is wrong, no operation's signature will verify.
+            # The CRC does not match, so drop the image. Keeping the incarnation is safe: if that
+            # number is damaged, the operations will fail their signature checks below.
             image = None
             damaged = 1
         operations, lost = self._operations(name)
@@ -137,7 +139,7 @@ class DocumentFile:
         dump = Dump(name, image, () if damaged else operations, (), incarnation)
         document = Document.restore(msgspec.msgpack.encode(dump), rules)
         if damaged:
-            # `restore` trusts its operations. After damage, each one must be validated again.
+            # `restore` does not validate operations. After damage we use `receive`, which does.
             for operation in operations:
                 document.receive(operation)
         if not damaged or len(document.graph) or len(document.held):
@@ -170,8 +172,8 @@ class DocumentFile:
         Raises DocumentFileError. After DocumentFileFull, nothing was written.
         """
         with self._transaction() as db:
-            # Read `operations` only now, under the lock. While we waited, another thread may have
-            # replaced a document, and removed that document's operations from the list.
+            # Copy `operations` only now, under the lock. While we waited for the lock, another
+            # thread may have removed the operations of a replaced document from the caller's list.
             _insert(db, list(operations))
             heads = (_head(name, None, number) for name, number in (incarnations or {}).items())
             db.executemany("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?)", heads)
@@ -200,8 +202,8 @@ class DocumentFile:
                 row = _head(dump.name, dump.image, dump.incarnation)
                 db.execute("INSERT INTO documents VALUES (?, ?, ?, ?)", row)
             _insert(db, ((dump.name, operation) for operation in dump.operations))
-        # The file shrinks only at a checkpoint. If the disk has no room for one now, a later
-        # checkpoint will do it.
+        # Run a WAL checkpoint to shrink the file. Errors such as a full disk can be ignored,
+        # because a later checkpoint will shrink the file too.
         with self._write_lock, suppress(sqlite3.Error):
             self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
@@ -265,8 +267,8 @@ def _as_file_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except (sqlite3.Error, msgspec.DecodeError, OSError) as error:
-        # If a disk quota or a file size limit is reached, SQLite reports a generic write error. We
-        # treat that as a full disk. A failed write is safe to retry, whereas a failed fsync is not.
+        # `_NO_SPACE` includes SQLite's generic write error, because a disk quota or a file size
+        # limit causes that error. It excludes a failed fsync, which is not safe to retry.
         if getattr(error, "sqlite_errorcode", 0) in _NO_SPACE:
             raise DocumentFileFull(f"no disk space for documents in {path}") from error
         raise DocumentFileError(f"the documents in {path} cannot be used: {error}") from error
@@ -281,8 +283,8 @@ def _locked(path: Path) -> int:
         raise DocumentFileError(f"cannot open {path}: {error}") from error
     try:
         system.lock(fd)
-        # Refuse a file that was open when this process was forked. SQLite would reuse the parent's
-        # outdated index.
+        # A forked child must not use a database that its parent had open at the fork. In the
+        # child, SQLite would reuse an outdated index that it has inherited from the parent.
         was_open_at_fork = path in system.private_files and system.private_files[path]() < 0
         if was_open_at_fork:
             raise BlockingIOError  # noqa: TRY301

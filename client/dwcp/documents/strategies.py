@@ -76,9 +76,9 @@ def _priority(rule: StrategyRule, record: EpochRecord, problems: list[str]) -> S
     priorities: dict[str, int] = {}
     for ranked in rule.priorities:
         names = [ranked.client]
-        # A cluster can later be shared between several organizations (sites). Its existing clients
-        # are then renamed from NAME to NAME.SITE, where SITE is the founding site. The rules still
-        # use the old names, so accept both forms.
+        # Accept both NAME and NAME.FOUNDER. When an organization (the founder) starts to share its
+        # cluster with others, its clients are renamed: "alice" becomes "alice.acme", for example.
+        # Existing rules still say "alice".
         if founder:
             names.append(f"{ranked.client}.{founder}")
         priorities |= dict.fromkeys(names, ranked.priority)

@@ -2,7 +2,7 @@
 
 Instead of counting tokens, the limit stores the time at which an owner's usage will be paid off.
 For example, take `per_s=10` and `burst=20`. A cost of 50 is paid off after 5 s. The burst covers
-20 units, or 2 s. So the owner is *in debt* for 3 s, and must wait that long.
+20 of the 50 units. The other 30 units are *debt*, so the owner must wait for 3 s.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ class Allowance(Generic[K]):
     With `is_shared`, all recently active owners share `per_s` and `burst` equally.
     No owner has to wait longer than `wait_ms_max`: any further debt is forgiven.
 
-    To save memory, an owner is forgotten `idle_ms` after its usage was paid off. `idle_ms` is
-    raised to at least the time that it takes to pay off one burst.
+    To save memory, an owner is forgotten `idle_ms` after its usage was paid off. If `idle_ms` is
+    shorter than `burst / per_s` seconds, the longer time is used.
     """
 
     def __init__(

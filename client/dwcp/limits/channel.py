@@ -24,7 +24,7 @@ PART_BYTES: Final = 32 * 1024
 QUEUE_FRAMES_MAX: Final = 4096
 QUEUE_BYTES_MAX: Final = 2 * MAX_FRAME_BYTES
 QUEUE_MS_MAX: Final = 15_000
-"""A frame is dropped after waiting this long. Members would refuse such an old proposal anyway."""
+"""A frame is dropped after waiting this long. Members would refuse an older log entry anyway."""
 SHORT_QUEUE_BYTES: Final = 4 * PART_BYTES
 """Frames do not expire while the connection is up and the queue has at most this size.
 
@@ -52,16 +52,17 @@ class Channel:
 
     Invariants:
 
-    - Large frames and frames with `is_ordered` (a leader's proposals) keep their order. Other
-      frames skip the queue, but never overtake a frame that has been written completely.
-    - A duplicate of a frame is ignored while the original is queued or unconfirmed. After a
-      reconnect, unconfirmed frames can be queued again.
+    - Large frames and frames with `is_ordered` (a leader's proposals) go through the queue, and
+      keep their order. Other frames skip the queue. They can overtake only frames that have not
+      been written completely.
+    - A duplicate of a frame is ignored while the original is queued or unconfirmed. A reconnect
+      forgets the unconfirmed frames, so the caller can send them again.
     - If a peer sends late or false receipts, only the window for that peer is affected.
     """
 
     _queue_ms_max: float = QUEUE_MS_MAX
     _head_bytes: int | None = None
-    """How many leading bytes are compared to detect a duplicate frame. None means all bytes."""
+    """The length of a frame's *head*: the leading bytes that identify it. None means all bytes."""
     _parts_per_window = inf
 
     def __init__(self, spare: Callable[[], bytes | None], on_drop: Callable[[int], None]) -> None:
@@ -74,8 +75,8 @@ class Channel:
     def connect(self, write: Callable[[bytes], object] | None) -> None:
         """Switch to a new connection, or to None. Data sent on the old connection may be lost."""
         self._write = write
-        # If a proposal was lost, the peer cannot use the later proposals and will fetch them again.
-        # So a long queue is not worth sending.
+        # A long queue is not worth sending. If the old connection lost a proposal, the peer's log
+        # has a gap. The peer then cannot use the queued proposals, and will fetch them itself.
         while self._queue_bytes > RECONNECT_BYTES_MAX:
             self._pop()
             self._on_drop(1)
@@ -85,7 +86,7 @@ class Channel:
         self._parts: deque[tuple[float, int, bytes]] = deque()
         """A tuple (send time, `_sent_bytes` at that time, head) for each unconfirmed part.
 
-        For the last part of a frame, the head identifies that frame. For other parts it is empty.
+        Only the last part of a frame has the frame's head. Earlier parts have b"" instead.
         """
         self._sent_bytes = 0
         self._marked_bytes = 0
@@ -128,8 +129,9 @@ class Channel:
         took_ms = now_ms - sent_ms
         window = self._window_bytes
         self._round_trip_ms = min(self._round_trip_ms, took_ms)
-        # Each connection may buffer one extra part. As in TCP Vegas, this makes the connections
-        # on a shared link converge to the same rate.
+        # Shrink the window if it exceeds its target (see BUFFERED_MS). The link's rate is estimated
+        # as `window / took_ms`. The fixed PART_BYTES in the target helps slow connections most, so
+        # connections that share a link converge to the same rate, as in TCP Vegas.
         if (window - PART_BYTES) * took_ms > window * (self._round_trip_ms + BUFFERED_MS):
             self._window_bytes = max(2 * PART_BYTES, window - self._part_bytes // 2)
         elif 2 * (self._sent_bytes - self._confirmed_bytes + PART_BYTES) >= window:
@@ -196,8 +198,8 @@ class ClientChannel(Channel):
     """A channel for the answers to a client."""
 
     _queue_ms_max = inf  # only the client knows its deadlines
-    # The first bytes of an answer identify the request. Compare only those, because a repeated
-    # answer can carry a newer proof.
+    # Two answers to the same request count as duplicates, even if their later bytes differ. So
+    # compare only the first bytes, which identify the request.
     _head_bytes = 96
     # Use larger parts on a fast link. Otherwise large reads would spend their time on receipts.
     _parts_per_window = 8
@@ -233,7 +235,8 @@ class Assembler:
         if mark == LAST_OF_QUEUE:
             self.busy_until_ms = -inf
         else:
-            # Each part extends the deadline. So a sender that was fast may pause for a while.
+            # Each part extends the deadline by a fixed time. If parts arrive quickly, the unused
+            # time adds up, to at most PAUSE_MS_MAX.
             earned_ms = max(self.busy_until_ms, now_ms) + transfer_ms(PART_BYTES)
             self.busy_until_ms = min(earned_ms, now_ms + PAUSE_MS_MAX)
         if mark == PART:

@@ -60,8 +60,9 @@ class FairQueue(Generic[K, V]):
                 self._level = used
                 return owner, self.lines[owner][0]
             else:
-                # Forget an idle owner only when its turn comes. Otherwise it could reset its usage
-                # by queueing one item at a time.
+                # This owner's turn has come, but its line is empty, so forget its usage. If we did
+                # that as soon as a line became empty, an owner could reset its usage after every
+                # item, by queueing only one item at a time.
                 heappop(self._heap)
                 del self._used[owner]
 

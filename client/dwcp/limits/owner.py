@@ -12,8 +12,8 @@ class Owner(NamedTuple):
     client have the same owner. If several organizations (*sites*) share a cluster, all clients of
     a site have the same owner too.
 
-    A gateway is one client, and divides its share among its users. An unauthenticated caller is
-    identified by its address.
+    A gateway (a proxy for etcd's API) counts as one client, and divides its share among its users.
+    An unauthenticated caller is identified by its address.
     """
 
     kind: Literal["site", "client", "user", "member", "address"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 SLOWEST_LINK_BYTES_PER_S = 25_000
-"""The lowest supported rate of a connection: a link of 1 Mbit/s that five connections share."""
+"""The lowest supported rate of a connection. It equals 1 Mbit/s, shared by five connections."""
 TLS_RECORD_BYTES = 16 * 1024
 """The largest TLS record. A receiver can decrypt nothing until a whole record has arrived."""
 

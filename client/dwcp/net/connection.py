@@ -117,7 +117,7 @@ class Connection(Generic[MessageT]):
         return self._socket is not None and (is_between_parts or self._socket.held_bytes > 0)
 
     def send(self, frame: bytes) -> None:
-        """Send a frame, if connected. Dropped frames are counted, and the session resends them."""
+        """Send a frame, if connected. The frame can be dropped, so the caller must retry."""
         if self._socket is not None and not self._socket.send(frame):
             self.faults["queue-full"] += 1
 
@@ -192,8 +192,8 @@ class Connection(Generic[MessageT]):
             hello = _decode_hello(frame)
         except msgspec.DecodeError:
             raise FrameError("bad-hello") from None
-        # Our answer is a valid login at the member whose key is in the greeting. Without this
-        # check, a malicious member could relay another member's greeting, and log in there as us.
+        # Sign only a greeting that has this member's key. Otherwise a malicious member A could send
+        # us the greeting of member B, and then use our signature to log in to B as us.
         if hello.identity != self._identity:
             self._on_refusal()  # the member may have changed its key
             raise FrameError("another-member")
@@ -204,8 +204,8 @@ class Connection(Generic[MessageT]):
 
     def _confirm(self) -> None:
         self._receipts += 1
-        # A malicious member could send millions of tiny parts and never read our receipts, which
-        # would pile up in memory.
+        # Limit the receipts in proportion to the bytes received. Otherwise a malicious member could
+        # send millions of tiny parts and stop reading. Our unsent receipts would fill the memory.
         if self._socket and self._receipts * PART_BYTES > 2 * self._socket.received_bytes:
             raise FrameError("malformed-frame")
         self.send(b"")

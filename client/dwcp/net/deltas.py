@@ -36,7 +36,7 @@ class RecentAnswers:
         return self._answers.get(key, b"")
 
     def keep(self, key: str, answer: bytes) -> None:
-        """Keep an answer that can serve as a dictionary. The oldest one may be forgotten."""
+        """Cache an answer unless it is too large. If the cache is full, drop the oldest answer."""
         self._answers.pop(key, None)
         if len(answer) <= DICTIONARY_BYTES_MAX:
             self._answers[key] = answer

@@ -11,8 +11,8 @@ Name servers fail, addresses change, and some addresses drop every packet. These
 4. An old address may belong to another server by now. If the TLS handshake fails or the certificate
    is wrong, we send no data, and repeat the race without that address.
 
-Without TLS, step 4 cannot detect a wrong server. Step 2 then uses the previous answer only if that
-answer is recent.
+Without TLS, step 4 cannot detect a wrong server. So a connection without TLS never uses a DNS
+answer that is older than `PLAINTEXT_AGE_S_MAX`.
 
 Callers must set their own timeout. After a failure, `explained` tells them if DNS is the cause.
 """
@@ -39,9 +39,9 @@ HEAD_START_S: Final = 0.25
 ATTEMPT_DELAY_S: Final = 0.25
 """The value that RFC 8305 recommends in section 5."""
 FIRST_LOOKUP_S_MAX: Final = 6.0
-"""The C library waits 5 s for a name server before it asks the next one."""
+"""Long enough to reach a second name server. The C library gives up on the first one after 5 s."""
 PLAINTEXT_AGE_S_MAX: Final = 30.0
-"""The DNS of a Kubernetes cluster may itself serve an answer that is this old."""
+"""This age adds little risk, because Kubernetes' own DNS may cache an answer for just as long."""
 
 ProtocolT = TypeVar("ProtocolT", bound=asyncio.Protocol)
 
@@ -67,7 +67,7 @@ async def connect(
     """Open a connection, like asyncio's `create_connection`. Raises OSError.
 
     `new_protocol` is called at most once. `certificate` is the expected certificate's SHA-256.
-    The event loop may have a method `forwarded(host, port)`, which returns a substitute address.
+    If the event loop has a method `forwarded(host, port)`, we dial the address that it returns.
     """
     assert tls is not None or certificate is None, "only TLS has certificates"
     loop = asyncio.get_running_loop()
@@ -213,8 +213,8 @@ class _Race:
             for attempt in attempts:
                 if attempt.done() and attempt.exception() is None:
                     return cast("_Socket", attempt.result())
-            # Read this flag before the addresses. The DNS thread writes them in the opposite order,
-            # so a true flag guarantees that the addresses are up to date.
+            # Read `finished` before the addresses. The DNS thread stores the addresses before it
+            # sets `finished`. So if `is_answered` is True, the addresses are up to date.
             is_answered = self._lookup.finished.done()
             addresses = self._addresses()
             if is_answered and not addresses:
@@ -234,7 +234,7 @@ class _Race:
                 # the caller should soon retry the old address.
                 await self._wait_for_answer(OVERDUE_S)
             elif self._rejected:
-                # Raise the last error directly. In a variable, it would form a reference cycle.
+                # Don't put the error in a variable: its traceback would form a reference cycle.
                 raise self._rejected.popitem()[1]
             else:
                 await attempts[-1]  # raises its error
@@ -285,7 +285,7 @@ class _Handshake(asyncio.Protocol):
             )
         except BaseException:
             if self._transport is not None:
-                abort_transport(self._transport)  # TLS would wait for the server to close its side
+                abort_transport(self._transport)  # a normal TLS close would wait for the server
             raise
         if self.protocol is None:
             abort_transport(transport)

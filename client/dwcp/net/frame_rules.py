@@ -39,7 +39,8 @@ def ping_allowance() -> Allowance[None]:
 def connecting(expected: type[Exception] = OSError) -> Iterator[None]:
     """Wrap an attempt to connect, and turn any unexpected exception into an OSError.
 
-    A malicious member controls its own address and responses, and can provoke almost any exception.
+    A malicious member can publish a malformed address, or send a malformed response. Either can
+    make the networking libraries raise almost any exception.
     """
     try:
         yield

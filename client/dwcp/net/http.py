@@ -50,7 +50,11 @@ class Connector(aiohttp.BaseConnector):
         self._trust = ssl
         self._source = local_addr
         self.connected: WeakSet[_Handler] = WeakSet()
-        """The set is weak because uvloop skips `connection_lost` if connecting is cancelled."""
+        """The handlers of the open connections.
+
+        `connection_lost` removes a handler, but uvloop skips that call if connecting is cancelled.
+        The set is weak so that such handlers do not leak.
+        """
         # If aiohttp renamed one of these methods, `_Handler` would silently stop protecting us.
         if not all(hasattr(ResponseHandler, hook) for hook in _HOOKS):
             raise RuntimeError(f"aiohttp {aiohttp.__version__} is not supported: install 3.14")
@@ -128,8 +132,9 @@ class _Handler(ResponseHandler):
             part = data[start : start + SLICE_BYTES]
             if not self._is_ended:
                 super().data_received(part)
-                # Stop after a parse error. aiohttp has closed the transport, and would do so again
-                # for the next slice. asyncio cannot abort a TLS transport that was closed twice.
+                # Stop after a parse error, because aiohttp has closed the transport. Parsing the
+                # next slice would close it a second time. After two closes, asyncio can no longer
+                # abort a TLS transport.
                 if isinstance(self.exception(), HttpProcessingError):
                     self._end()
 
@@ -156,8 +161,8 @@ def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.
 
     `options` are those of `aiohttp.ClientSession`. A redirect raises `aiohttp.ClientError`.
     """
-    # Use a trace hook: `allow_redirects` cannot be set for a whole session, and middlewares need
-    # aiohttp 3.12.
+    # Refuse redirects in a trace hook. `allow_redirects` cannot be set for a whole session, and a
+    # middleware would need aiohttp 3.12 or later.
     hooks = aiohttp.TraceConfig()
     hooks.on_request_redirect.append(_refuse_redirect)
     # Do not limit the number of connections. Hanging members could otherwise use them all up.

@@ -46,7 +46,7 @@ ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
 BRIEF_BYTES_MAX: Final = 64 * 1024
 """The size limit for a status, a confirmation or an error.
 
-Every received byte extends the timeout, so a low limit also keeps these requests short.
+The size limit also limits the time, because every received byte extends a request's timeout.
 """
 PROOFS_MAX: Final = 256
 """An honest member keeps at most this many proofs. A liar could send thousands to slow us down."""
@@ -90,7 +90,7 @@ class MemberClient:
 
     `http` comes from `open_session`. If `tls` is None, any certificate is accepted, and you must
     trust only signed answers. The timeout starts at `timeout_s`, and is extended as data is
-    transferred. To save traffic in repeated calls of `poll`, pass the same `recent` each time.
+    transferred. `recent` is an optional cache of earlier answers, with which `poll` saves traffic.
     """
 
     http: aiohttp.ClientSession
@@ -109,8 +109,8 @@ class MemberClient:
         self, genesis: EpochRecord, key: bytes, query: HistoryQuery | None = None
     ) -> StatusView:
         """Fetch the member's status, and verify its signature with the public key `key`."""
-        # Without a nonce, a replayed status could make a stopped member look ready, and a rolling
-        # restart would then take away the quorum.
+        # Without a nonce, a replayed status could make a stopped member look ready. A rolling
+        # restart would then stop a second member, and the cluster could lose its quorum.
         nonce = secrets.token_bytes(32)
         parameters: dict[str, object] = {"nonce": nonce.hex()}
         if query is not None:
@@ -225,8 +225,8 @@ class MemberClient:
                 if size > bytes_max:
                     raise MemberError(f"the answer of {self.name} is longer than {bytes_max} bytes")
                 write(piece)
-                # Each piece extends the timeout, but only up to a cap. Without the cap, a member
-                # could send a gigabyte quickly and then keep us waiting for hours.
+                # Each piece extends the deadline, but at most to `pause_s_max` from now. Otherwise
+                # a member could earn hours of time by sending a gigabyte quickly, and then stall.
                 ends_s = min(ends_s + transfer_ms(len(piece)) / 1000, now_s() + pause_s_max)
         if is_refusal:
             text = body.decode(errors="replace")

@@ -3,8 +3,8 @@
 Members come and go. `ReplyChecker` assigns a number to each member that the client learns of. A
 former member keeps its number and its closed `Connection`, so that the other numbers stay valid.
 
-The client may send a request only to the leader, but it needs replies from the other members too.
-So it sends a *claim* on each connection, which means: "send the replies for my session here".
+The client often sends a request to the leader alone, but needs replies from other members too. So
+it sends a *claim* on each connection, which means: "send the replies for my session here".
 """
 
 from __future__ import annotations

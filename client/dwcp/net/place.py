@@ -25,7 +25,8 @@ ELSEWHERE: Final = (
 
 
 def here() -> Place:
-    """The caller's place. We detect forks by process ID, because some servers skip fork hooks."""
+    """Return the caller's process ID and running event loop."""
+    # The process ID reveals every fork. `os.register_at_fork` does not: some servers bypass it.
     try:
         return os.getpid(), asyncio.get_running_loop()
     except RuntimeError:
@@ -35,7 +36,7 @@ def here() -> Place:
 def check(place: Place) -> None:
     """Raise ClientClosed if the caller is in another process or on another event loop."""
     pid, _ = place
-    # A thread without a loop is allowed, so that it can read local data such as a `Mirror`.
+    # A thread without an event loop is allowed, so that it can read data that is cached locally.
     if here() not in (place, (pid, None)):
         raise errors.ClientClosed(ELSEWHERE)
 

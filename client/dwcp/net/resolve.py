@@ -1,8 +1,10 @@
 """Looks up host names in the background for dial.py, and remembers each name's last addresses.
 
-A DNS lookup cannot be cancelled, and event loops have only a few threads for lookups. A malicious
-member could block them all with a name server that never answers. So each name gets its own thread.
-The answer is remembered even if everybody has stopped waiting, so the next attempt can use it.
+Each name is looked up on its own thread. An event loop has only a few threads for DNS lookups, and
+a lookup cannot be cancelled. A malicious cluster member could block all those threads, by using a
+host name whose name server never answers.
+
+An answer is remembered even if everybody has stopped waiting, so the next attempt can use it.
 """
 
 from __future__ import annotations
@@ -117,8 +119,8 @@ def _ask(host: str, lookup: Lookup) -> None:
         lookup.name.addresses = _addresses_of(host)
     except socket.gaierror as error:
         # Forget the addresses if the name no longer exists, for example because its Pod was
-        # deleted. Dialing them would only waste time. But believe only a quick answer, because
-        # some systems also report "no such name" when the name server has timed out.
+        # deleted. Dialing them would only waste time. But keep the addresses if the lookup was
+        # slow, because some systems report a timeout as "no such name".
         if error.errno in _NO_SUCH_NAME and lookup.age_s < OVERDUE_S:
             lookup.name.addresses = ()
         _finish(host, error.strerror or str(error))

@@ -52,8 +52,8 @@ def file_stamp(path: Path) -> FileStamp:
 class ReloadingAuthority(ssl.SSLContext):
     """A client's TLS context that reloads its CA file before a handshake, if the file has changed.
 
-    An authority stays trusted until the process ends, even if it is removed from the file. So old
-    certificates keep working until they expire. Create the context with `from_file`.
+    A reload only adds authorities. If an authority is removed from the file, this process still
+    accepts the certificates that the authority issued. Create the context with `from_file`.
     """
 
     _file: Path

@@ -27,10 +27,10 @@ from dwcp.wire.constants import MAX_FRAME_BYTES
 
 HEARTBEAT_S: Final = 5.0
 SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The limit for unsent data. Further frames are dropped, and the session resends them.
+"""The limit for unsent data. Further frames are dropped, and the client retries them later.
 
-A connection can actually hold twice this amount. asyncio reports only the size of the TLS layer's
-buffer, and the TCP layer below it can buffer just as much.
+The limit applies to the TLS layer's buffer, because asyncio reports only that size. The TCP layer
+can buffer the same amount again, so a connection can hold twice the limit.
 """
 UNREAD_BYTES_MAX: Final = 256 * 1024
 SLICE_BYTES: Final = 16 * 1024
@@ -48,7 +48,7 @@ class WebSocket(asyncio.Protocol):
         """The reason in the replica's close frame."""
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        """Reset to None on close, because uvloop raises RuntimeError for any later call."""
+        """None after closing, because uvloop raises RuntimeError if a closed transport is used."""
         self._unread = bytearray()
         self._frames: deque[Frame] = deque()
         self._changed = asyncio.Event()
@@ -63,8 +63,8 @@ class WebSocket(asyncio.Protocol):
 
         `trust` is either a TLS context with trusted authorities, or the certificate's SHA-256.
         """
-        # We rely on the undocumented attribute `parser_exc`. Fail clearly if a new version removes
-        # it, because the AttributeError would otherwise be reported as a connection failure.
+        # We use `parser_exc`, an undocumented attribute in `websockets`. Check that it exists.
+        # Otherwise the user would see the AttributeError as a connection failure.
         if not hasattr(Protocol(Side.CLIENT), "parser_exc"):
             raise RuntimeError("this version of websockets is not supported: install 16")
         with frame_rules.connecting():

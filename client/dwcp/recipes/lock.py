@@ -59,13 +59,13 @@ class Lock:
     Callers get the lock in the order in which they asked. The lock is not reentrant. A waiter keeps
     its place in the queue during an outage. If its lease expires, the waiter joins the queue again.
 
-    A holder can lose the lock at any moment, for example if its process is paused. Nothing
-    interrupts the block then. Protect writes to the cluster with `guard`, and other writes with
-    `token`.
+    A holder can lose the lock at any moment, for example if its process is paused. The block keeps
+    running even then. So make writes to the cluster conditional on `guard`. When you write to
+    another system, send `token` along, so that the system can refuse a former holder.
 
-    If the lock was lost, leaving the block raises `LockLost`. This includes the uncertain case:
-    `lost` is set, and the cluster does not confirm that the lock was held throughout. If the block
-    is already raising another exception, a note is added to that exception instead.
+    Leaving the block raises `LockLost` if the lock was lost, or may have been lost during an
+    outage. If the block is already raising another exception, a note about the loss is added to
+    that exception instead.
 
     Attributes:
         token: The fencing token: a number that is higher for each later holder. It is 0 before the
@@ -171,11 +171,10 @@ class Lock:
                 await lock_queue.wait_for_change(store, before.key, after=revision)
             elif self._keeper.is_fresh:
                 break
-            else:  # after a pause or an outage, the lease may have expired since this answer
+            else:  # we are first in the queue, but our lease may have expired meanwhile
                 await self._keeper.renew()
-        # The token is the revision at which we got the lock, like ETCD_LOCK_REV in `etcdctl lock`.
-        # Our key's create revision would not work: if the previous holder was etcdctl, its token
-        # could be higher than that.
+        # The token is the revision at which we got the lock. `etcdctl lock` uses the same rule for
+        # its ETCD_LOCK_REV, so tokens keep growing even if we share the lock with etcdctl.
         self._own = own
         self.key = own.key
         self.token = revision
@@ -202,12 +201,12 @@ class Lock:
                 if before is None:
                     break
         except errors.DWCPError as error:
-            if not self.lost.is_set():  # if the client was closed, `lost` is set: don't warn
+            if not self.lost.is_set():  # closing the client sets `lost` too, and needs no warning
                 _log.warning("%s counts as lost: %s", self._label, error)
         self.lost.set()
 
     async def _release(self) -> None:
-        """Revoke the lease. No key remains, even if the request to write it is still in flight."""
+        """Revoke the lease. This deletes our key, and makes a delayed put of that key fail."""
         if self._monitor is not None:
             self._monitor.cancel()
         try:

@@ -69,7 +69,7 @@ async def join(store: QueueBackend, name: bytes, lease: int, value: bytes) -> Ke
 async def position(store: QueueBackend, name: bytes, own: KeyValue) -> tuple[int, KeyValue | None]:
     """Return the store's revision, and the key just ahead of `own` in the queue.
 
-    If `own` is first in the queue, the returned key is `own`. If `own` was deleted, it is None.
+    If no key is ahead, return `own` as the key. If `own` was deleted, return None as the key.
     """
     request = RangeRequest(
         *_interval(name),

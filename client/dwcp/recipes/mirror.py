@@ -121,7 +121,7 @@ class Mirror:
 
     @property
     def age_ms(self) -> int:
-        """The copy has every write that finished at least this many milliseconds ago."""
+        """How far the copy may lag behind the cluster, in milliseconds."""
         return int((time.monotonic() - self._confirmed_s) * 1000)
 
     def get(self, key: str | bytes) -> bytes | None:
@@ -193,7 +193,7 @@ class Mirror:
             yield self._latest()
 
     async def wait_for_change(self, revision: int, *, timeout_ms: int | None = None) -> bool:
-        """Wait until the copy has changed after a revision.
+        """Wait until the copy contains a change that is newer than `revision`.
 
         Args:
             revision: The `revision` of the last snapshot that you have seen.
@@ -244,7 +244,8 @@ class Mirror:
 
         wait_ms = 0
         while not await self._wait_until(has_reached, wait_ms):
-            # Repeat the progress request. It is lost if a compaction forces a new watch.
+            # Ask the watch to report its revision. Ask on every pass, because a compaction may have
+            # forced us to replace the watch.
             wait_ms = int(RETRY_S * 1000)
             if self._watch is not None:
                 self._watch.request_progress(revision)
@@ -292,7 +293,8 @@ class Mirror:
                 async for response in watch:
                     self._apply(response)
         except errors.Refused as refused:
-            # One revision may have more changes than a watch can deliver. We then scan again.
+            # RESOURCE_EXHAUSTED means that a revision was too large for a watch, or that there are
+            # too many watches. In both cases, the next call of this method scans the keys again.
             if refused.code != Code.RESOURCE_EXHAUSTED:
                 raise
             if refused.reason == TOO_MANY_WATCHES:  # poll with scans until a watch is accepted

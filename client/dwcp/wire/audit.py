@@ -10,12 +10,14 @@ hashes, even future members can confirm that a part is genuine.
     stores the part        <─────────────────
     ArchiveCommitRequest   ─────────────────>  add its hash to the archive
 
-After a crash at any point, the archive lists only parts that the auditor has stored. The commit
-does not read the rows again, so it succeeds even if the trail has dropped them in the meantime.
+The auditor stores a part before it commits the part. So even after a crash, the archive never lists
+a part that was not stored. The commit does not read the rows again, so it succeeds even if the
+trail has dropped them in the meantime.
 
-The parts form binary hash trees, as in a skew-binary list (Myers 1983): if the two newest trees
-have the same size, the next part becomes their parent. The members keep O(log n) roots. Each hash
-comes with the range of times and revisions in its tree, so a search can skip whole trees.
+To save space, the parts form binary hash trees, and the members keep only the O(log n) root hashes.
+If the two newest trees have the same size, the next part becomes their parent. Otherwise it starts
+a new tree. (This is a skew-binary list, Myers 1983.) Each tree also records the range of its times
+and revisions, so a search can skip whole trees.
 
 All these operations need the `audit` permission.
 """
@@ -44,7 +46,7 @@ ATTEMPTS: Final = 1
 OK: Final = "ok"
 """The outcome of a TrailChange that took effect."""
 SITE_OWNER: Final = b"site:"
-"""The prefix of an owner's name if the owner is a site (an organization).
+"""A lease is owned by a client or by a site (an organization). A site's name gets this prefix.
 
 Client names cannot contain a colon, so a client is never mistaken for a site.
 """
@@ -53,7 +55,8 @@ EXPIRED: Final = "expired:"
 FORGOTTEN: Final = "forgotten:"
 """The made-up client name of a placeholder log.
 
-This log has no rows. It only tracks how much was deleted from the logs of former clients.
+The logs of former clients are eventually deleted. The placeholder has no rows, and only counts the
+deleted bytes, so that readers can tell that they have missed rows.
 """
 
 
@@ -253,9 +256,10 @@ class Restore(Struct, frozen=True, array_like=True):
 class Archive(Struct, frozen=True, array_like=True):
     """The state that the members keep for an archive.
 
-    `owner` is the name of the client that may add parts. `holder` is that client or its site. Each
-    holder may have only a limited number of archives. `is_new` is true until the auditor's first
-    run. `gaps` does not include rows that were dropped before that run.
+    - `owner`: the name of the client that may add parts.
+    - `holder`: the owner or the owner's site. The number of archives is limited per holder.
+    - `gaps`: the number of gaps. Rows that were dropped before archiving began are not counted.
+    - `is_new`: true until the auditor's first run.
     """
 
     id: ArchiveId

@@ -15,13 +15,14 @@ from dwcp.wire.records import EpochRecord
 def keys_of_client(records: Sequence[EpochRecord], key: bytes) -> set[bytes]:
     """Return a client's current `key` and all its earlier keys. `records` are sorted oldest first.
 
-    The search goes backwards, and stops at a record that does not list the client. If an even older
-    record has the same name, that name belonged to a different client.
+    The search goes backwards, and stops at a record that does not list the client. Even older
+    records may list a client with the same name, but that was a different client.
     """
     keys: set[bytes] = set()
     name = None
     for record in reversed(records):
-        # Prefer a match by key. All names change when a cluster is opened to several organizations.
+        # Prefer a match by key, because a name can change too. All clients are renamed when several
+        # organizations begin to share a cluster.
         matches = [client for client in record.clients if client.key == key]
         matches += [client for client in record.clients if client.name == name]
         if not matches:

@@ -21,7 +21,8 @@ from dwcp.wire.signing import Count, Hash, Scope, Verifier
 HEADERS_MAX = 2048
 """The maximum number of headers in a proof.
 
-This is more than the entries of one checkpoint interval plus the entries in flight.
+A proof has one header per log entry. This limit is enough for all entries between two checkpoints,
+plus the entries in flight.
 """
 
 
@@ -31,8 +32,8 @@ class Committed(Struct, frozen=True, array_like=True, tag="committed"):
     `headers` is the hash chain from the reply's entry to the certificate's entry, including both
     ends. There are two exceptions:
 
-    - The log was truncated at a stable checkpoint: `headers` is empty and the checkpoint is the
-      certificate.
+    - The entry has been cut from the log at a stable checkpoint: `headers` is empty, and
+      `certificate` holds the votes for that checkpoint.
     - The entry is older than the epoch in which the reply was signed: there is no certificate. The
       epoch's record, which the client has verified, is the proof.
     """
@@ -101,7 +102,7 @@ def _is_certified(
         return False
     leader = record.primary(header.term)
     key = record.members[leader].identity
-    # The leader's signature on the header counts as a vote below, so verify it too.
+    # Verify the leader's signature on the header, because it may be counted as the leader's vote.
     if not verifier.verify(key, header.signing_bytes(scope), header.sig):
         return False
     message = vote_signing_bytes(scope, certificate.kind, header, certificate.state)

@@ -56,8 +56,8 @@ MAX_TXN_DEPTH: Final = MAX_TXN_OPERATIONS + 1
 """The maximum depth of nested transactions.
 
 In etcd, each level of nesting uses up one of the 128 allowed operations. The deepest valid request
-is therefore an empty transaction inside 128 others. Anything deeper is rejected as malformed,
-because Python versions differ in how much nesting they can decode.
+is therefore an empty transaction inside 128 others. Anything deeper is rejected as malformed.
+Without a fixed limit, a member's Python version would decide whether it can decode a deep request.
 """
 MAX_QUERY_BYTES: Final = 256 * 1024
 """The maximum size of a query's body. Queries contain only keys, no values, so this is plenty."""
@@ -78,9 +78,10 @@ BODY_BYTES_MAX: Final = BATCH_BYTES_MAX + MAX_ENVELOPE_BYTES + 65_536
 WINDOW_INTERVALS: Final = 2
 """The distance between the water marks, in checkpoint intervals (L = 2K in the PBFT paper)."""
 PROPOSED_INTERVALS: Final = 3
-"""Limits the size of the log after the stable checkpoint, measured in checkpoint intervals.
+"""Limits the bytes in the log after the stable checkpoint.
 
-At this size, the leader stops proposing until the next checkpoint is stable.
+The unit is the number of bytes that triggers a checkpoint (see CHECKPOINT_BYTES_MAX). At the limit,
+the leader stops proposing until the next checkpoint is stable.
 """
 ACCEPTED_INTERVALS: Final = 6
 """The same limit for followers.
@@ -98,7 +99,8 @@ BEHIND_MS: Final = 20_000
 INHERITED_MS: Final = 2 * AHEAD_MS
 """How far the time of an entry from an earlier view may be ahead of a member's clock.
 
-The limit is doubled because the member that first accepted the entry may itself have been ahead.
+Another member may have accepted the entry AHEAD_MS ahead of its own clock, and that clock may
+itself have been AHEAD_MS ahead. So the limit is doubled.
 """
 VIEW_CHANGE_HEADERS_MAX: Final = 8192
 """The maximum number of headers in a VIEW-CHANGE.
@@ -111,9 +113,10 @@ TERM_JUMP_MAX: Final = 2**20
 Otherwise a liar could jump to the highest possible term and leave no numbers for later elections.
 """
 SLOT_VIEWS_MAX: Final = 10_000
-"""Limits the view numbers in the *slot*, the PBFT instance that decides the next epoch record.
+"""A separate PBFT instance, the *slot*, decides the next epoch record.
 
-No honest member is ever this many views ahead.
+In the slot, a member ignores a proposal that is more than this many views ahead of its own view.
+No honest member gets that far ahead.
 """
 
 # --- Epoch records and sites (site_rules.py) ------------------------------------------------------
@@ -121,13 +124,14 @@ No honest member is ever this many views ahead.
 CLIENTS_MAX: Final = 256
 """Each epoch record lists all clients, and many epoch records must fit into one answer."""
 CLIENTS_BYTES_MAX: Final = 96 * 1024
-"""The maximum size of the list of clients and their rights. Many copies must fit into a frame."""
+"""The maximum size of the clients and their rights in one epoch record, for the same reason."""
 CLIENT_PREFIXES_MAX: Final = 64
 """A client may have this many prefixes for reading, and as many for writing."""
 SITE_MEMBERS_MIN: Final = 3
-"""Three members remain if a cluster of four sites evicts one site.
+"""The minimum number of members in a cluster of sites.
 
-Such a cluster still gives correct answers if one member lies, but it stops if any member is down.
+It is 3 so that four sites with one member each can evict a site. The remaining three members still
+give correct answers if one of them lies, but they stop if one of them is down.
 """
 SITES_MAX: Final = 13
 """The maximum number of sites. The total number of members has the same limit."""
@@ -141,7 +145,7 @@ MEMBER_BYTES: Final = 16 * 1024**2
 Each site then has room for its history and leases, even if the key prefixes have small quotas.
 """
 QUOTA_PER_PREFIX_BYTE: Final = 2
-"""In a cluster of sites, the prefixes' quotas are multiplied by this to leave room for history."""
+"""The policy gives each key prefix a quota. The store doubles it to leave room for history."""
 CHANGES_AT_ONCE: Final = 10
 CHANGE_EVERY_MS: Final = 3_600_000
 """A site may change its members or clients CHANGES_AT_ONCE times in a burst, then once per hour.
@@ -152,8 +156,8 @@ and client changes are counted separately, so that adding clients never delays a
 CHANGES_PER_POLICY: Final = 50
 """The maximum number of such changes under one version of the policy.
 
-Each change adds an epoch record to every backup, and to the data that a new member needs to join.
-Both have size limits.
+Each change adds an epoch record. All these records must fit into a backup, and into the data that a
+new member needs to join.
 """
 SITE_LIST_BYTES_MAX: Final = 4096
 POLICY_BYTES_MAX: Final = 8192
@@ -164,7 +168,10 @@ CHECKPOINT_PART: Final = 64
 CHECKPOINT_BYTES_MAX: Final = 8 * 1024**2
 """A checkpoint is due when new entries reach this size, or 1/CHECKPOINT_PART of the quota."""
 REPLACED_PER_LOG_BYTE: Final = 4
-"""Ordinary writes add fewer than this many bytes of history per byte of log."""
+"""When deciding if a checkpoint is due, this many bytes of new history count as one byte of log.
+
+Ordinary writes stay below this ratio, so their history causes no extra checkpoints.
+"""
 PENDING_KEYS_STEP: Final = 16_384
 """A checkpoint is also due when large deletes have removed this many keys.
 
@@ -184,7 +191,7 @@ MERGED_RANGE_PART: Final = 2
 SPLIT_RANGE_SIXTEENTHS: Final = 12
 """The pieces of a split range are at most this full."""
 REBALANCE_EVERY: Final = 100
-"""A restore makes no checkpoints. Instead it splits large ranges at this interval, in entries."""
+"""A restore makes no checkpoints, so it splits large ranges after every 100 entries instead."""
 KEY_BYTES_MAX: Final = MAX_KEY_BYTES + 16
 """The maximum size of a record's key, which is a user's key plus an internal prefix."""
 VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -203,7 +210,7 @@ ENVELOPE_BUDGET: Final = 70_000
 """After this much work, the remaining operations of an envelope are deferred."""
 ENTRY_BUDGET: Final = 200_000
 SMALL_BUDGET: Final = 256
-"""After a client has used up ENTRY_BUDGET, each of its further requests gets this budget."""
+"""Once a client has used up ENTRY_BUDGET in an entry, each further request gets this budget."""
 
 # --- Costs, in units of work ----------------------------------------------------------------------
 
@@ -215,7 +222,7 @@ READ_BYTES_PER_UNIT: Final = 4096
 WRITTEN_BYTES_PER_UNIT: Final = 512
 """Writing costs more than reading, because the bytes are hashed.
 
-Answers cost the same as writes.
+The bytes of an answer are charged at this rate too.
 """
 SCANNED_KEY_BYTES_PER_UNIT: Final = 128
 WRITTEN_KEY_BYTES_PER_UNIT: Final = 64
@@ -229,7 +236,7 @@ GRANTS_PER_UNIT: Final = 32
 SETTINGS_BYTES_PER_UNIT: Final = 64
 """Decoding and encoding this many bytes of settings is one unit of work."""
 SEEKS_PER_COUNT: Final = 4
-"""The cost of counting keys: the index finds both ends of the range and scans a few keys there."""
+"""Counting the keys in a range has a base cost of this many seeks (see SEEK_UNITS)."""
 COUNTED_PER_UNIT: Final = 2048
 """Counting this many keys is one unit of work, because the index only adds up stored counts."""
 UNCHARGED_BYTES_MAX: Final = 8192
@@ -240,7 +247,7 @@ Updating the meter for every key would be slow.
 OVERLAP_CHECKS_PER_UNIT: Final = 4
 """Checking this many keys of a transaction for duplicate writes is one unit of work."""
 PENDING_LIST_UNITS: Final = 2
-"""The cost of counting the keys in one list of a large delete."""
+"""The cost of counting one list of pending keys (see "Large deletes" below)."""
 TRAIL_ROW_UNITS: Final = 4
 """The cost of making and storing a row of the audit trail."""
 TRAIL_RECORD_UNITS: Final = 2
@@ -274,20 +281,20 @@ READ_HELD_BYTES_MAX: Final = 32 * 1024**2
 SORTED_KEPT_PART: Final = 2
 """A sorted read gives up if its results so far exceed this fraction of READ_HELD_BYTES_MAX."""
 DROPPED_BYTES_PER_BYTE: Final = 16
-"""A `keys_only` read still has to load the values. This many bytes of values count as one byte."""
+"""A `keys_only` read still loads values, so 1/16 of their size counts toward the page limit."""
 TOMBSTONES_MAX: Final = 256
 LATER_EVENTS_MAX: Final = 8192
 """Limits for reading an old revision, which must find the keys that were deleted since then.
 
-The read first scans up to TOMBSTONES_MAX deleted keys. If there are more, it tries to find the keys
-in the later events instead, and reads at most LATER_EVENTS_MAX events.
+The read first scans the markers that deleted keys leave behind (*tombstones*). If there are more
+than TOMBSTONES_MAX, it searches the events after that revision instead, up to LATER_EVENTS_MAX.
 """
 BROWSE_BYTES_MAX: Final = 16 * 1024**2
 """An answer is cut short after this many bytes of values have been read."""
 HISTORY_KEY_WEIGHT: Final = 8
-"""When a key's history is read, each byte of the key counts this many times.
+"""Each byte of a key counts this many times toward the size limit for reading the key's history.
 
-The reason is that the answer shortens values, but contains keys in full.
+Keys weigh more than values, because the answer has whole keys but only the start of each value.
 """
 LIST_UNITS_MAX: Final = 40_000
 """A listing is cut short after this much work. This also limits the total size of its keys."""
@@ -313,7 +320,7 @@ SESSIONS_BUDGET_PART: Final = 8
 SESSIONS_BUDGET_BYTES_MIN: Final = 8 * 1024**2
 """The budget for all sessions is 1/SESSIONS_BUDGET_PART of the quota, but at least this size."""
 SESSIONS_RESERVED_PART: Final = 4
-"""This fraction of the sessions is reserved, and is divided equally among the clients."""
+"""This fraction of the room for sessions is reserved, in equal shares for all clients."""
 REPLIES_KEPT_SIXTEENTHS: Final = 14
 """When the stored answers exceed their budget, they are trimmed to this share of the budget."""
 REPLIES_KEPT_PART: Final = 2
@@ -322,9 +329,9 @@ REPLIES_KEPT_PART: Final = 2
 # --- The quota (store/kv/quota.py, store/sites) ---------------------------------------------------
 
 RECORD_OVERHEAD_BYTES: Final = 80
-"""A record's overhead in the database and the digest. In addition, its key is counted twice."""
+"""A record uses this much quota, plus the size of its value, plus twice the size of its key."""
 TOMBSTONE_BYTES: Final = 160
-"""The overhead of marking a key as deleted. In addition, the key is counted a third time."""
+"""Each live key reserves quota for its future tombstone: this much, plus the size of the key."""
 LEASE_BYTES: Final = 512
 """How much of the quota one lease uses.
 
@@ -336,18 +343,18 @@ RECOVERED_SIXTEENTHS: Final = 14
 QUOTA_EXCESS_BYTES: Final = 4 * 1024**2
 """How far the store may exceed its quota during a request, before the history is compacted.
 
-This normally covers all the history that one request adds by overwriting keys. The exception is a
-request with `ignore_value`, which can copy large values.
+This is normally enough for the history that one request adds. A put with etcd's `ignore_value`
+option can need more: the request is small, but it copies the key's existing value.
 """
 HISTORY_SIXTEENTHS: Final = 12
-"""The history may use this share of the space that is not occupied by current data."""
+"""The history may use this share of the *room*, which is the quota minus the current data."""
 HISTORY_ROOM_PART: Final = 16
-"""Even in a full store, that space is taken to be at least this fraction of the quota."""
+"""The room never counts as less than this fraction of the quota, even in a full store."""
 SITES_SIXTEENTHS: Final = HISTORY_SIXTEENTHS - 1
-"""The share of the quota for the sites' prefixes and history. One sixteenth is for leases."""
+"""The share of the quota for the sites' data and history. The `- 1` leaves space for leases."""
 SITE_BURST_PART: Final = 2
 SITE_WINDOW_MS: Final = 5000
-"""A site's writes may add 1/SITE_BURST_PART of the site's share of the history in one burst.
+"""Each site gets an equal share of the history. A burst of writes may fill half of that share.
 
 This allowance refills over a period of at least SITE_WINDOW_MS.
 """
@@ -371,11 +378,11 @@ An event above this size gets its own record. Otherwise each access to a block w
 BLOCK_PLACE_MIN: Final = 4
 """A revision needs more than this many events to get its own block.
 
-A smaller block saves nothing.
+For fewer events, a block would be no cheaper than separate records.
 """
 EVENTS_PER_SLICE: Final = 512
 IDLE_EVENTS_PER_SLICE: Final = 2048
-"""An entry without requests deletes a larger slice, so that fewer such entries are needed.
+"""An entry without requests deletes this larger number of events, to finish in fewer entries.
 
 Agreeing on an entry costs as much as deleting hundreds of events.
 """
@@ -392,9 +399,10 @@ COMPACT_AHEAD_BYTES_MAX: Final = 32 * 1024
 RETENTION_STEPS: Final = 16
 """Old history is compacted this many times per retention period."""
 RETENTION_MARKS_MAX: Final = 2 * RETENTION_STEPS
-"""At each of those times, the store saves its current revision as a *mark*.
+"""The maximum number of *marks*. A mark notes the store's revision at one of those compactions.
 
-The limit is doubled because old marks remain for a while after the retention period is changed.
+One period needs RETENTION_STEPS marks. The factor 2 leaves room for old marks, which remain for a
+while if the user changes the period.
 """
 COMPACT_BYTES_MAX: Final = 8 * 1024**2
 """`Mvcc.collect` stops after this many bytes of events."""
@@ -418,9 +426,9 @@ PENDING_LIST_BYTES_MAX: Final = 16 * 1024
 COUNTED_LISTS_MAX: Final = 16_384
 """Counting keys reads at most this many lists. That is enough for PENDING_KEYS_MAX short keys."""
 KEY_OVERHEAD_BYTES: Final = 48
-"""The overhead of a pending key in memory. It also applies to each end of a run of pending keys."""
+"""Added to the length of each pending key's name when the store adds up their sizes."""
 HIDDEN_PASSED_MAX: Final = 8
-"""A scan is charged for this many pending keys in a row, and then skips the rest of the run."""
+"""If a scan meets many pending keys in a row, it pays for about this many and skips the rest."""
 DELETE_SLICE_KEYS_MAX: Final = 2048
 DELETE_SLICE_BYTES_MAX: Final = 4 * 1024**2
 WEIGHED_PER_FINISHED: Final = 4
@@ -441,17 +449,18 @@ TTL_MAX: Final = 9_000_000_000
 """In seconds. This is etcd's limit."""
 CREDITS_PER_RENEWAL: Final = 2
 CREDITS_PER_VOTE: Final = 32
-"""A member spends one *credit* for each lease in its expiry vote, which limits a liar's votes.
+"""Members vote on which leases have expired. *Credits* limit how much a liar can vote.
 
-Members earn credits when leases are renewed. Each vote also earns a few credits, so that leases can
-still expire after an outage has used up all other credits.
+A member pays one credit for each lease that it names in a vote. It earns CREDITS_PER_RENEWAL
+whenever a lease is renewed. It also gets CREDITS_PER_VOTE for free with each vote, so that leases
+can still expire when the member has run out of credits, as after an outage.
 """
 RENEWALS_PER_VOTE: Final = 1024
 LEASES_MAX: Final = 131_072
 LEASES_RESERVED_PART: Final = 8
 """This fraction of all leases is reserved, so that one owner cannot take them all."""
 QUOTA_BYTES_PER_LEASE: Final = 16 * 640
-"""Sixteen times the size of a lease, rounded up."""
+"""A cluster of sites allows one lease per this much quota, so leases fill at most 1/16 of it."""
 
 # --- The audit trail (store/trail.py) -------------------------------------------------------------
 
@@ -471,10 +480,10 @@ TRAIL_BLOCKS_MIN: Final = 2
 TRAIL_SHRINK_FACTOR: Final = 2
 """While the trail is over its limit, writing a block frees this many times the block's size."""
 FORMER_LOGS_MAX: Final = 256
-"""The trail has separate logs for each client, and keeps them when the client is removed.
+"""Limits how many audit logs of removed clients are kept.
 
-This is the maximum number of such leftover logs of one kind. At the limit, each new log replaces a
-leftover log.
+Each client has one log of changes and one of failed attempts. The limit applies to each kind
+separately. At the limit, starting a new log deletes the log of a removed client.
 """
 TRAIL_PAGE_BYTES: Final = 768 * 1024
 """After this many bytes, a page ends as soon as the rows of the current request are complete."""
@@ -504,10 +513,10 @@ HAND_OVER_GAP_TIMEOUTS: Final = 15
 If the new leader is faulty, each such change stops the service for a few request timeouts.
 """
 FIRST_DWELL_MS: Final = 12_000
-"""How long the measurements must favor another mode before a cluster switches for the first time.
+"""Before a cluster's first switch of protocol, measurements must favor the switch for this long.
 
-The time is short so that a new cluster soon runs the right protocol. The cluster has no clients
-yet, so the switch disturbs nobody.
+The time is short so that a new cluster soon runs the right protocol. A new cluster usually has no
+traffic yet, so the switch disturbs nobody.
 """
 
 # --- Which operations on documents are valid (crdt/meter.py) --------------------------------------
@@ -567,13 +576,13 @@ IMAGE_BYTES_MAX: Final = 268_435_456
 COMPRESSION_RATIO_MAX: Final = 16
 """Limits decompression bombs: an image must be decompressed before its digest can be checked."""
 AUTHOR_SESSIONS_MAX: Final = 1024
-"""How many editing sessions of one author stay open in an image. The newest sessions are kept."""
+"""An image tracks this many of an author's newest editing sessions (see crdt/coverage.py)."""
 CONTRIBUTION_MAX: Final = 2**62
 """An image stores a counter as a sum of 64-bit amounts. An amount above this limit is split."""
 FRONTIER_VOTES_MAX: Final = 64
 FRONTIER_DOCUMENTS_MAX: Final = 65_536
 QUOTA_BYTES_PER_DOCUMENT: Final = 24 * 1024
-"""Each document requires this much quota, and a cluster has at most FRONTIER_DOCUMENTS_MAX.
+"""A cluster may have one document per this much quota, up to FRONTIER_DOCUMENTS_MAX documents.
 
 The number of documents is limited because even an empty document takes 4 KiB.
 """

@@ -14,8 +14,8 @@ from dwcp.wire.constants import MESSAGE_DEPTH_MAX
 _building: Final = threading.Lock()
 """Lets only one thread at a time build a decoder.
 
-msgspec caches a type's description before the description is complete. If a second thread built and
-used a decoder at that moment, the process would crash.
+While msgspec builds a decoder, its cache briefly holds incomplete information about the type. If a
+second thread used that information, the process would crash.
 """
 
 
@@ -75,7 +75,7 @@ def _guarded(make: Callable[[], Callable[[bytes], Any]], form: str) -> Callable[
             # find out, decode a test message with the maximum valid depth. If the test also raises
             # RecursionError, let that error propagate: the sender is not to blame.
             msgspec.msgpack.decode(b"\x91" * MESSAGE_DEPTH_MAX + b"\xc0")
-            _descend(MESSAGE_DEPTH_MAX)  # since 3.12, Python and C have separate recursion limits
+            _descend(MESSAGE_DEPTH_MAX)  # also test Python's stack, whose limit can differ from C's
             raise msgspec.DecodeError(f"{form} nested too deeply") from None
         except ValueError as error:
             raise msgspec.DecodeError(f"{form} with a bad value: {error}") from None

@@ -45,8 +45,8 @@ other members can send a hash.
 SAMPLE_MS: Final = 250
 """The interval between *samples*, which are requests that a client sends to all members.
 
-This applies to a client that normally sends only to the leader. The client adds up the time that it
-spends waiting for the leader, and sends a sample each time the total reaches this value.
+A client that sends its requests only to the leader also sends occasional samples, so that the other
+members can notice a slow leader. Only time spent waiting for the leader counts toward the interval.
 """
 SAMPLE_EVERY_MIN: Final = 3
 """Even on slow links, at most one request in this many is a sample."""
@@ -56,9 +56,11 @@ class EnvelopeBody(Struct, frozen=True, array_like=True):
     """The part of an envelope that the client signs: operations, and their place in a session.
 
     The sequence numbers of a session start at 1. `acked` is a sequence number: the client has
-    received all replies up to that number, so replicas can forget those replies. `time_ms` is the
-    latest time that the client has heard from the cluster. If the members evicted the session
-    before that time, the envelope was created after the eviction and cannot have been executed.
+    received all replies up to that number, so replicas can forget those replies.
+
+    `time_ms` is the latest timestamp that the client has received from the cluster. It matters when
+    the replicas have evicted (deleted) the session. Suppose that they did so at time 100, and
+    `time_ms` is 120. The envelope was then created after the eviction, so it was never executed.
 
     A gateway is a client that acts for many users. It lists the user of each operation in `users`.
     This field is only for the audit trail.
@@ -129,8 +131,8 @@ class Reply(Struct, frozen=True, array_like=True, tag="reply"):
 class ReplyHash(Struct, frozen=True, array_like=True, tag="reply-hash"):
     """A signed reply in which the results are replaced by their hash.
 
-    The client may still need the results, and it cannot execute a write again to get them. The
-    replica therefore keeps the results until it receives `ReleaseReply` or the connection ends.
+    The replica keeps the results until it receives `ReleaseReply` or the connection ends. The
+    client can thus still ask for the results, if no other replica delivers them.
     """
 
     reply: Reply
@@ -177,9 +179,9 @@ class BusyReply(Struct, frozen=True, array_like=True, tag="busy"):
 class Rejected(Struct, frozen=True, array_like=True, tag="rejected"):
     """The replica will never accept this envelope.
 
-    `reason` is a code for programs, and `message` is for people. A replica could lie, so a client
-    gives up only when the rejections outnumber the replicas that may be faulty. If the replica
-    could not decode the envelope, `request` is zero, and clients ignore the answer.
+    `reason` is a code for programs, and `message` is for people. Up to f replicas may be faulty, so
+    a client gives up only after f+1 rejections. If the replica could not decode the envelope,
+    `request` is all zeros, and clients ignore the answer.
     """
 
     request: Hash

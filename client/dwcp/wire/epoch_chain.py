@@ -6,8 +6,8 @@ record in a single instance of PBFT, called the *slot*. A quorum signs that reco
 trusts one record can verify all later ones (epochs.md, Changing members).
 
 A chain may skip epochs. An epoch's *configuration* consists of its members, clients, settings,
-cluster version and admin key. As long as the configuration stays the same, the same members sign
-every record. Each of these records can be verified without the records in between. A chain
+cluster version and admin key. Suppose that epochs 3 to 9 have the same configuration. Record 3 then
+lists the members who signed record 9, so record 9 can be verified without records 4 to 8. A chain
 therefore keeps only the records that changed the configuration, plus the most recent records.
 
 An attacker who steals the signing keys of former members could fork the chain at an old epoch. A
@@ -263,15 +263,18 @@ def variable_bytes(certified: CertifiedRecord) -> int:
 
 
 def _configuration(record: EpochRecord) -> tuple[object, ...]:
-    # The settings and the version belong here, because they affect the results of entries. If they
-    # were left out, a chain could skip the epochs in which a rule was turned off. An attacker with
-    # stolen old keys could also present the real log with false settings.
+    # The settings and the version are included, because they affect the results of log entries.
+    # Anyone who executes the log must learn of each change to them, so a chain must not be able to
+    # skip or falsify such a change.
     owners = record.admin, record.encoded_sites
     return (record.members, record.clients, *owners, record.encoded_settings, record.version)
 
 
 def _configuration_digest(previous: EpochRecord, record: EpochRecord) -> bytes:
-    """Compute `record.configuration`, assuming that the skipped epochs changed nothing."""
+    """Compute `record.configuration`: a running hash of all configuration changes so far.
+
+    This assumes that the epochs between `previous` and `record` changed nothing.
+    """
     if _configuration(record) == _configuration(previous):
         return previous.configuration
     change = msgspec.msgpack.encode((record.epoch, _configuration(record)))
@@ -304,14 +307,13 @@ def successor_fault(
     is_next = record.epoch == previous.epoch + 1
     if record.epoch <= previous.epoch or (is_next and record.previous != previous.hash()):
         return f"record {record.epoch} does not follow record {previous.epoch}"
-    # Only the members of the directly preceding epoch may decide a record, so the chain must not
-    # skip a change of members. Otherwise we would count the votes by an outdated list of members. A
-    # quorum of that list may have voted for a record that was never decided (epochs.md, The chain
-    # of records).
+    # Below, we check the votes against the members of `previous`. If a skipped epoch changed the
+    # members, these are the wrong voters, and their votes prove nothing. The digest reveals any
+    # skipped change (epochs.md, The chain of records).
     if record.configuration != _configuration_digest(previous, record):
         return f"record {record.epoch} needs a record after {previous.epoch} that is missing"
-    # `trust` (Byzantine or Crash) must never change. Otherwise an attacker with stolen old keys
-    # could make the real log produce different results.
+    # `trust` (Byzantine or Crash) must never change, because it affects the results of log entries.
+    # A record forged with stolen old keys could otherwise change those results.
     if (record.cluster_id, record.trust) != (genesis.cluster_id, genesis.trust):
         return f"record {record.epoch} belongs to another cluster"
     if (fault := admin_fault(genesis, previous, record, verifier)) is not None:
@@ -414,11 +416,12 @@ class RecordChain:
         return bisect_right(self._records, epoch, key=_EPOCH) - 1
 
     def record_for_proof(self, epoch: int, shown: bytes) -> EpochRecord | None:
-        """Find the record that is needed to verify a proof that a member lied in `epoch`.
+        """Find the record of `epoch`, in order to verify a proof that a member lied in that epoch.
 
-        `shown` is the encoded record that came with the proof. It is used if the chain lacks the
-        epoch's record, and it must have that epoch's configuration. `shown` needs no votes, because
-        the liar's own signatures cover its hash. Returns None if there is no usable record.
+        If the chain has skipped the epoch, we use `shown`, the encoded record that came with the
+        proof. `shown` must have the configuration that the chain knows for that epoch. It needs no
+        votes, because the accused member has signed its hash as part of each message in the proof.
+        Returns None if there is no usable record.
         """
         if (known := self.record(epoch)) is not None:
             return known
@@ -518,8 +521,8 @@ class RecordChain:
             hint = f": the key was replaced in epoch {since}, so get a new anchor" if since else ""
             return f"the anchor's signature is not the admin's{hint}"
         record = self.current
-        # The chain must end at the anchor. An attacker with stolen member keys could append further
-        # records, and the anchor's signature would still be valid.
+        # The chain must end at the anchor's epoch. The anchor says nothing about later records,
+        # which could have been forged with stolen member keys.
         if record.epoch != anchor.epoch:
             return f"the admin has signed epoch {anchor.epoch}, the records end at {record.epoch}"
         # An attacker with the keys of former members can forge a valid chain, but not its anchor.

@@ -78,8 +78,8 @@ GatewayLimit = Literal[
 class RefusalNote(Struct, frozen=True, array_like=True, tag="refusal"):
     """Tells a replica that a gateway has just refused a caller. The replica does not answer.
 
-    The note does not say which gateway refused. The replica attributes the refusal to the client
-    that opened the connection, so no client can report in another client's name.
+    The note has no field for the gateway's name, because such a field could be forged. The replica
+    already knows the sender from the handshake.
     """
 
     limit: GatewayLimit
@@ -98,7 +98,7 @@ class GatewayNote(Struct, frozen=True, array_like=True, tag="gateway"):
 class GatewayNotice(Struct, frozen=True, array_like=True, tag="gateways"):
     """Tells a gateway whether the replica can commit, and which other gateways are connected.
 
-    `urls` lists only the gateways with the same client key and group as the receiver.
+    `urls` lists only the gateways that share the receiver's client key and `GatewayNote.group`.
     """
 
     has_leader: bool

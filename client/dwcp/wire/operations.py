@@ -100,8 +100,8 @@ class PageRequest(Struct, frozen=True, array_like=True, tag="page"):
     """Read the first keys of a range, up to a total of `size_bytes`.
 
     A page has at most MAX_PAGE_BYTES, and normally at least one key. A `small` page has at most 16
-    KiB, and may be empty. If `count` is true and the page ends at `limit`, the response also says
-    how many keys the whole range has.
+    KiB, and may be empty. `count` asks for the number of keys in the whole range. That number is
+    returned only if the page has `limit` keys and more keys follow.
     """
 
     key: bytes
@@ -144,8 +144,9 @@ class LastChangesRequest(Struct, frozen=True, array_like=True, tag="last_changes
 class ChangesRequest(Struct, frozen=True, array_like=True, tag="changes"):
     """Read a page of the changes in [key, range_end), from `revision` up to `last_revision`.
 
-    The page begins at `position` among the events of `revision`. Unlike a watch, this request needs
-    little memory even for a huge revision. The revision before `revision` must not be compacted.
+    The first `position` events of `revision` are skipped, so a page can begin in the middle of a
+    revision. Unlike a watch, this request therefore needs little memory even for a huge revision.
+    The request fails if `revision - 1` has been compacted.
     """
 
     key: bytes
@@ -172,7 +173,7 @@ class Compare(Struct, frozen=True, array_like=True):
     `Compare(b"stock", "VERSION", "GREATER", version=3)` holds if the key's version is above 3.
 
     If a key does not exist, its version, revisions and lease are 0. It has no value, so every
-    comparison of its value fails. An empty interval is treated like one key that does not exist.
+    comparison of its value fails. A range that contains no keys is treated like one missing key.
     """
 
     key: bytes
@@ -277,9 +278,9 @@ class DefragmentRequest(Struct, frozen=True, array_like=True, tag="defragment"):
 class DocumentRequest(Struct, frozen=True, array_like=True, tag="document"):
     """Send edits of a document (a CRDT) to every member through the log.
 
-    `operations` are encoded Operation structs (wire/documents). The store checks only that the
-    sender is their author. Each member's document engine does the remaining checks, and all members
-    reach the same result.
+    `operations` are the encoded edits (see wire/documents). The store checks only that the sender
+    is their author. Each member does the remaining checks when it applies the edits, and all
+    members reach the same result.
     """
 
     document: Annotated[str, Meta(min_length=1, max_length=256)]
@@ -291,9 +292,9 @@ class OpenSession(Struct, frozen=True, array_like=True, tag="open_session"):
 
     This must be the only operation in its envelope, and the envelope's `session` must be 0.
 
-    `nonce` is 16 random bytes, and `time_ms` is the latest time that the members have announced
-    (see `ServerHello`). To prevent replays, `time_ms` must be recent, and a nonce opens only one
-    session.
+    `nonce` is 16 random bytes. `time_ms` is the cluster's time, which the client learns from the
+    members (see `ServerHello`). Two rules prevent replays: `time_ms` must be recent, and a nonce
+    opens only one session.
     """
 
     nonce: Nonce
@@ -469,7 +470,7 @@ class LastChangesResponse(Struct, frozen=True, array_like=True, tag="last_change
 
 
 class KeyChange(Struct, frozen=True, array_like=True):
-    """A key's value and lease before a change, and its `mod_revision` afterwards.
+    """One change: the key's old value and old lease, and its new `mod_revision`.
 
     `old_value` is None if the change created the key. `mod_revision` is 0 if the change deleted the
     key.
@@ -577,7 +578,7 @@ class StatusResponse(Struct, frozen=True, array_like=True, tag="status"):
 
 
 class HashKVResponse(Struct, frozen=True, array_like=True, tag="hash_kv"):
-    """A hash of the whole history up to `hash_revision`, including compacted revisions (32 bytes).
+    """A 32-byte hash of the whole history up to `hash_revision`, including compacted revisions.
 
     etcd's hash has 32 bits and covers only what is not compacted.
     """
@@ -614,8 +615,8 @@ class SessionClosed(Struct, frozen=True, array_like=True, tag="session_closed"):
 class CommandResult(Struct, frozen=True, array_like=True, tag="command"):
     """The answer of the user's own state machine.
 
-    `checksum` covers the machine's writes. If the members have written different things, their
-    answers differ too, and the client does not accept them.
+    `checksum` is computed from the data that the command has written. So members that wrote
+    different data give different answers, and the client notices the disagreement.
     """
 
     payload: bytes
@@ -639,11 +640,11 @@ class Failure(Struct, frozen=True, array_like=True, tag="failure"):
 
 
 class Deferred(Struct, frozen=True, array_like=True, tag="deferred"):
-    """The operation was not executed, because earlier operations used up the work budget.
+    """The operation was not executed, and the client must send it again.
 
-    The client sends the operation again. All later operations in the envelope are deferred too.
-    Each client also has a budget per log entry. If the client's other envelopes have used up that
-    budget, even the first operation of an envelope can be deferred.
+    The store limits the work for each envelope. When the limit is reached, all remaining operations
+    in the envelope are deferred. A second limit applies to all of a client's envelopes in one log
+    entry. So even the first operation of an envelope can be deferred.
     """
 
 

@@ -19,9 +19,9 @@ from dwcp.wire.operations import KeyOperation, Nonce, Operation, TxnRequest, nes
 from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
 
 SMALL_RESULTS_BYTES: Final = 4096
-"""Results up to this size are always sent in full, never as a hash.
+"""Every member sends results up to this size in full, even if the query says `hash_only`.
 
-The client then does not depend on one particular member to deliver them.
+So the client never has to wait for one particular member to get a small result.
 """
 
 
@@ -66,8 +66,8 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
     `age_s` is the time since the replica executed its last entry, in whole seconds. It is not
     compared either.
 
-    `hash` is the `results_hash` of large results. The signature covers only that hash, so the
-    signature stays valid if the results are left out.
+    For large results, `hash` holds `results_hash(results)`. The replica signs this hash in place of
+    the results, so the signature stays valid if the results are left out.
     """
 
     request: Hash
@@ -116,7 +116,7 @@ def query_signing_bytes(genesis: bytes, body: bytes) -> bytes:
 
 
 def query_reply_signing_bytes(scope: Scope, reply: QueryReply, hashed: bytes = b"") -> bytes:
-    """The bytes that a replica signs: the answer, its position in the log, and the epoch.
+    """The bytes that a replica signs for its reply to a query.
 
     `hashed` is the reply's `results_hash`, if the caller has computed it already.
     """

@@ -14,9 +14,9 @@ stay silent.
 Three rules say how many members to ask:
 
 - To believe a claim, hear it from f+1 members. At least one of them is honest.
-- Some claims could also come from an honest member that is cut off or lagging. Hear such a claim
+- An honest member can be mistaken if it is cut off or lagging. Where that matters, hear the claim
   from d+1 members. At least one of them is working properly.
-- Never wait for more than a quorum.
+- Never wait for more than a quorum. The remaining members may all be down.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ def faults(n: int) -> int:
 
     See Castro and Liskov 1999, §2. n may be 0 while the members are not known yet.
     """
-    # If four organizations run a cluster and one is evicted, three members remain. One of the three
-    # may still lie, so f stays 1, and a quorum needs all three.
+    # n = 3 is an exception. It occurs when four organizations run one member each, and one of them
+    # is evicted. A remaining member may still lie, so f stays 1, and a quorum needs all three.
     return 1 if n == 3 else max(0, n - 1) // 3
 
 
@@ -81,9 +81,9 @@ def down_max(n: int, trust: str = "Byzantine") -> int:
 
 
 def faulty_max(n: int, trust: str = "Byzantine") -> int:
-    """The number of members that may lie or be down. Any larger group has a working member.
+    """The maximum number of faulty members, which either lie or are down.
 
-    This is d, except for three members with Byzantine trust.
+    This is normally d. The exception is three members with Byzantine trust: d is 0, but f is 1.
     """
     return max(liars(n, trust), down_max(n, trust))
 
@@ -99,8 +99,8 @@ def agreed_values(claims: Iterable[T], f: int) -> list[T]:
 def agreed_highest(claims: Iterable[T], f: int, default: T) -> T:
     """The (f+1)-th highest claim, or `default` if there are not that many claims.
 
-    Liars cannot raise the result above the claims of all honest members. Pass one claim for each
-    member.
+    At least one honest member has claimed this much or more, so liars cannot inflate the result.
+    Pass one claim for each member.
     """
     ascending = sorted(claims)  # type: ignore[type-var]
     return ascending[-1 - f] if len(ascending) > f else default

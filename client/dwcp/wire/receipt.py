@@ -42,7 +42,10 @@ class ReplySignature(Struct, frozen=True, array_like=True):
 
 
 class ReceiptFile(Struct, frozen=True, array_like=True):
-    """The content after FIRST_LINE. Signatures count only from members in the last epoch record."""
+    """The content of a receipt file after FIRST_LINE.
+
+    A signature counts only if the receipt's last epoch record lists the signer as a member.
+    """
 
     genesis: EpochRecord
     records: PackedRecords

@@ -52,11 +52,11 @@ ClientName = Annotated[str, Meta(max_length=127, pattern=r"^[a-z0-9]([a-z0-9.-]*
 EncodedSettings = Annotated[bytes, Meta(max_length=4096)]
 """Settings are passed around in encoded form.
 
-An older release thus computes the same hashes even if it does not know all the settings.
+Decoding and re-encoding would change the hash, because an older release drops unknown settings.
 """
 
 MACHINE_NAME: Final = r"^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$"
-"""MODULE:CLASS. No part starts with an underscore, since importing a `__main__` runs a program."""
+"""MODULE:CLASS. Leading underscores are forbidden, because importing `__main__` runs a program."""
 CLUSTER_ID_BYTES: Final = 16
 ADDED_IN: Final[dict[str, int]] = {"append_only": 1, "keep_all": 1, "log_retention_bytes": 1}
 """The optional settings, each with the cluster version that introduced it."""
@@ -110,8 +110,9 @@ class ModePolicy(Struct, frozen=True, array_like=True):
     - The mode is `Datacenter` if the round trip is below `rtt_low_us` and the bandwidth is at least
       `rate_bps`. It is `Internet` if the round trip is above `rtt_high_us` or the bandwidth is
       below `rate_bps`. Otherwise it is `Hybrid`.
-    - To cause a switch, a measurement must stay beyond its threshold for `dwell_ms`, by a margin of
-      `hysteresis_permille` thousandths. Switches are at least `cooldown_ms` apart.
+    - The mode switches only if a measurement stays beyond its threshold for `dwell_ms`. The
+      measurement must pass the threshold by a margin, `hysteresis_permille` (100 means 10%).
+      Switches are at least `cooldown_ms` apart.
     - Links are measured every `measure_ms`. On links with a short round trip, the bandwidth is
       measured by sending `probe_bytes`.
     """
@@ -166,9 +167,9 @@ class Settings(Struct, frozen=True):
     - `keep_all` keeps the history until a client compacts it.
     - `machine` is the user's state machine, which executes the commands in this epoch's entries.
     - `append_only` has the prefixes whose keys can be created, but not changed or deleted.
-    - `log_retention_bytes` is stored here only so that it survives a restore from a backup. Members
-      use the value from their command line, because each site chooses its own value. In a cluster
-      of sites, this field is 0.
+    - `log_retention_bytes` is how much old log to keep. Members ignore this field, and take the
+      value from their command line. The field exists so that a restore from a backup can recover
+      the value. In a cluster of sites, the field is 0, because each site chooses its own value.
     """
 
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1000)] = 100
@@ -191,11 +192,11 @@ class Settings(Struct, frozen=True):
         return self.keep_all or self.keep_ms > 0 or self.keep_revisions > 0
 
     def encoded(self, version: int = CLUSTER_VERSION) -> bytes:
-        """Encode the settings as a map, sorted by name. No other encoding is valid in `version`.
+        """Return the canonical encoding for the cluster version `version`: a map, sorted by name.
 
-        A setting in ADDED_IN is omitted if it is newer than `version`. It is also omitted if it has
-        its default value. Such a default can therefore never change, and it must match how the
-        cluster behaved before the setting existed.
+        A setting in ADDED_IN is omitted if it is newer than `version`, or if it has its default
+        value. A decoder fills in the default for an omitted setting. So the default must never
+        change, and must match how the cluster behaved before the setting existed.
         """
         values = msgspec.structs.asdict(self)
         for name, added in ADDED_IN.items():
@@ -212,9 +213,11 @@ decode_settings: Callable[[bytes], Settings] = lru_cache(maxsize=64)(decoder_of(
 def settings_problem(data: bytes, version: int = CLUSTER_VERSION) -> str | None:
     """Return why `data` does not hold valid settings for this cluster version, or None.
 
-    Unknown settings are refused, so all releases that support a version agree on what is valid. The
-    exception is a version above CLUSTER_VERSION, in which unknown settings are expected. Only
-    clients encounter this case, because a member stops when it reaches an unsupported version.
+    Unknown settings are refused, so that old and new releases agree on what is valid.
+
+    There is one exception. If `version` is above CLUSTER_VERSION, the cluster is newer than this
+    release, and unknown settings are accepted. This lets an old client keep working. An old member
+    stops when it reaches an unsupported version.
     """
     with suppress(msgspec.DecodeError):
         if decode_settings(data).encoded(version) == data or version > CLUSTER_VERSION:
@@ -261,15 +264,15 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     - `start_index`, `start_hash` and `start_term` identify the last log entry before the epoch. In
       the genesis, the index and the term are 0, and the hash is derived from the cluster id.
     - `leader` is the number of the member that leads the first term.
-    - `previous` is the hash of the previous record. In the genesis it is normally zero. If the
-      cluster was restored from a backup, the genesis has the hash of the `Origin` here.
+    - `previous` is the hash of the previous record. In the genesis it is zero, unless the cluster
+      was restored from a backup. Then it is the hash of the backup's description, `Origin`.
     - `seals` is a digest of the SEAL messages, in which the members reported their logs at the end
       of the previous epoch. It is zero in the genesis.
     - `barred` lists the members that may not lead in this epoch. A leader that is proven to have
       lied is barred, together with all other members of its site.
     - `configuration` is a running digest of every change to the members, clients, settings, version
-      or admin key. It is zero in the genesis. A verifier may skip records, and this digest proves
-      that the skipped records made no such change.
+      or admin key. It is zero in the genesis. If two records have the same digest, no such change
+      happened between them. This lets a verifier skip the records in between.
     - `admin_change` is the change that made `admin` the admin key, or None for the first key.
     - `version` is the cluster version. Later versions may add settings. They must not add fields to
       this struct, because older code would refuse the record.
@@ -356,8 +359,8 @@ class Origin(Struct, frozen=True, array_like=True):
     - `genesis` is the hash of the old cluster's genesis.
     - `record` is the hash of the old cluster's newest known record, which belongs to `epoch`.
     - `index` and `entry` are the index and the hash of the last restored log entry.
-    - `state` is the digest of the initial state. In this digest, the new cluster's own genesis hash
-      is replaced by zeros.
+    - `state` is the digest of the new cluster's initial state. That state contains the hash of the
+      new genesis, which is not known yet. The digest is computed with zeros in place of that hash.
     - `revision` is the new cluster's first revision. All earlier ones are compacted.
     - `data_bytes` is how much of the quota the initial state uses. `size_bytes` also includes the
       old history, which the members still have to delete. `documents_bytes` is the documents' size.
@@ -423,10 +426,10 @@ class Identity(Struct, frozen=True):
 
 
 def start_hash(cluster_id: bytes, state_format: int = STATE_FORMAT) -> bytes:
-    """h(0): the hash at which the log of a new cluster starts.
+    """The hash at index 0, where the log of a new cluster starts.
 
-    The hash includes the state format, so other versions refuse the genesis instead of misreading
-    the state.
+    The hash includes the number of the state's storage format. A release with a different format
+    therefore refuses the genesis, instead of misreading the state.
     """
     return digest("start", cluster_id, bytes((state_format,)))
 

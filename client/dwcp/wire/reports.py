@@ -38,7 +38,7 @@ from 1. Operation 0 stands for the whole envelope or task.
 class NetworkReport(Struct, frozen=True, array_like=True, tag="network_report"):
     """A member's measurements of the network.
 
-    They cover the links to the nearest peers with which the member can form a quorum.
+    They cover only the links to the nearest peers: as many peers as the member needs for a quorum.
 
     A measurement that is None is unknown, and is ignored. `stamp_ms` is the member's estimate of
     the cluster's time, and must be higher than in its last report. Round trip and jitter are in
@@ -70,12 +70,12 @@ class HandOverResponse(Struct, frozen=True, array_like=True, tag="hand_over"):
 class LeaseVote(Struct, frozen=True, array_like=True, tag="lease_vote"):
     """A member says which leases have expired according to its own clock.
 
-    Each grant and each renewal gets a number that is never used again. A vote refers to that
-    number. If the lease is renewed again, the vote therefore no longer applies.
+    Each grant or renewal of a lease gets a unique number, and a vote refers to that number. So when
+    a lease is renewed, the earlier votes about that lease no longer apply.
 
     - `sequence` must be higher than in the member's last vote.
-    - `first` is the sequence number of the member's first vote since it restarted its lease timers.
-      Earlier votes no longer count. The timers restart after an outage, for example.
+    - `first` cancels the member's votes with a lower sequence number. The member raises `first`
+      when it restarts its lease timers, for example after an outage.
     - `running_ms` is the time since that restart.
     - `expired` lists the renewals whose time to live has run out.
     - `halfway` lists the renewals whose time to live is half over. These are used only to estimate
@@ -97,8 +97,8 @@ class FailureReport(Struct, frozen=True, array_like=True, tag="failure_report"):
     """Reports steps that raised an exception on this member.
 
     The report lists the oldest failures that a quorum has not confirmed yet. It replaces the
-    member's earlier report, which must have a lower `sequence`. See docs/design/storage.md, "When
-    an operation fails unexpectedly".
+    member's earlier report if the new `sequence` is higher. See docs/design/storage.md, "When an
+    operation fails unexpectedly".
     """
 
     sequence: Count

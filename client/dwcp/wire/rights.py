@@ -24,9 +24,10 @@ class ClientRights(Struct, frozen=True, array_like=True):
     Attributes:
         read: The prefixes of the keys that it may read. `""` means all keys.
         write: The prefixes of the keys that it may write. This does not include reading.
-        admin: It may compact, defragment, handle alarms, move the leader, and manage the gateways'
-            users and the settings of documents.
-        audit: It may read and archive the audit trail, which names all keys but has no values.
+        admin: It may compact, defragment, handle alarms and move the leader. It may also manage
+            the users of the etcd gateways, and the settings of shared documents.
+        audit: It may read and archive the audit trail. The trail shows who changed which key, even
+            for keys outside `read`. It contains no values.
     """
 
     read: Prefixes = ()

@@ -1,8 +1,8 @@
 """Lets a replica sign many replies at once, because signing each of them is expensive.
 
 A replica signs the list of the replies' digests. Each reply includes that list. A client can
-therefore verify one reply, or use it as evidence, without seeing the other replies. Clients ask for
-this form with `ClaimSession`.
+therefore verify one reply, or use it as evidence, without seeing the other replies. To get such
+replies, a client sets `shared` in its `ClaimSession` message.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 A *site* is one of several organizations that run a cluster together, without a common
 administrator. Their *policy* names the sites, the quotas and the settings. A change to the policy
-needs the sites' approval. The approving sites must together run a quorum of the members. Each site
-signs a list of its own members and clients.
+needs the approval of enough sites: their members together must form a quorum. Each site signs a
+list of its own members and clients.
 
 The policy and the lists are stored in each *epoch record*, the cluster's configuration for one part
 of the log. The first such record is the *genesis*.
@@ -62,7 +62,7 @@ from dwcp.wire.signing import (
 )
 
 NAMESPACE: Final = "sites"
-"""The namespace in a genesis that sites create together. Their real namespaces may differ."""
+"""A placeholder for the Kubernetes namespace in the genesis. Each site has its own namespace."""
 
 
 class Site(Struct, frozen=True, omit_defaults=True):
@@ -83,7 +83,10 @@ class Prefix(Struct, frozen=True, omit_defaults=True):
 
 
 class Policy(Struct, frozen=True, omit_defaults=True):
-    """The rules that the sites agree on. Defaults are not encoded, so they must never change.
+    """The rules that the sites agree on.
+
+    Never change a field's default in this class. Default values are left out of the encoding, so
+    existing policies would change their meaning.
 
     - `allow_veto`: accept that one site has enough members to stop the cluster.
     - `allow_dominant_site`: accept that one site has enough members to forge answers.
@@ -97,8 +100,9 @@ class Policy(Struct, frozen=True, omit_defaults=True):
     prefixes: Annotated[tuple[Prefix, ...], Meta(max_length=PREFIXES_MAX)]
     allow_veto: bool = False
     allow_dominant_site: bool = False
-    # With a factory, msgspec always encodes this field. With a plain default, msgspec would omit
-    # the field if `value is default`. Two equal policies could then have different hashes.
+    # Use a factory, so that msgspec always encodes this field. With a plain default, msgspec would
+    # omit the default object itself, but encode an equal copy. Two equal policies could then have
+    # different hashes.
     encoded_settings: EncodedSettings = field(default_factory=DEFAULTS.encoded)
     founder: Name | None = None
     origin: Hash | None = None
@@ -137,8 +141,8 @@ class SiteStatement(Struct, frozen=True, kw_only=True):
     """The base class of a site's signed statements. `policy` is the hash of a policy.
 
     A statement is valid until the cluster's time reaches `expires_ms`. It is deliberately not tied
-    to an epoch. Otherwise a site could start a new epoch to invalidate the approvals for its own
-    eviction.
+    to an epoch. Suppose that the sites are collecting approvals to evict site X. If approvals ended
+    with their epoch, X could cancel them by triggering a new epoch.
     """
 
     site: Name
@@ -211,8 +215,9 @@ class SitesOrder(Struct, frozen=True, array_like=True, tag="sites-order"):
     - To change the policy, the order contains the sites' approvals. It also contains a list for
       each site that is new, or whose key or number of members changes. The lists are sorted like
       the sites in the policy.
-    - To give an existing cluster its first policy, the admin key signs the founder's approval. The
-      admin also gives up control by signing an `admin_change` to NO_ADMIN.
+    - To give an existing cluster its first policy, the order contains an approval in the name of
+      `Policy.founder`, signed with the cluster's admin key. It also contains an `admin_change` to
+      NO_ADMIN, with which the admin gives up control.
     """
 
     policy: Policy
@@ -236,9 +241,11 @@ class SitesOrder(Struct, frozen=True, array_like=True, tag="sites-order"):
 class Sites(Struct, frozen=True, omit_defaults=True):
     """The sites in an epoch record: the policy, who approved it, and each site's list.
 
-    Two fields limit how often a site changes its list. `rested_ms` is the time at which the site's
-    rate limit has fully recovered. `changes` is the number of changes that the site has made under
-    this policy. Both have two entries for each site: one for members, and one for clients.
+    `rested_ms` and `changes` limit how often a site changes its list. A site's members and its
+    clients are limited separately, so each dict has up to two entries per site.
+
+    - `rested_ms`: the time at which the token bucket for changes is full again.
+    - `changes`: the number of changes under the current policy.
     """
 
     policy: Policy
@@ -283,8 +290,8 @@ _decode_newer: Callable[[bytes], Sites] = lru_cache(maxsize=64)(decoder_of(Sites
 
 def sites_of(record: EpochRecord) -> Sites | None:
     """The sites of a verified record, or None if the cluster has no sites."""
-    # A later cluster version may add fields. Clients skip those fields and keep working. A member
-    # never gets here with such a version, because it stops first.
+    # A record from a newer cluster version may have unknown fields. Ignore them, so that old
+    # clients keep working. An old member stops before it would decode such a record.
     decode = _decode if record.version <= CLUSTER_VERSION else _decode_newer
     return decode(record.encoded_sites) if record.has_sites else None
 
@@ -299,7 +306,7 @@ def rights_in(record: EpochRecord) -> dict[bytes, ClientRights]:
     sites = sites_of(record)
     if sites is None:
         return {client.key: client.rights for client in record.clients}
-    # Former members could forge a record with a client that belongs to no site.
+    # A client that no site lists gets no rights. Only a forged record can contain such a client.
     rights = {client.key: NO_RIGHTS for client in record.clients}
     for listed in sites.lists:
         writable = sites.policy.writable_by(listed.site)

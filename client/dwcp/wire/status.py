@@ -51,8 +51,8 @@ LinkState = Literal["up", "late", "down"]
 """The state of the link to a peer.
 
 A link is `up` while it is connected and messages arrive. When messages stop, it first becomes
-`late`, and after several seconds `down`. Without the middle state, one member could report a
-stopped peer as `down` while another member still reports it as `up`.
+`late`, and after several seconds `down`. Members notice a stopped peer at slightly different times.
+The state `late` keeps them from reporting that peer as both `up` and `down` at the same moment.
 """
 Phase = Literal["Waiting", "Running", "Refused", "Removed"]
 CLOCK_SKEW_S: Final = 5
@@ -178,8 +178,8 @@ class StoreView(Struct, frozen=True, rename="camel"):
 def agreed_store(reported: Iterable[StoreView | None], f: int) -> StoreView | None:
     """Combine the members' reports by taking the (f+1)-th highest value of each field.
 
-    Up to f members may lie, and they cannot push that value above all honest reports. Returns None
-    if there are fewer than f+1 reports.
+    At most f members lie, so at least one honest member has reported that value or a higher one.
+    Returns None if there are fewer than f+1 reports.
     """
     rows = [structs.astuple(store) for store in reported if store is not None]
     fields: list[Any] = [agreed_highest(column, f, 0) for column in zip(*rows, strict=True)]
@@ -201,10 +201,10 @@ class DiskView(Struct, frozen=True, rename="camel"):
 
 
 class Divergence(Struct, frozen=True, rename="camel"):
-    """A member's state differs from so many other members' states that no quorum can match it.
+    """Reports that a member's state has diverged: too few members agree with it for a quorum.
 
-    The cause is an entry between `first_index` and `last_index`. `is_machine` means that the user's
-    own state machine has given different results.
+    The cause is an entry between `first_index` and `last_index`. `is_machine` means that a
+    user-defined state machine has given different results on different members.
     """
 
     first_index: Count
@@ -257,7 +257,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     - `unresolved`: the members whose DNS names do not resolve
     - `loss_percent`: the packet loss, by member. Only links with persistent loss are listed.
     - `disk_stalled`: writes to the log take longer than a request timeout
-    - `refusing`: the limits that are being hit repeatedly, and by whom, as in "leases (client/web)"
+    - `refusing`: the limits that are being hit repeatedly. For example, "leases (client/web)" means
+      that the client "web" keeps hitting the limit on leases.
     - `clock_ms`: this replica's reading of the cluster's clock
     - `leader_changes`: the number of new terms, views and epochs in this process, by reason
     - `entry_hashes`, `record_hashes`: the answer to a `HistoryQuery`, keyed by index and by epoch.

@@ -56,8 +56,9 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
     watch. A replica keeps only the newest pull of each watch. If `prompt_at` is above 0, the
     replica answers as soon as it has executed that revision, even without events.
 
-    As in etcd, a watch cannot start at a compacted position. `resumes` means that the watch has
-    started already. Such a watch can skip compacted revisions if none of its keys changed in them.
+    As in etcd, a new watch cannot start at a compacted position. `resumes` is True if this pull
+    continues an existing watch. The replica may then skip compacted revisions, provided that those
+    revisions changed no watched key.
 
     With `hash_only`, the replica sends hashes in place of long keys and values (`hashed_events`).
     """
@@ -131,9 +132,10 @@ def encode_events(events: tuple[WatchEvent, ...]) -> bytes:
 def hashed_events(events: tuple[WatchEvent, ...]) -> tuple[WatchEvent, ...]:
     """Replace each key and value of 32 bytes or more with its 32-byte hash.
 
-    Afterwards, every field of 32 bytes is a hash, so a plain value cannot be mistaken for a hash.
-    One hash for the whole page would not work: members end their pages at different positions, so
-    the client has to compare the pages event by event.
+    Only shorter fields stay unchanged, so an unchanged field cannot be mistaken for a hash.
+
+    The client uses the hashes to compare the pages of several replicas, event by event. One hash
+    per page would not work, because replicas end their pages at different positions.
     """
     return tuple([_hashed_event(event) if has_long_field(event) else event for event in events])
 

@@ -4,8 +4,11 @@ A replica sends such a filter to tell a peer which edits it has. The filter is m
 list of the hashes.
 
 The hashes are already uniformly distributed, so the filter does not hash them again. It only mixes
-in a salt. Without the salt, an author could craft an edit that is a false positive in every filter.
-The probes use double hashing (Kirsch and Mitzenmacher 2008, "Less Hashing, Same Performance").
+in a salt. Without the salt, an attacker could craft an edit that every filter seems to contain, and
+peers would think that they need not send it.
+
+Each hash sets several bits, called *probes*. They are chosen by double hashing (Kirsch and
+Mitzenmacher 2008, "Less Hashing, Same Performance").
 """
 
 from __future__ import annotations

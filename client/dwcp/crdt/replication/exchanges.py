@@ -12,10 +12,9 @@ At most WINDOW_BYTES are in flight on a link. The peer reports how many bytes it
 message was lost, and restart the exchange. The delay grows with each attempt. After TRIES_MAX
 attempts, the exchange waits until the document changes again.
 
-But perhaps the link is just slow, and duplicates would make it even slower. A restart
-therefore doesn't resend operations that may still be in transit. They are considered in transit
-until the peer reports their bytes as processed, or until even the slowest supported link would have
-delivered them.
+A restart doesn't resend operations that may still be in transit. The link may just be slow, and
+duplicates would make it even slower. Operations count as in transit until the peer reports them as
+processed, or until they would have arrived even over the slowest supported link.
 """
 
 from __future__ import annotations
@@ -57,8 +56,8 @@ class Exchange:
 
     - `due_ms`: if nothing has arrived by then, a message was lost.
     - `since_ms`: when the two sides began to differ.
-    - `sent_bytes`: the link's total of sent bytes, right after this exchange last sent operations.
-    - `arrival_ms`: when these operations must have arrived, even on a slow link.
+    - `sent_bytes`: the position in the link's byte stream where our last batch of operations ended.
+    - `arrival_ms`: the time by which that batch must have arrived, even on a slow link.
     - `their_incarnation`: the peer's incarnation number for the document. This number changes when
       a document is deleted and created again.
     """
@@ -111,7 +110,7 @@ class Exchanges:
         self.store = store
         self.counts: Counter[str] = Counter()
         self.convergence_ms: deque[int] = deque(maxlen=CONVERGENCES_MAX)
-        """How long it took until both sides had the same version, newest last.
+        """For each finished exchange, the time that the two sides needed to agree. Newest last.
 
         The caller removes the entries that it has read.
         """
@@ -229,7 +228,8 @@ class Exchanges:
         """Note how many bytes the other side has processed."""
         outflow = self._links.get(link)
         if outflow is not None:
-            # A liar must not open the window in advance by confirming bytes that were never sent.
+            # Count no more bytes than we have sent. Otherwise a lying peer could make us exceed
+            # WINDOW_BYTES.
             confirmed_bytes = min(message.bytes, outflow.sent_bytes)
             outflow.confirmed_bytes = max(outflow.confirmed_bytes, confirmed_bytes)
             self._wake(link)

@@ -101,10 +101,11 @@ class Outbox:
         self.doubtful += len(old) - len(new)
 
     def compacted(self, coverage: Coverage) -> None:
-        """Remove the operations that the cluster's new snapshot of the document has replaced.
+        """Remove the operations that the cluster's new snapshot of the document covers.
 
-        These operations are usually safe. But if an operation is very old, we cannot tell whether
-        the snapshot really contains it (see `coverage`). It is then counted in `doubtful`.
+        Members ignore such operations from now on, so resending them is useless. Usually `coverage`
+        proves that the snapshot contains the operation. For a very old operation there is no such
+        proof, and the operation is counted in `doubtful`.
         """
         for name, waiting in list(self._waiting.items()):
             dot = dot_of(waiting.operation.author, decode_operation_header(waiting.operation.body))
@@ -130,9 +131,9 @@ class Outbox:
         if waiting is None or not self._valid(receipt):
             return False
         waiting.members.add(receipt.member)
-        # Up to d members may confirm an operation and then lose it. With d+1 receipts, every quorum
-        # includes a member that has confirmed it. Backups and new members read from a quorum, and
-        # rely on this overlap.
+        # Require d+1 receipts, because up to d members may sign a receipt and then lose the
+        # operation. Also, backups and new members read the document from a quorum, and every quorum
+        # includes at least one of the d+1 signers.
         if len(waiting.members) <= self.voters.faults_max:
             return False
         del self._waiting[receipt.operation]

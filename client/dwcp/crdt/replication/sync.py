@@ -7,7 +7,7 @@ Each side sends a *summary* of what it has. A summary contains the sender's head
 filter of the operations since the last common version (Kleppmann and Howard 2020, "Byzantine
 Eventual Consistency", algorithm 2). The peer answers with the missing operations, in causal order.
 One round trip is usually enough. A false positive in the filter makes the peer skip an operation.
-The receiver then notices a missing predecessor or head, and asks for it by hash.
+We then notice a missing predecessor or head, and ask for it by hash.
 
 If we have only a few new operations, we send them immediately. If we have many, as after a network
 partition, the peer may already have received them from other replicas. We then send a summary
@@ -18,8 +18,10 @@ field `seen` acknowledges the last summary that we received. The peer uses `seen
 of its operations are still in flight, and does not resend those.
 
 `SyncState.again` makes the next `generate` send a summary even if nothing has changed. Call it
-periodically, and when a message was lost. A `SyncState` lasts for one connection. If one replica
-cannot validate the other's operations yet, both stop sending, although their versions still differ.
+periodically, and when a message was lost. A `SyncState` lasts for one connection.
+
+Silence does not prove that the versions are equal. The exchange also stops if a replica has
+received operations that it cannot validate yet.
 
 A lying peer can make us send operations that it already has, or make us ask for nonexistent
 ones. It cannot make us accept an invalid operation, because `Document.receive` validates each one.
@@ -50,9 +52,9 @@ PUSH_MAX: Final = 64
 
 @dataclass(slots=True)
 class Flight:
-    """The operations that we sent before the summary that announced `version`.
+    """Operations that we have sent, and that may still be in flight.
 
-    They may still be in flight.
+    After these operations, we sent a summary. `version` is our version in that summary.
     """
 
     version: bytes
@@ -216,7 +218,7 @@ def _summary(document: Document, state: SyncState) -> Summary:
     ours = graph.state()
     state.their_unknown = [name for name in state.their_unknown if name not in graph]
     since = state.shared
-    # If we have everything that the peer has, it will send nothing, and needs no filter.
+    # If we have all of the peer's operations, the peer has nothing to send. Leave the filter empty.
     peer_is_known = state.their_state != ZERO_HASH and not state.their_unknown
     filtered: list[int] = []
     if not peer_is_known:
@@ -285,7 +287,8 @@ def _lacking(
 ) -> list[int]:
     """Find the numbers of the operations that the peer lacks, in ascending order.
 
-    If we have all of the peer's heads, they give the exact answer. Otherwise we ask its filter.
+    If we have all of the peer's heads, we know exactly what the peer has. Otherwise we look up
+    our operations in the peer's Bloom filter.
     """
     graph = document.graph
     shared = [*known, *(name for name in summary.since if name in graph)]

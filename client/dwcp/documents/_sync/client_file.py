@@ -42,15 +42,15 @@ class ClientFile(DocumentFile):
         """Write the client's own operations now, and mark them as not confirmed by the cluster."""
         own = [(name, operation) for operation in operations]
         hashes = [operation.hash() for operation in operations]
-        # Our operations may build on received ones, and could not be loaded without them.
+        # Write the received operations too. Our own may depend on them, and would not load alone.
         self.append([*self._saving, *self._queued, *own], hashes)
         self._saving = []
         self._queued = []
 
     def drop_queued(self, name: str) -> None:
-        """Forget a document's unsaved operations. Call this before replacing it in the file."""
-        # Change the lists in place. The other thread may already hold one of the lists while it
-        # waits for the file's lock. It must not write the dropped operations afterwards.
+        """Forget a document's unsaved operations. Call this before overwriting the document."""
+        # Change the lists in place, so that the saving thread sees the change. That thread may be
+        # waiting for the file's lock, and would otherwise go on to write the dropped operations.
         for rows in (self._queued, self._saving):
             rows[:] = [(document, operation) for document, operation in rows if document != name]
 

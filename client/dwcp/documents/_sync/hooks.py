@@ -42,7 +42,7 @@ class Hooks:
     genesis: EpochRecord
     """The cluster's initial configuration. Its hash identifies the cluster."""
     author: Callable[[], tuple[Signer, int]]
-    """Returns the signer and the epoch (the version of the configuration) for a new edit."""
+    """Returns (signer, epoch) for a new edit. An epoch is a version of the configuration."""
     key_problem: Callable[[], str]
     """Returns a description of the problem with the client's signing key, or "" if it is fine."""
     verifier: Verifier

@@ -26,14 +26,14 @@ class TrackedDocument:
     is_unread: bool = False
     """The local copy started out empty, and no call of `Doc.synced` has completed yet."""
     is_behind: bool = False
-    """We must ask the consensus log whether the document was created, compacted or deleted."""
+    """The cluster may have created, compacted or deleted the document. We must ask the cluster."""
     is_without_log: bool = False
-    """The last request to the log about this document failed."""
+    """Our last request about this document through the cluster's consensus log failed."""
     is_foreign: bool = False
     """The local copy dates from before the cluster was restored from a backup.
 
-    The copy is not synced until its edits are signed again for the restored cluster. If members got
-    both the old and the new version of an edit, they might apply the edit twice.
+    Its edits must be signed again for the restored cluster. Until then, the copy is not synced.
+    Otherwise members could get the same edit with two different signatures, and apply it twice.
     """
     refusing: set[int] = field(default_factory=set)
     """The members that have denied this client read access to the document."""
@@ -79,7 +79,7 @@ class Denials:
 
     def add(self, reason: str, text: str) -> None:
         """Count a member's refusal."""
-        # A lying member could invent any number of reasons.
+        # Limit the counter's size, because a lying member could invent any number of reasons.
         if len(self.by_reason) >= REASONS_MAX:
             reason = "other"
         self.by_reason[reason] += 1

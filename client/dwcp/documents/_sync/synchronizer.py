@@ -8,8 +8,9 @@ The operation goes through the cluster's consensus log, or directly to the membe
 member that stores it returns a signed *receipt*. Let d be the number of members that may lie or be
 down. With d+1 receipts, the operation is *safe*. Until then, we resend it from the *outbox*.
 
-The members also send us the operations of other clients. Signatures prevent forgery. To get all
-safe operations, `Doc.synced` waits for a quorum: every quorum overlaps with any d+1 members.
+The members also send us the operations of other clients. Signatures prevent forgery. `Doc.synced`
+waits until we are in sync with a quorum. For each safe operation, any quorum includes one of the
+d+1 members that signed a receipt.
 
 `_follow` reads two facts about each document from the log:
 
@@ -87,9 +88,10 @@ PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
 CLAIM_AGAIN_TICKS: Final = 10
 CLAIMED_AGAIN_MAX: Final = 64
-"""Only this many requests for receipts (claims) are repeated, starting with the oldest.
+"""The maximum number of operations for which we repeat a *claim*, a request for receipts.
 
-That is enough, because members remember claims. Repeating all of them could saturate a slow link.
+The oldest operations come first. Repeating all claims could saturate a slow link, and is not
+necessary, because members remember them.
 """
 FLUSH_S: Final = 3.0
 FOLLOW_MS: Final = 2_000
@@ -119,8 +121,8 @@ class Synchronizer:
         self.denials = Denials()
         self.log_route = LogRoute()
         self._authors = EpochAuthors(hooks.checker.records.records)
-        # A session is an unbroken chain of operations. Each run starts a new one, because we cannot
-        # know where the last one ended: the file may be an outdated copy, or there may be no file.
+        # A session is a numbered sequence of our operations. Each run of the program starts a new
+        # session. We cannot safely continue the old one, since our file may be outdated or missing.
         session = self._session = secrets.randbelow(STAMP_MAX)
         rules = Rules(
             hooks.genesis.hash(), hooks.verifier, self._authors, log_failure, session, _unix_ms
@@ -274,9 +276,9 @@ class Synchronizer:
     def members_in_sync(self, name: str) -> Iterator[int]:
         """The members that reported the same version as ours.
 
-        We must also have the member's latest image. The same operations can give different content
-        with different images, because a very late insertion may end up in another position. We skip
-        this condition while the log is unavailable, because we cannot verify an image then.
+        A member does not count if its image is newer than ours. The image can affect where a late
+        insertion lands, so our content might differ from the member's. While the log is
+        unavailable, we cannot verify a new image, so we compare only the versions.
         """
         document = self.store.find(name)
         for member in self.connected_members():
@@ -325,12 +327,12 @@ class Synchronizer:
     def publish(self, name: str, operations: list[Operation]) -> None:
         """Store our own operations durably, then send them."""
         self.check_running()  # a forked process must never send edits under its parent's session
-        # Save before sending. Otherwise a crash could make the client forget a sent operation, and
-        # reuse its counter for a different one. To the members, that looks like an attack.
+        # Save before sending. Otherwise a crash could make us forget a sent operation, and give its
+        # sequence number to another operation. To the members, that would look like an attack.
         if self._file is not None:
             try:
                 self._file.save_own(name, operations)
-            except errors.NotExecuted:  # the disk is full; the next sync must not send the edit
+            except errors.NotExecuted:  # the disk is full: undo the edit, so that it is never sent
                 self.store.document(name).take_back(len(operations))
                 raise
         for operation in operations:
@@ -428,7 +430,11 @@ class Synchronizer:
                     await self._wakeup.wait()
 
     def _is_draft(self, name: str) -> bool:
-        """True if the document's edits must be signed again before members can accept them."""
+        """True if the document's edits must be signed again before members can accept them.
+
+        This is also the case for a *foreign* copy: one that was saved before the cluster was
+        restored from a backup.
+        """
         return self._track(name).is_foreign or not self.store.find(name).incarnation
 
     def _ask_log(self, name: str) -> None:
@@ -438,15 +444,18 @@ class Synchronizer:
             self._wakeup.set()
 
     async def _follow(self, name: str) -> None:
-        """Fetch a document's incarnation and image. If it is a draft with edits, create it."""
+        """Fetch a document's incarnation and image from the log.
+
+        If our copy is a draft with edits, also create the document in the cluster if necessary.
+        """
         tracked = self._find_open(name)
         if tracked is None:
             return
         outbox = tracked.outbox
         document = self.store.document(name)
-        # Send the create request without first asking whether the document exists. A slow log then
-        # creates the document even if our request times out. This also helps after a restore: if
-        # the backup lacked the document, it is created again, and our offline edits survive.
+        # Don't ask whether the document exists before creating it. If the log is slow, that query
+        # could time out every time, whereas a create request can take effect even after a timeout.
+        # The request also recreates a document that was lost when the cluster was restored.
         is_new = self._is_draft(name) and bool(outbox.unsafe())
         request = DocumentCreateRequest(name) if is_new else FrontierGetRequest(name)
         try:
@@ -492,8 +501,8 @@ class Synchronizer:
     def _adopt(self, name: str, incarnation: int, image: bytes | None) -> None:
         """Switch a document to the cluster's image. Operations that are not in the image are kept.
 
-        A draft is handled differently: all its operations are dropped. Our unconfirmed edits are
-        then signed again and reapplied.
+        A draft is instead replaced by a fresh copy. Our unconfirmed edits are then signed again,
+        and applied to that copy.
         """
         old = self.store.document(name)
         outbox = self.outbox(name)
@@ -520,8 +529,8 @@ class Synchronizer:
     def _sign_again(self, draft: Document, document: Document) -> None:
         """Repeat a draft's unconfirmed edits in the document that replaces the draft."""
         tracked = self._track(document.name)
-        # Always repeat the edits from this run of the program. No member has them, even if their
-        # timestamps suggest that they are in the image.
+        # Always repeat the edits from this run of the program, because no member has them.
+        # `document.has` could wrongly conclude from their timestamps that they are in the image.
         missing = [
             edit
             for edit in tracked.outbox.unsafe()
@@ -618,7 +627,10 @@ class Synchronizer:
 
     @property
     def _needs_relay(self) -> bool:
-        """True if fewer than d+1 members are connected. They must then relay the other receipts."""
+        """True if we are connected to too few members to get d+1 receipts directly.
+
+        The connected members must then fetch the other members' receipts for us.
+        """
         return len(self.connected_members()) <= self.faulty_max
 
     def _request_receipts(self, name: str, operations: Sequence[Operation], *only: int) -> None:
@@ -671,7 +683,8 @@ class Synchronizer:
 
     def _on_sync_message(self, member: int, message: SyncMessage) -> None:
         name = message.document
-        # Count the bytes exactly as the member does. Otherwise its send window would close.
+        # The member stops sending when too many of its bytes are unacknowledged. So we must count
+        # the bytes exactly as the member does.
         size_bytes = len(encode_gossip(message))
         tracked = self._find_open(name)
         # Drop documents that we never opened. Otherwise a member could fill our memory with them.
@@ -682,8 +695,8 @@ class Synchronizer:
         if message.incarnation != document.incarnation:
             # One member may lie, so only the log can say that the document was created or deleted.
             self._ask_log(name)
-        # Accept no operations while the incarnation is unknown. A lying member could replay draft
-        # edits from a deleted document with the same name.
+        # Accept no operations while the incarnation is unknown. We could not tell them apart from
+        # old draft edits of a deleted document with the same name, which a liar might replay.
         if not document.incarnation:
             message = msgspec.structs.replace(message, operations=())
         if self._authors.policy is not None:
@@ -699,9 +712,12 @@ class Synchronizer:
     def _vouched(self, member: int, message: SyncMessage) -> tuple[Operation, ...]:
         """Filter a message's operations, in a cluster that is run by several organizations (sites).
 
-        A hostile site could send us edits that all honest members refuse. Our next edits would
-        build on them, and would never be confirmed. We therefore accept an edit from another site
-        only if the sender and the author belong to different sites.
+        Edits by our own site are always kept. Any other edit is kept only if its author and the
+        sending member belong to different sites. At most one site is hostile, so either the author
+        or the sender is then honest.
+
+        Without this filter, a hostile site could send us edits that all honest members refuse. Our
+        own edits would build on those edits, and would never be confirmed.
         """
         authors = self._authors
         sender = self._hooks.checker.peers[member].identity

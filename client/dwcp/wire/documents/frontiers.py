@@ -24,14 +24,14 @@ from dwcp.wire.signing import Count, Hash, digest
 class Frontier(Struct, frozen=True, array_like=True):
     """The version of a document up to which an image replaces the operations.
 
-    - `heads`: the hashes of the version's newest operations, sorted. If `heads` is empty, the image
-      covers the same operations as the previous image, but has less bookkeeping data.
+    - `heads`: the hashes of the version's newest operations, sorted. It is empty if the new image
+      replaces no further operations, and only trims the previous image's bookkeeping data.
     - `image`: the image's digest.
     - `number`: increases with each frontier of the document. A new document has number 0, and no
       image.
     - `incarnation`: distinguishes the document from deleted documents that had the same name.
-    - `forgets`: true if the image drops old editing sessions. All members must vote for such a
-      frontier (dwcp.crdt.coverage).
+    - `forgets`: true if the image drops its bookkeeping data about old editing sessions. Such a
+      frontier needs the votes of all members, not just a quorum. dwcp.crdt.coverage explains why.
     """
 
     heads: Annotated[tuple[Hash, ...], Meta(max_length=FRONTIER_HEADS_MAX)]
@@ -45,7 +45,7 @@ class FrontierVote(Struct, frozen=True, array_like=True, tag="frontier_vote"):
     """A member agrees to delete the operations up to this frontier.
 
     The member has all these operations on its disk, and considers them ready for deletion.
-    `stamp_ms` must be higher than in the member's last vote. The value need not come from a clock.
+    `stamp_ms` orders a member's votes: each vote must have a higher value than the previous one.
     """
 
     stamp_ms: Count
@@ -76,7 +76,8 @@ def compress_image(encoded: bytes) -> bytes:
     """Compress an image for storage and transfer. The result may vary with the zlib version."""
     image = zlib.compress(encoded)
     if len(encoded) > COMPRESSION_RATIO_MAX * len(image):
-        compressor = zlib.compressobj(strategy=zlib.Z_HUFFMAN_ONLY)  # at least one bit per byte
+        # `decompress_image` would refuse such a high ratio. Huffman coding alone stays below 8:1.
+        compressor = zlib.compressobj(strategy=zlib.Z_HUFFMAN_ONLY)
         image = compressor.compress(encoded) + compressor.flush()
     return image
 

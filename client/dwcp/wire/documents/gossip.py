@@ -133,10 +133,11 @@ decode_replica_gossip: Callable[[bytes], ReplicaGossip] = decoder_of(ReplicaGoss
 
 
 class ReadToken(Struct, frozen=True, array_like=True):
-    """A bearer token, signed by a client, for reading a document or the conflicts in documents.
+    """A bearer token, signed by a client, for reading one document.
 
-    A token for conflicts is signed with an empty document name. `expires_ms` is in Unix
-    milliseconds. Replicas accept only tokens that expire within an hour.
+    A token that is signed with an empty document name is for listing conflicts (concurrent writes)
+    instead. `expires_ms` is in Unix milliseconds. Replicas accept only tokens that expire within an
+    hour.
     """
 
     client: PublicKey

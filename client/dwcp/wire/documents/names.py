@@ -18,7 +18,7 @@ NAMES_MAX: Final = 1000
 
 
 class DocumentCreateRequest(Struct, frozen=True, array_like=True, tag="document_create"):
-    """Create a document unless it exists. The answer is a `FrontierResponse` in both cases."""
+    """Create a document, or do nothing if it exists. The answer is always a `FrontierResponse`."""
 
     document: DocumentName
 

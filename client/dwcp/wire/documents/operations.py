@@ -7,12 +7,12 @@ operations that have no successor yet. A *compaction* replaces old operations wi
 
 An operation names its predecessors by their hashes. Its meaning therefore depends only on its own
 bytes and on the operations before it (Kleppmann 2022, "Making CRDTs Byzantine Fault Tolerant"). The
-body is signed and hashed as received, and never encoded again.
+body of an operation is hashed and verified exactly as it was received, and is never encoded again.
 
-An operation lists its predecessors in two fields, `heads` and `names`. Its edits refer to
-operations by small numbers: 0 is the operation itself, and k >= 1 is `(heads + names)[k - 1]`. An
-edit thus cannot depend on an unlisted operation, so a replica needs only the predecessors to
-validate an operation.
+An operation lists its predecessors in two fields. `heads` has the heads that the author saw, and
+`names` has any other operations that it refers to. Edits refer to operations by small numbers: 0 is
+the edit's own operation, and k >= 1 is `(heads + names)[k - 1]`. An edit thus cannot depend on an
+unlisted operation, so a replica needs only the predecessors to validate an operation.
 """
 
 from __future__ import annotations
@@ -114,9 +114,9 @@ class Insert(Struct, frozen=True, array_like=True, tag="ins"):
     right child of the previous element. `content` is a string for text, and a tuple of values for a
     list.
 
-    `after` and `position` are fallbacks in case a compaction has removed `parent`. If the run is a
-    left child, it is then inserted directly after the element `after`, which was its visible
-    neighbor on the left. If that element is gone too, the run is inserted at the index `position`.
+    `after` and `position` are fallbacks in case a compaction has removed `parent`. The run then
+    goes directly behind `after`, the element that the author saw to the left of the run. If `after`
+    is None or has been removed too, the run is inserted at the index `position`.
     """
 
     path: Path
@@ -145,7 +145,8 @@ class Remove(Struct, frozen=True, array_like=True, tag="remove"):
 class Make(Struct, frozen=True, array_like=True, tag="make"):
     """Create an empty object.
 
-    If `path` points to a field inside a plain dict value, an empty `lww` register hides the field.
+    This edit also serves to remove one field from a dict that was written as a single value. An
+    empty `lww` register is created at the field's path, and hides the field from readers.
     """
 
     path: Path
@@ -158,7 +159,7 @@ Edit = Assign | Increment | Add | Discard | Insert | DeleteElements | Remove | M
 class OperationHeader(Struct, frozen=True, array_like=True):
     """The beginning of an operation's body. It can be decoded without constructing the edits.
 
-    - `epoch` is the newest epoch that the author knows. It is at least each predecessor's epoch.
+    - `epoch` is the newest epoch that the author knows. No predecessor may have a higher epoch.
     - `previous` refers to the author's own previous operation in this document (0: none).
     - `counter` is 1 in the author's first operation, and increases by one with each operation.
     - `lamport` is one more than the highest value among the predecessors.
@@ -253,9 +254,9 @@ class Summary(Struct, frozen=True, array_like=True):
 
 
 class SyncMessage(Struct, frozen=True, array_like=True, tag="sync"):
-    """Operations for the other side, followed by a summary. Predecessors come first.
+    """Operations for the other side, each listed after its predecessors, and a summary.
 
-    If the summary is missing, more operations follow in the next message.
+    If the operations need several messages, only the last message has the summary.
     """
 
     document: DocumentName
@@ -267,7 +268,8 @@ class SyncMessage(Struct, frozen=True, array_like=True, tag="sync"):
 def operation_signing_bytes(genesis: bytes, body: bytes, incarnation: int = 0) -> bytes:
     """The bytes that an author signs.
 
-    The signature is valid in every epoch of the cluster, until the document is deleted.
+    The signature is valid in every epoch of the cluster. If a document is deleted and created
+    again, it gets a new `incarnation` number, which makes the old signatures invalid.
     """
     payload = incarnation.to_bytes(8, "big") + body
     return Scope(genesis, ZERO_HASH).signing_bytes("document-operation", payload)

@@ -30,10 +30,12 @@ class Ranked(Struct, frozen=True, array_like=True):
 class StrategyRule(Struct, frozen=True, array_like=True):
     """Chooses the strategy for the fields below `path`, in one document or in several.
 
-    `match` says whether `document` is a `"Name"` or a `"Prefix"`. `strategy` is `"LastWriteWins"`,
-    `"MultiValue"`, `"ThreeWayMerge"`, `"Priority"`, `"Manual"` or `"Custom"`. `"Custom"` needs
-    either the name of a Python entry point in `resolver`, or a CEL expression in `expression`.
-    `"Priority"` needs `priorities`.
+    If `match` is `"Name"`, `document` is the name of one document. If `match` is `"Prefix"`, the
+    rule applies to all documents whose names start with `document`.
+
+    `strategy` is `"LastWriteWins"`, `"MultiValue"`, `"ThreeWayMerge"`, `"Priority"`, `"Manual"` or
+    `"Custom"`. `"Custom"` needs either the name of a Python entry point in `resolver`, or a CEL
+    expression in `expression`. `"Priority"` needs `priorities`.
     """
 
     document: Annotated[str, Meta(max_length=256)]
@@ -52,8 +54,8 @@ class DocumentSettings(Struct, frozen=True, array_like=True):
     """Settings for all documents.
 
     - `rules` choose the conflict strategies.
-    - `retention_s`: members delete the edit history after this many seconds. 0 means a week. A long
-      history is deleted earlier. The document's content is not affected.
+    - `retention_s`: how many seconds an edit stays in a document's history (0: one week). If the
+      history grows large, members delete edits sooner. The document's content is not affected.
     - `author_bytes`: the maximum size of one author's edits in all documents together (0: no
       limit). Above this size, members refuse new edits from that client.
     """
