@@ -18,7 +18,8 @@ def split_address(text: str) -> tuple[str, int]:
     if match := _ADDRESS.fullmatch(text):
         host = match[1] or match[2]
         port = int(match[3])
-        if port < 65536 and (host or port):  # with ":0", IPv4 and IPv6 would get different ports
+        # Reject ":0" (any free port), because IPv4 and IPv6 would get different ports.
+        if port < 65536 and (host or port):
             return host, port
     raise ValueError(f"{text!r} is not HOST:PORT, such as 127.0.0.1:2379, [::1]:2379 or :2379")
 
@@ -32,8 +33,8 @@ def source_of(peer: str, own: Callable[[], str]) -> str:
     """Return the address or network by which the caller at `peer` is rate-limited.
 
     One machine on the internet can own a whole IPv6 /64, so a /64 normally counts as one caller. In
-    Kubernetes, however, many Pods share one /64. To tell Pods apart, an address counts on its own
-    if it is private or lies in the server's own /48.
+    Kubernetes, however, many Pods share one /64. To tell Pods apart, an address counts as a
+    separate caller if it is private or lies in the same /48 as the server.
 
     `own` is a function that returns the server's address on this connection.
     """

@@ -95,7 +95,10 @@ def pinning_context(pem: bytes) -> ssl.SSLContext:
 
 
 class _Loaded:
-    """The newest matching certificate and key. Raises the same errors as `TlsFiles.context`."""
+    """The last certificate and key that were loaded successfully.
+
+    The constructor raises OSError or ssl.SSLError if the files cannot be used.
+    """
 
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
@@ -133,9 +136,10 @@ class TlsMonitor(Collector):
     def __init__(self, registry: CollectorRegistry) -> None:
         self.served: _Loaded | None = None
         self.others: dict[str, Path] = {}
-        """The certificate files of outgoing connections, by role (the label in the metrics).
+        """The certificate files that this process uses for outgoing connections.
 
-        The role of a file with CAs must end in "authority".
+        Each key is a *role*: a name that labels the file in the metrics. If a file contains CA
+        certificates, its role must end in "authority".
         """
         self._problem: str | None = None
         self._logged_at_s: dict[str, float] = {}
@@ -145,7 +149,7 @@ class TlsMonitor(Collector):
             ("reason",),
             registry=registry,
         )
-        # Start this series at 0, so that an alert on its increase sees the first failure.
+        # Export this counter as 0 now. Otherwise Prometheus would not see it rise from 0 to 1.
         self._failures.labels("client-certificate-expired")
         registry.register(self)
 
@@ -194,7 +198,7 @@ class TlsMonitor(Collector):
             "When the renewal of a certificate is overdue.",
             labels=("certificate",),
         )
-        self.problem()  # logs an invalid certificate even if no health probe ever asks
+        self.problem()  # called only to log an invalid certificate
         pems = {**self._served_pems()}
         for role, path in self.others.items():
             with suppress(OSError):  # the next outgoing connection reports an unreadable file

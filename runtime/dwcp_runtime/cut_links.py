@@ -5,8 +5,8 @@ a link counts as cut only if the peer is known to be running. That is the case i
 its own report on its links, or if f+1 members receive messages from the peer. Up to f members may
 lie, so one of those f+1 is honest.
 
-A report from one end of a link is enough. A liar could falsely report one of its own links as cut,
-but it could just as well really cut that link. The result does not say which end is to blame.
+A report from one end of a link is enough. That gives a liar no new power: it can report only its
+own links, and it could cut those links anyway. The result does not say which end is to blame.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ def cut_links(reports: LinkReports, f: int) -> dict[Ends, list[str]]:
     The result maps each such link to the members that have reported it as down.
     """
     running = set(heard_members(reports, f) - reports.keys())
-    # A member that reports no links has a local problem, such as a stalled disk. Its silence does
-    # not mean that a link is cut.
+    # A member whose report is empty does not count as running. It has a local problem, such as a
+    # stalled disk, so its peers may hear nothing from it even though the network works.
     running.update(name for name, links in reports.items() if links)
     cuts: dict[Ends, list[str]] = {}
     for name, links in sorted(reports.items()):

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final, Self
 
 CHECK_EVERY_S: Final = 0.25
-"""`dwcp up` takes longer than this to start, so a new cluster can reuse the old ports."""
+"""Short enough that the server frees its ports before a new `dwcp up` needs them."""
 
 
 def directory_id(path: Path) -> str:

@@ -62,9 +62,9 @@ class EventLoop(uvloop.Loop):
     def close(self) -> None:
         """Cancel the remaining tasks, wait up to a second for them, and close the loop.
 
-        asyncio.Runner cancels all tasks only once. But a server that has stopped listening still
-        completes TLS handshakes, and starts a task for each new connection. Such a task would end
-        in a traceback when the interpreter exits.
+        asyncio.Runner has already cancelled all tasks, but new tasks can start after that. A server
+        that has stopped listening still completes its pending TLS handshakes, and starts a task for
+        each. If we left such a task running, it would print a traceback when the interpreter exits.
         """
         due_s = self.time() + _CANCEL_TIMEOUT_S
         while not self.is_closed() and self.time() < due_s:

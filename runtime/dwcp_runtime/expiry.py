@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 WARNING_SHARE: Final = 0.25
-"""Warn when only this fraction of the lifetime remains. Issuers usually renew at one third."""
+"""Warn when this fraction of the lifetime is left. Issuers usually renew when a third is left."""
 WARNING_S_MAX: Final = 21 * 86_400
 
 
@@ -47,8 +47,8 @@ def time_text(moment_s: float) -> str:
 def validity_of(pem: bytes, now_s: float, *, is_authority: bool = False) -> Validity | None:
     """Return the validity period of the certificate that most urgently needs attention.
 
-    That is an invalid certificate if the PEM file has one, and otherwise the first certificate to
-    expire. Returns None if the file cannot be parsed.
+    A certificate that is invalid now is the most urgent. If all are valid, choose the one that
+    expires first. Returns None if the PEM file cannot be parsed.
 
     Set `is_authority` for a bundle of CAs. Outdated certificates in such a bundle are ignored.
     """

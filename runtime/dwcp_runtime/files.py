@@ -44,10 +44,10 @@ def sync_directory(path: Path) -> None:
 
 
 def make_directory(path: Path, mode: int = 0o777) -> None:
-    """Create a directory if it is missing, and make it and its entries durable.
+    """Create a directory if it is missing, and sync the directory and its parent.
 
-    An existing directory is synced too. A killed process may have left unsynced entries there. The
-    caller would rely on those entries, but a power failure could still remove them.
+    An existing directory is synced too. An earlier process may have created files there, and died
+    before syncing the directory. Those files are visible, but could vanish in a power failure.
 
     Raises OSError. A missing parent is an error, because a server must not recreate a data
     directory that somebody has deleted.

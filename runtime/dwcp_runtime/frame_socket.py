@@ -3,8 +3,8 @@
 aiohttp does the handshake and parses incoming frames. Its API shows only whole messages, but three
 of our rules need to see the bytes as they arrive:
 
-- The first frame (the "hello") authenticates the sender, and must be small. aiohttp has only one
-  size limit for the whole connection.
+- The first frame (the "hello") authenticates the sender, and must be small. aiohttp cannot enforce
+  this, because it applies the same size limit to all messages.
 - An unfinished message must count towards the memory limits, and must not consist of endless empty
   fragments.
 - A connection is alive as long as bytes arrive. aiohttp's own heartbeat would close a connection
@@ -14,9 +14,9 @@ So `FrameSocket` inserts itself as an asyncio protocol between the transport and
 the bytes that pass.
 
 Outgoing frames are encoded by the `websockets` library and written straight to the transport.
-aiohttp can send only from a coroutine. That would delay consensus votes: right after voting, a
-member often syncs its disk or executes requests, and the coroutine would have to wait for that
-work.
+We avoid aiohttp here, because it can send only from a coroutine, which would delay consensus votes.
+Right after voting, a member often syncs its disk or executes requests. The coroutine would not send
+the vote until that work is done.
 """
 
 from __future__ import annotations
@@ -47,9 +47,11 @@ _Arguments = TypeVarTuple("_Arguments")
 class FrameSocket(asyncio.Protocol):
     """One end of a WebSocket with binary frames. Its owner must `close` it.
 
-    `receive_hello` returns the first frame, and `serve` delivers all later frames. Both ends send a
-    ping or pong every `heartbeat_s`. Merely answering pings would not be enough, because a ping can
-    be stuck behind a large message.
+    `receive_hello` returns the first frame, and `serve` delivers all later frames.
+
+    Each end sends a ping or pong every `heartbeat_s`, without being asked. Suppose that we only
+    answered pings. The other side's ping could be stuck behind a large message, and our silence
+    would then make us look dead.
     """
 
     def __init__(
@@ -125,8 +127,8 @@ class FrameSocket(asyncio.Protocol):
 
     async def close(self, code: int = WSCloseCode.OK, reason: str = "") -> None:
         """Send a close frame. Drop the connection if the other side does not close it soon."""
-        # aiohttp's `close` does not always wait for the other side. The TCP reset that follows
-        # can discard the reason before the other side has read it.
+        # Send the frame ourselves, because aiohttp's `close` may close the socket too early. That
+        # causes a TCP reset, and the other side may never get to read `reason`.
         self._send(self._encoder.send_close, code, reason)
         self._is_closing = True
         try:
@@ -195,8 +197,8 @@ class FrameSocket(asyncio.Protocol):
             await asyncio.wait((until, self._lost), return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._is_paused = False
-            # Cancel the wait, so that its frame is freed. Otherwise an attacker could fill our
-            # memory by opening and closing connections.
+            # If the connection was lost, `until` is still pending and keeps a message in memory.
+            # Cancel it, or an attacker could fill our memory by opening and closing connections.
             until.cancel()
         if until.done() and not until.cancelled():
             until.result()
@@ -248,9 +250,9 @@ class FrameSocket(asyncio.Protocol):
             self._aiohttp.data_received(data)
         timeout = self._hello_timeout
         if timeout and self.received_bytes > HELLO_BYTES_MAX and not timeout.expired():
-            # Too many bytes have arrived, so make `receive_hello` time out now. If the bytes begin
-            # with a complete hello, `receive_hello` still succeeds, because it wakes up before the
-            # timeout fires.
+            # More bytes have arrived than a hello may have, so make `receive_hello` time out now.
+            # The bytes may also be a valid hello followed by other frames. In that case,
+            # `receive_hello` gets the hello before the timeout fires, and succeeds.
             timeout.reschedule(0)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -288,9 +290,9 @@ async def serve_websocket(
         try:
             await socket.close()
         finally:
-            # Break a reference cycle: the sockets refer to these errors, whose tracebacks refer to
-            # the sockets and to the buffers of `serve`. That memory is not covered by any limit,
-            # and the garbage collector runs rarely.
+            # Break the reference cycle socket -> error -> traceback -> socket. The traceback also
+            # keeps the buffers of `serve` alive. They would pile up without limit until the next
+            # garbage collection, which may be a long time away.
             for error in filter(None, (socket.error, ws.exception())):
                 error.__traceback__ = error.__context__ = error.__cause__ = None
     return ws

@@ -28,8 +28,8 @@ def ignore_data_directory(directory: Path) -> None:
     """Make git ignore a cluster's directory. Call this before the first key is written."""
     if _has_line(directory, _DATA_COMMENT):
         return
-    # With `--data .`, the user works in this directory, and will add files of their own. Do not
-    # ignore those files.
+    # The current directory or the root of a repository may also hold the user's own files. There,
+    # ignore only DWCP's private files. In any other directory, ignore everything.
     is_shared = directory.samefile(os.curdir) or (directory / ".git").exists()
     patterns = _PRIVATE_DATA if is_shared else ("*",)
     _append(directory, _DATA_COMMENT, *patterns)
@@ -45,7 +45,7 @@ def ignore_key_file(file: Path) -> None:
 def ignore_backups(directory: Path) -> None:
     """Make git ignore the backups in a folder, if the folder is in a repository.
 
-    Most backup folders are dedicated volumes, where a .gitignore would only be clutter.
+    Outside a repository, such as on a dedicated backup volume, a .gitignore would only be clutter.
     """
     directory = directory.resolve()
     is_in_repository = any((folder / ".git").exists() for folder in (directory, *directory.parents))

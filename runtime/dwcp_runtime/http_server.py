@@ -106,8 +106,10 @@ def trust(request: web.BaseRequest) -> None:
 def doubt(request: web.BaseRequest, *, is_doubted: bool) -> None:
     """Mark the connection as *doubted* if its credentials could be in an attacker's hands.
 
-    `trust` has no effect on a doubted connection. `exempt` still removes the limits. But it does
-    not refund the handshake's processor time to the strangers' shared budget, as it normally would.
+    `trust` has no effect on a doubted connection, but `exempt` still removes its limits.
+
+    All strangers share one budget of processor time, which pays for their handshakes. That cost is
+    normally refunded after authentication. It is not refunded for a doubted connection.
     """
     if isinstance(connection := request.transport, Accepted):
         connection.is_doubted = is_doubted
@@ -134,7 +136,7 @@ async def take_turn(request: web.BaseRequest, size_bytes: int, cost_s: float = 0
 
 def release(request: web.BaseRequest, kept_bytes: int = 0) -> None:
     """Report that the received data has been processed, and only `kept_bytes` remain in memory."""
-    # An HTTP/2 request has another kind of transport, and its connection reports its own memory.
+    # This test skips HTTP/2 requests. An HTTP/2 connection reports its memory use by itself.
     if isinstance(connection := request.transport, Accepted):
         connection.hold(kept_bytes)
 

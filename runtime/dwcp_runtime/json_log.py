@@ -17,8 +17,8 @@ _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asc
 def _fields(record: logging.LogRecord) -> dict[str, object]:
     """The fields that were logged with `extra`.
 
-    If the record comes from a library, keep only strings and numbers. Otherwise the log would
-    include the whole settings object that kopf attaches to its records.
+    If the record comes from a library, keep only strings and numbers. The operator framework kopf,
+    for example, attaches its whole settings object to its records.
     """
     is_ours = record.name.startswith("dwcp")
     return {

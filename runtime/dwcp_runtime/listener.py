@@ -51,7 +51,10 @@ class PoolLimits:
     turn_s: float
     """The processor time that the pool may use in one iteration of the event loop."""
     share: float | None = None
-    """The pool's share of one core after `burst_s` is used up. None means no limit."""
+    """The fraction of one core that the pool may use on average. None means no limit.
+
+    After a quiet period, the pool may use `burst_s` seconds of processor time at once.
+    """
     burst_s: float = 0.5
 
 
@@ -63,13 +66,16 @@ ANSWER_BYTES_MAX: Final = 32 * MIB
 Without this cap, a client that reads a very large range of keys would be disconnected.
 """
 PAUSE_MS_MAX: Final = 500
-"""The longest pause of a pool that has used up its time. A kubelet's probe times out after 1 s."""
+"""A pool that has used up its time pauses for at most this long.
+
+The pause must be shorter than the timeout of a kubelet's probe, which is 1 s.
+"""
 _OPEN_S: Final = 0.0005
 """The estimated time to set up and later close a connection's transport, or its TLS layer."""
 _STEP_S: Final = 0.00003
 """The estimated time to read and queue a slice."""
 _WAKE_S: Final = 0.001
-"""The estimated time that a request runs after `Accepted.turn` returns."""
+"""The estimated time to handle a request that has waited for its turn (`Accepted.turn`)."""
 _WAKE_BYTE_S: Final = 3e-6
 """The time that each byte of the request adds to `_WAKE_S`."""
 _HANDSHAKE_S: Final = 0.005
@@ -101,7 +107,10 @@ class _Waiter:
     def __init__(self) -> None:
         self.used_s = 0.0
         self._settled_s = _HANDSHAKE_S
-        """The part of `used_s` that is free of charge, or has already been charged to a queue."""
+        """The part of `used_s` that `join` need not charge to the waiter's line.
+
+        The first `_HANDSHAKE_S` are free, and no time is charged twice.
+        """
         self._number = next(self._numbers)
         self._line: int | None = None
 
@@ -142,7 +151,7 @@ class Pool:
         self.clock = monotonic if limits.share is None else thread_time
         """The clock for measuring work.
 
-        `thread_time` is exact, but too slow for the busy trusted pool.
+        `thread_time` is exact, but expensive to call. So only a pool with a `share` limit uses it.
         """
         self.count = 0
         self.held_bytes = 0
@@ -221,8 +230,8 @@ class Pool:
         """Deduct the time spent from the pool's budget. Return how long the pool must pause."""
         spent_s, self._spent_s = self._spent_s, 0.0
         if self.limits.share is None:
-            # A request needs about ten iterations of the event loop. Pause after a long iteration,
-            # so that requests in progress can finish before the next long iteration starts.
+            # After a slow iteration of the event loop, pause so that the next iterations are quick.
+            # Requests in progress can then finish, as each needs about ten iterations.
             return spent_s / 8 if spent_s > 2 * self.limits.turn_s else 0.0
         now_ms = 1000 * monotonic()
         self._allowance.charge(None, spent_s, now_ms)
@@ -278,7 +287,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self.held_bytes = 0
         self.is_trusted = False
         self.is_doubted = False
-        """True if even an authenticated caller may be hostile (see `http_server.doubt`)."""
+        """True if the caller's credentials may have been stolen (see `http_server.doubt`)."""
         self._pool: Pool | None = listener.strangers
         """None if the connection is closed or is exempt from limits."""
         self.address = self._pool.add(self)
@@ -289,7 +298,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     def trust(self) -> None:
         """Move to the trusted pool.
 
-        The strangers' pool gets back the time that this connection has used.
+        The time that this connection has used is refunded to the strangers' pool, unless
+        `is_doubted` is set.
         """
         if self.is_trusted or self._pool is None:
             return
@@ -335,8 +345,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         if self._pool is not None:
             self._cost_s += cost_s
             self._pool.spend(cost_s)
-            # Count time only while other connections are waiting. Otherwise a long-lived connection
-            # would build up usage in quiet times, and end up at the back of the queue.
+            # `used_s` decides the order in the queue, and grows only while the pool is busy.
+            # Otherwise a long-lived connection would be penalized for work that delayed nobody.
             if not self._pool.is_free:
                 self.used_s += cost_s
                 self.address.used_s += cost_s
@@ -505,8 +515,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self._tls = None
         self._unread.clear()
         if protocol is not None and self._is_starting:
-            # Let aiohttp's handler task start first. aiohttp relies on that order, which holds for
-            # ordinary asyncio servers.
+            # aiohttp has just created a handler task, and expects that task to start before
+            # `connection_lost` is called. So delay the call.
             asyncio.get_running_loop().call_soon(protocol.connection_lost, exc)
         elif protocol is not None:
             protocol.connection_lost(exc)
@@ -548,7 +558,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     def write(self, data: Any) -> None:
         """See asyncio.Transport."""
         self._transport.write(data)
-        if self._unsent_bytes:  # a paused protocol may have to go on writing
+        if self._unsent_bytes:  # a protocol may write more even after `pause_writing`
             self._unsent_bytes = min(self._transport.get_write_buffer_size(), ANSWER_BYTES_MAX)
 
     def get_write_buffer_size(self) -> int:
@@ -710,7 +720,7 @@ class Listener:
     def _accept(self, listening: socket.socket) -> None:
         """Move waiting connections out of the kernel's backlog and into our fair queue.
 
-        uvloop would accept only one connection in each iteration of the event loop.
+        We do not leave this to uvloop, which accepts only one connection per loop iteration.
         """
         for _ in range(_ACCEPTS_MAX):
             try:

@@ -7,4 +7,4 @@ QUERY: Final = "kubelet"
 PERIOD_S: Final = 5
 """The time between two readiness probes."""
 WAIT_S_MAX: Final = 3600
-"""After this long, the startup probe passes if the server answers, even if it is not ready."""
+"""After this long, a server passes the startup probe just by answering. It need not be ready."""

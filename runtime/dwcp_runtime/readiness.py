@@ -47,7 +47,8 @@ class KubeletProbes:
     async def answer(self, why_not_ready: Callable[[], Awaitable[str | None]]) -> str | None:
         """Return why the probe fails, or None if it passes.
 
-        A stopping server always passes, because its Pod has already been removed from its Services.
+        A stopping server always passes. Kubernetes has already removed the Pod from all Services,
+        so a failed probe would only cause a warning.
         """
         began_s = time.monotonic()
         self._probed_s = began_s

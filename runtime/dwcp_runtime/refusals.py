@@ -1,8 +1,8 @@
 """Counts how often a server refuses a request or a connection because a limit was reached.
 
-Each refusal is counted in a metric, by limit and by owner. The owner is the party whose share ran
-out, such as a client. Refusals that continue for a while are called *lasting*, and appear in the
-cluster's status.
+Each refusal is counted in a metric, by limit and by owner. The *owner* is the party that has
+reached the limit, such as a client. Refusals that continue for a while are called *lasting*, and
+appear in the cluster's status.
 
 Both cluster members and gateways (the servers for etcd's API) use this module. Only members
 contribute to the status, so a gateway reports its refusals to the members in a *note*. The members
@@ -68,8 +68,9 @@ class Refusals:
         """Count one refusal. Pass an owner only if the caller is authenticated."""
         owner_label = str(owner) if self._try_to_name(owner) else "other"
         self.counter.labels(limit, owner_label).inc()
-        # Oversized requests never count as lasting. The owner's next request may well succeed, and
-        # an attacker could replay an oversized read to make the owner look blocked.
+        # "too-large" never counts as lasting, because the owner's smaller requests still succeed.
+        # If it counted, an attacker could make a client look blocked, simply by replaying one of
+        # that client's oversized requests.
         if limit != "too-large":
             self.remember(limit, owner)
         is_reported = limit in get_args(GatewayLimit)
@@ -78,7 +79,7 @@ class Refusals:
 
     def _try_to_name(self, owner: Owner | None) -> bool:
         """Try to give the owner its own label value. Returns True if the owner now has a value."""
-        # Unauthenticated callers can have any number of addresses, and would use up the values.
+        # Addresses get no label values. An attacker with many addresses could use them all up.
         if owner is not None and owner.kind != "address" and len(self._named) < OWNERS_MAX:
             self._named.add(owner)
         return owner in self._named

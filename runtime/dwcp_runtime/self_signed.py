@@ -85,8 +85,8 @@ def temporary_context(name: str) -> ssl.SSLContext:
     A cluster member normally loads its key from its data directory. If that directory is unusable,
     the member uses this context so that it can still answer health probes.
 
-    The ssl module reads only files, and the container's file system is read-only, so the key
-    goes through a pipe.
+    The ssl module can load a key only from a path, but the container's file system is read-only.
+    So we write the key into a pipe, and pass the pipe's path.
     """
     key = make_key_pem()
     with _piped(make_certificate_pem(key, name)) as certificate_path, _piped(key) as key_path:

@@ -25,8 +25,8 @@ POLL_S: Final = 0.2
 def wait(url: str, wait_s: float = WAIT_S_MAX, silence_s: float = SILENCE_S_MAX) -> bool:
     """Wait until the URL answers with status 200, and return whether the probe passes.
 
-    The probe fails if the server gives no answer for `silence_s`. A server that keeps answering
-    with another status is alive, so the probe passes after `wait_s`.
+    The probe fails if the server gives no answer for `silence_s`. If the server keeps answering
+    with a status other than 200, the probe still passes after `wait_s`, since the server is alive.
 
     For tcp://HOST:PORT, wait up to `wait_s` until the port is open.
     """

@@ -20,13 +20,13 @@ from dwcp.wire.audit import OK, Record, Row, TrailPage, TrailRequest, row_order
 PAGES_MAX: Final = 256
 """Stop after this many pages, in case the trail grows faster than we can read it.
 
-A trail of the maximum size has less than half this many pages.
+The limit is generous: even a full trail has fewer than 128 pages.
 """
 _ON_KEYS: Final = ("put", "delete", "lease_revoke", "lease_expire")
 """The operations that change keys.
 
-Operations on documents (CRDTs) are not listed, because they create no revision. Their rows do have
-a key and a revision, but that revision belongs to an unrelated change.
+The trail also has rows for edits of documents (CRDTs). Those edits change no key and create no
+revision. Their rows could match a key and a revision by accident, so this list leaves them out.
 """
 
 _decode_records: Final = msgspec.msgpack.Decoder(list[Record]).decode

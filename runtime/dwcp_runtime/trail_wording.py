@@ -32,7 +32,7 @@ def owner_text(owner: bytes) -> str:
 def client_text(client: str) -> str:
     """Return the text to show for a client name in the trail.
 
-    The trail also uses made-up client names for former clients and for expired leases.
+    Some names are placeholders. They stand for former clients, or for an owner's expired leases.
     """
     if client == FORGOTTEN:
         return "former clients"

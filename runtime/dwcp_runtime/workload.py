@@ -5,8 +5,8 @@ All tasks share one `dwcp.Client`. It batches ("folds") waiting operations into 
 called envelopes, and verifies every answer.
 
 An operation is included in the results if its answer arrives between the end of the warm-up and the
-end of the run. Errors are included even if they arrive later, so that a hanging request is not
-overlooked.
+end of the run. An error is included even if it arrives after the run. Otherwise a request that
+hangs and then times out would be overlooked.
 """
 
 from __future__ import annotations

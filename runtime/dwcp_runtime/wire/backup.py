@@ -12,7 +12,8 @@ A backup is a sequence of parts. Each part is preceded by its length (4 bytes, b
 
     BackupHead, BackupRecords ..., BackupEntries ..., DOCUMENTS, BackupEnd
 
-An incremental backup continues the previous backup. Its parts replace that backup's BackupEnd:
+An incremental backup continues the previous backup. To join the two, remove the previous backup's
+BackupEnd, and append the parts of the incremental backup:
 
     BackupEpochs, BackupEntries ..., DOCUMENTS, BackupEnd
 
@@ -20,8 +21,10 @@ DOCUMENTS starts with BackupWitnesses. The documents follow, sorted by name, eac
 
     BackupDocument, BackupImage ..., BackupOperations ...
 
-An incremental backup leaves out the images and operations that earlier backups already have. A
-member sends its state and its documents as two separate streams. Each stream ends with a BackupEnd.
+An incremental backup leaves out the images and operations that earlier backups already have.
+
+While a backup is taken, a member sends its state and its documents as two separate streams. Each
+stream ends with its own BackupEnd.
 
 A backup can be truncated to restore an earlier point in time. It then has BackupLinks between its
 last entry and BackupEnd.
@@ -32,8 +35,8 @@ the cluster's genesis:
 - All members signed the genesis.
 - A quorum of the previous epoch's members signed each epoch record.
 - A stable checkpoint's certificate contains the digest of the state.
-- The hash chain links the entries above the checkpoint to a certificate or to the start of an
-  epoch.
+- The entries after the checkpoint form a hash chain. A certificate or an epoch record contains the
+  hash at the end of that chain.
 - Authors sign the operations of documents, and the state contains the digests of the documents'
   images.
 - Members sign a list of the document versions that they hold. These members are the *witnesses*.
@@ -74,12 +77,12 @@ _LENGTH_BYTES: Final = 4
 class ResultMark(Struct, frozen=True, array_like=True):
     """A hash of all results of the user's state machine, up to a point in the log.
 
-    A restore executes the commands again, and compares its results with these marks. `index` is the
-    log entry, and `place` is the position within the entry. A mark also has the store's revision,
-    the machine's size, and whether the store was full.
+    Users can add their own state machine to a cluster. A restore executes that machine's commands
+    again, and compares the results with these marks. `index` is the log entry, and `place` is the
+    position within the entry. The last three fields describe the store and machine at that point.
 
-    Marks normally need no signature: a false mark only makes the backup unusable, like any other
-    damage. They are signed only in a backup with `SkippedCommands`.
+    Marks are signed only in a backup with `SkippedCommands`. Other backups need no such signature:
+    a false mark only makes the restore fail, as any other damage would.
     """
 
     index: Count
@@ -96,9 +99,9 @@ ResultMarks = Annotated[tuple[ResultMark, ...], Meta(max_length=RESULT_MARKS_MAX
 class SkippedCommands(Struct, frozen=True, array_like=True):
     """Tells a restore to skip the state machine's commands, starting at entry `first_index`.
 
-    The backup was read from a member's volume, and that member's key signs this struct. An attacker
-    with access to the stored backup therefore cannot add it. The command line warns about the lost
-    commands whenever it reads such a backup.
+    This struct occurs only in a backup that was read from a member's volume. It is signed with that
+    member's key, so that an attacker cannot add the struct to a stored backup. The command line
+    warns about the lost commands whenever it reads such a backup.
     """
 
     first_index: Count
@@ -133,7 +136,8 @@ class BackupRecords(Struct, frozen=True, array_like=True, tag="backup-records"):
     """Key-value records of the state at the checkpoint.
 
     The state is hashed in ranges of keys, so its digest depends on where the ranges begin. `bounds`
-    lists these start keys in ascending order. They are greater than all keys in earlier parts.
+    lists the ranges' start keys in ascending order. Each bound is greater than all keys in the
+    backup's earlier parts.
     """
 
     pairs: tuple[tuple[bytes, bytes], ...]
@@ -184,14 +188,14 @@ class Witness(Struct, frozen=True, array_like=True):
 class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesses"):
     """The first part of DOCUMENTS. The backup includes every edit that these witnesses had.
 
-    Several organizations (*sites*) may run the cluster. Witnesses from other sites then come first
-    in the list, and `others` is their number. They signed their statements earlier, and sent no
-    edits.
+    Several organizations (*sites*) may run the cluster. A site copies the edits only from its own
+    members. Members of other sites just sign their statements, before the edits are copied. These
+    witnesses come first in the list, and `others` says how many there are.
 
-    `is_unmerged` means that this incremental backup was taken without reading the documents of the
-    earlier backups. A restore then ignores invalid edits. It also ignores a witness if that
-    witness's versions cannot be rebuilt. A forger gains nothing by setting the flag, because the
-    forger could simply remove the witness instead.
+    `is_unmerged` marks an incremental backup whose edits were not checked against the documents of
+    the earlier backups. A restore is then lenient: it ignores invalid edits, and any witness whose
+    document versions cannot be rebuilt. A forger could set this flag to get a witness ignored. That
+    adds no risk, because the forger could just as well delete the witness from the list.
     """
 
     witnesses: tuple[Witness, ...]
@@ -330,9 +334,12 @@ class Permit(Struct, frozen=True, array_like=True):
     """The admin's permission to read the whole state until `expires_ms` (Unix milliseconds).
 
     `sig` grants full access. `witness_sig` grants access only to the documents' names and versions.
-    A site shows only `witness_sig` to other sites, because they could reuse `sig` to read the state
-    from the first site's members. `witness_sig` is tied to one version of the *policy*, the
-    agreement that lists the sites. It therefore stops working when its site is evicted.
+
+    `witness_sig` is for a cluster that several organizations (*sites*) share. Site A shows only
+    `witness_sig` to site B. If B saw `sig`, B could use it to read the state from A's members.
+
+    `witness_sig` is valid for one version of the *policy*, the agreement that lists the sites.
+    Evicting a site changes that version, so the site's `witness_sig` stops working.
     """
 
     expires_ms: Count

@@ -3,9 +3,10 @@
 An *epoch* is a period with fixed members and one protocol, Raft or PBFT. Its *record* lists the
 members and the protocol. An epoch ends in four steps:
 
-1. A *trigger* proves that the epoch must end. One trigger is a committed SWITCH entry, which is a
-   log entry that requests a new epoch. Another is proof that the leader lied. The third is
-   complaints from d+1 members, where d is the number of members that may lie or be down.
+1. A *trigger* proves that the epoch must end. There are three kinds of trigger:
+   - A committed SWITCH entry, which is a log entry that requests a new epoch.
+   - Proof that the leader lied.
+   - Complaints (PANICs) from d+1 members. The cluster tolerates d members that lie or are down.
 2. Each member stops voting, and signs a `Seal` that describes the contents of its log.
 3. The members agree on the next record, which is computed from a quorum's seals. They use a PBFT
    instance that decides only this one value. This instance is called the *slot*.
@@ -15,17 +16,17 @@ The design page uses other names for the messages:
 
 | epochs.md | here |
 |---|---|
-| PANIC | `Panic`. d+1 of them are a trigger: `Panics` |
-| SWITCH entry | `switch.Switch` in a batch. With its certificate it is a trigger: `SwitchProof` |
-| SEAL | `Seal`: what a replica holds when it ends the epoch, including the trigger |
-| the slot's pre-prepare, NEW-VIEW | `SlotProposal`. Above view 0 it has a quorum of `SlotChange` |
+| PANIC | `Panic`. The trigger `Panics` holds d+1 of them |
+| SWITCH entry | `switch.Switch`. The trigger `SwitchProof` shows that the entry is committed |
+| SEAL | `Seal` |
+| the slot's pre-prepare, NEW-VIEW | `SlotProposal` |
 | the slot's PREPARE, COMMIT | `SlotVote` |
 | the slot's VIEW-CHANGE | `SlotChange`, with the highest prepared certificate |
-| the epoch record with its q-certificate | `CertifiedRecord`, sent in `RecordsPage` |
+| the epoch record, signed by a quorum | `CertifiedRecord`, sent in `RecordsPage` |
 | READY | `EpochReady` |
 
-The slot's views start at 0. Every signature is tied to an epoch record. `EpochReady` uses the new
-record, and all other messages use the record of the ending epoch.
+The slot's views start at 0. A signature is valid for only one epoch record. For `EpochReady`, that
+is the new epoch's record. For all other messages, it is the record of the ending epoch.
 """
 
 from __future__ import annotations
@@ -67,7 +68,8 @@ class Panics(Struct, frozen=True, array_like=True, tag="panics"):
 class SwitchProof(Struct, frozen=True, array_like=True, tag="switch-proof"):
     """Proof that a SWITCH entry is committed.
 
-    `links` are the headers that connect `entry` to the certificate's entry.
+    `certificate` holds a quorum's votes for `entry` or for a later entry. `links` is the chain of
+    headers that leads from `entry` to the certified entry.
     """
 
     entry: Entry
@@ -83,7 +85,7 @@ Trigger = Panics | Equivocation | Fork | SwitchProof
 class Seal(Struct, frozen=True, array_like=True, tag="seal"):
     """The log that a member holds when it ends `epoch`.
 
-    Afterwards the member signs nothing else for that log.
+    After signing a SEAL, the member never proposes or votes for another entry of that epoch.
 
     A SEAL has the same fields as a VIEW-CHANGE, plus the trigger that ended the epoch. A member
     signs only one SEAL per epoch. If it has to resend the SEAL, it sends the same bytes.
@@ -195,8 +197,9 @@ class FetchHistory(Struct, frozen=True, array_like=True, tag="fetch-history"):
 class History(Struct, frozen=True, array_like=True, tag="history"):
     """Consecutive log entries of one past epoch.
 
-    `links` are the headers from the last entry up to the certificate's entry. Without a
-    certificate, they lead to the entry at which the next epoch starts.
+    `links` is a chain of headers that proves the entries genuine. The chain leads from the last of
+    `entries` to the entry that `certificate` certifies. If `certificate` is None, the chain leads
+    to the entry at which the next epoch starts.
     """
 
     epoch: Count
@@ -215,8 +218,8 @@ class FetchEpoch(Struct, frozen=True, array_like=True, tag="fetch-epoch"):
 class EpochBound(Struct, frozen=True, array_like=True, tag="epoch-bound"):
     """The answer to `FetchEpoch`.
 
-    `records` has the records after the requested epoch. If the slot has already prepared a further
-    record, `prepared` is its certificate.
+    `records` has the records after the requested epoch. The members may be in the middle of
+    agreeing on one more record. If a quorum has voted PREPARE for it, `prepared` holds those votes.
     """
 
     nonce: Hash

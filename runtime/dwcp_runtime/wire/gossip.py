@@ -5,7 +5,7 @@ therefore compare their documents. To keep the comparison cheap, documents are d
 called *parts*. Members list individual documents only for the parts that differ:
 
     member A                         member B
-                                 <-- RootDigest (the exchange ends here if A has the same)
+                                 <-- RootDigest (if A's root digest is equal, they are done)
     Digests (one for each part)  -->
                                  <-- Versions (of the documents in the parts that differ)
     SyncMessage (what A has)     -->

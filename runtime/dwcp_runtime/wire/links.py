@@ -1,9 +1,9 @@
 """The pings with which members measure the round-trip time and the bandwidth between them.
 
 Each member sends on a connection that it has opened itself, so the ping and the pong use different
-connections. The pong's signature covers the ping's random nonce and both members' public keys, so a
-pong cannot be sent in advance. A lying member can answer late and make a link look slower, but it
-cannot make the link look faster.
+connections. The pong's signature covers the ping's random nonce and both members' public keys, so
+nobody can answer a ping before it arrives. A lying member can answer late and make a link look
+slower, but it cannot make the link look faster.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ Frame = PeerMessage | LinkMessage
 def pong_signing_bytes(genesis: bytes, nonce: bytes, asked_by: bytes, answered_by: bytes) -> bytes:
     """The bytes signed for a pong: the nonce, and the identity keys of both members.
 
-    Unlike most signatures, this one stays valid when the cluster's configuration changes, because
-    such a change does not affect the links.
+    Most signatures also cover the hash of the cluster's current configuration. A pong uses
+    `ZERO_HASH` instead, because a new configuration does not affect the links.
     """
     return Scope(genesis, ZERO_HASH).signing_bytes("pong", nonce + asked_by + answered_by)
 

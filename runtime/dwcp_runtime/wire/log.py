@@ -30,10 +30,10 @@ WallTime = Annotated[int, Meta(ge=0, le=WALL_MS_MAX)]
 class Batch(Struct, frozen=True, array_like=True):
     """The body of a log entry: envelopes in order, and the agreed time.
 
-    `stamp_ms` is the agreed time, which measures how long the cluster has been running. `switch` is
-    a request to end the epoch. An entry with a `switch` contains no envelopes. `wall_ms` is the
-    leader's wall clock. This value is unverified and can jump backwards, so nothing in the cluster
-    may depend on it.
+    - `stamp_ms` is the agreed time, which measures how long the cluster has been running.
+    - `switch` is a request to end the epoch. An entry with a `switch` contains no envelopes.
+    - `wall_ms` is the leader's wall clock. This value is unverified and can jump backwards, so
+      nothing in the cluster may depend on it.
     """
 
     stamp_ms: Count
@@ -50,8 +50,8 @@ def decode_batch(body: bytes) -> Batch:
     """Decode the body of a log entry. Raises msgspec.DecodeError, which names the invalid field.
 
     The last few results are cached, because a replica decodes each body three times: when it
-    arrives, when it enters the log, and when it is executed. The cached envelopes also keep their
-    digests.
+    arrives, when it enters the log, and when it is executed. The cache also saves hashing, because
+    a decoded envelope remembers its digest.
     """
     return _decode_batch(body)
 
@@ -109,9 +109,12 @@ class DoubleVote(Struct, frozen=True, array_like=True, tag="double-vote"):
 class Fork(Struct, frozen=True, array_like=True, tag="fork"):
     """Proof that a leader signed entries of the same epoch and term on two different chains.
 
-    `other` is a sequence of linked headers. Its first header has the same index as `first`, but a
-    different hash. Its last header has the same term as `first`. `Equivocation` alone would miss a
-    leader that starts a term twice, from logs of different length (epochs.md, Equivocation proof).
+    The two entries are `first` and `other[-1]`. Their indexes can be far apart if the leader has
+    started its term twice. An `Equivocation` cannot prove such a lie.
+
+    Suppose that `first` has index 5, and `other[-1]` has index 9. Then `other` holds the linked
+    headers 5 to 9. Header 5 in `other` differs from `first`, which proves that there are two chains
+    (epochs.md, Equivocation proof).
     """
 
     first: EntryHeader

@@ -31,8 +31,8 @@ class Notice(Struct, frozen=True, kw_only=True, omit_defaults=True):
     - `genesis`: the hash of the cluster's first configuration record. If the cluster does not exist
       yet, this is the record that the site proposes.
     - `signatures`: the members' signatures on that record, in the order of the members.
-    - `configuration`: the hash of the configuration in the newest record. A joining site uses this
-      hash to check the records that it receives.
+    - `configuration`: the hash of the cluster's current configuration. A joining site uses this
+      hash to check the configuration records that it receives.
     - `approval`: the site's signed consent to a new policy.
     - `listed`: the site's signed list of its members and clients.
     - `obstacle`: the reason why the site cannot proceed. It is empty if there is no problem.

@@ -12,7 +12,7 @@ view. The paper's messages have these names:
 | paper (Castro and Liskov 1999) | here |
 |---|---|
 | PRE-PREPARE | `PrePrepare`: signed header and body |
-| PREPARE | `Prepare`: echoes the signed header, so that equivocation shows at once |
+| PREPARE | `Prepare`: repeats the signed header, which exposes conflicting proposals |
 | COMMIT | `Commit` |
 | CHECKPOINT | `CheckpointVote` |
 | VIEW-CHANGE | `ViewChange`: the new view, and the sender's log |
@@ -93,8 +93,8 @@ class ViewChange(Struct, frozen=True, array_like=True, tag="view-change"):
     - `log` holds the signed headers above `checkpoint`, or above the epoch's start if there is no
       checkpoint.
     - `prepared` is the replica's highest prepared certificate.
-    - `branch` holds the headers from the checkpoint to the entry of `prepared`. It is empty if
-      `log` already contains these headers.
+    - `branch` holds the headers from the checkpoint up to the entry that `prepared` certifies.
+      `branch` is empty if `log` already contains these headers.
     - `elections` refers to the election certificate of each term that appears in this message.
     """
 
@@ -273,8 +273,8 @@ class Appended(Struct, frozen=True, array_like=True, tag="appended"):
     The follower sends its vote separately, as a `Prepare`.
 
     - `index`: the follower's log matches the leader's log up to this index.
-    - `rejected`: the entries did not connect to the follower's log. `index` and `hint_term` then
-      identify the follower's last entry that could be in the leader's log.
+    - `rejected`: the follower lacks the entry that the `prev_` fields of the `Append` identify.
+      `index` and `hint_term` then name the last entry at which the two logs might still match.
     - `prepared` and `final`: the indexes of the follower's last prepared entry and last final
       entry.
     """
@@ -290,10 +290,10 @@ class Appended(Struct, frozen=True, array_like=True, tag="appended"):
 
 
 class Forward(Struct, frozen=True, array_like=True, tag="forward"):
-    """A backup passes requests on to the primary. They come from clients or from the backup.
+    """A backup passes its clients' requests, or its own requests, on to the primary.
 
-    `overdue` is the number of requests, at the start of the list, that have already waited for a
-    while. The backup measures how long the primary takes to put these requests into the log.
+    The first `overdue` requests in `envelopes` have already waited for a while. The backup measures
+    how long the primary takes to put these requests into the log.
     """
 
     envelopes: tuple[Envelope, ...]
@@ -353,10 +353,10 @@ class Fetch(Struct, frozen=True, array_like=True, tag="fetch"):
 class Entries(Struct, frozen=True, array_like=True, tag="entries"):
     """Consecutive entries, and the proof that they are final.
 
-    - `links` are the headers after the last entry, up to the entry of the certificate.
-    - `certificate` is a final certificate or a stable checkpoint.
-    - `elections` are the election certificates for the terms of these entries. The receiver needs
-      the certificates to prove the entries to other replicas.
+    - `certificate` is a final certificate or a stable checkpoint. It may certify a later entry.
+    - `links` are the headers that connect the last of `entries` to the certified entry.
+    - `elections` are the election certificates for the terms of `entries`. The receiver needs them
+      to prove to other replicas that the entries are valid.
     """
 
     entries: tuple[Entry, ...]
@@ -448,7 +448,6 @@ def is_proposal(message: PeerMessage) -> bool:
     Such messages must be delivered in order. Otherwise the receiver would see a gap in the log.
     """
     if type(message) is Append:
-        # An Append with a `beat` number is a heartbeat. The leader can cope if it arrives before
-        # entries that were sent earlier.
+        # An Append with a `beat` number is a heartbeat, and may safely arrive out of order.
         return not message.beat
     return type(message) in (PrePrepare, NewView)

@@ -119,7 +119,10 @@ def is_address(text: str) -> bool:
 def list_problem(
     genesis: bytes, cluster: str, policy: Policy, listed: SiteList, verifier: Verifier
 ) -> str | None:
-    """Check a site's list against a policy. For `genesis`, see `SiteStatement.signing_bytes`."""
+    """Check a site's list against a policy.
+
+    `genesis` is the hash that identifies the cluster. It is zero if the cluster does not exist yet.
+    """
     site = policy.site(listed.site)
     if site is None or listed.policy != policy.hash():
         return f"the list of {listed.site} is for another policy"
@@ -236,7 +239,8 @@ def order_problem(
 def time_problem(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> str | None:
     """Check that the order has not expired, and that a site does not change its list too often.
 
-    Signatures expire so that a site can withdraw its consent.
+    An order expires with its signatures. Otherwise a site that has changed its mind would be bound
+    by its old signature forever.
     """
     if order.expires_ms < stamp_ms:
         return "a signature of the order has expired"
@@ -264,8 +268,8 @@ def _changed_parts(sites: Sites, listed: SiteList) -> Iterator[tuple[str, bool]]
     before = sites.list_of(listed.site)
     if before and listed.members != before.members:
         yield f"the members of {listed.site}", True
-    # Revoking clients is never refused, but it is counted. A site can therefore exceed
-    # CHANGES_PER_POLICY by at most the number of its clients.
+    # A change that only revokes clients is allowed even after the site has reached its limits. A
+    # site cannot repeat such changes forever, because it runs out of clients to revoke.
     if before and listed.clients != before.clients:
         only_revokes = set(listed.clients) < set(before.clients)
         yield f"the clients of {listed.site}", not only_revokes
@@ -321,16 +325,16 @@ def approvals_problem(
 def approvals_missing(current: Policy, approving: Collection[str]) -> int:
     """Return how many more members the approving sites need for a quorum.
 
-    Duplicates are ignored.
+    A site counts only once, even if `approving` names it twice.
     """
     votes = sum(site.members for site in current.sites if site.name in approving)
     return max(0, quorum(current.size) - votes)
 
 
 def lists_needed(sites: Sites | None, policy: Policy) -> list[str]:
-    """Name the sites that must sign a list for a new policy, because they are new or changed.
+    """Name the sites that `policy` adds or changes. Each of them must sign a new list.
 
-    The other sites keep their lists. If they had to sign, each of them would have a veto.
+    The other sites keep their lists. If they had to sign too, any of them could block the policy.
     """
     current = sites.policy.sites if sites else ()
     kept = {(site.name, site.key, site.members) for site in current}
@@ -372,13 +376,14 @@ def succession_problem(sites: Sites | None, policy: Policy, listed: SiteList) ->
     site = policy.site(listed.site)
     if before is None or site is None:
         return None
-    # Skip these checks if the site has a new signing key, because the old key may be stolen. The
-    # thief could otherwise block the new list by always claiming the next member number first.
+    # Skip the checks below if the policy gives the site a new signing key. A thief may have the old
+    # key, and could keep submitting lists with higher member numbers. The real site's list would
+    # then always fail the checks, so the site could never replace the stolen key.
     has_new_key = all(current.key != site.key for current in sites.policy.sites)
     if has_new_key:
         return None
-    # Replaying an older list could bring back a revoked key. This also applies to a list that comes
-    # with a new policy.
+    # Require a newer list, even if the order also changes the policy. Otherwise an attacker could
+    # replay an old list to bring back a revoked key. A list is newer if it expires later.
     if listed.expires_ms <= before.expires_ms:
         return f"{listed.site} has this list already, or a newer one"
     kept = {entry.claim() for entry in before.members}

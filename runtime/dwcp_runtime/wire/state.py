@@ -30,8 +30,8 @@ class FetchCheckpoint(Struct, frozen=True, array_like=True, tag="fetch-checkpoin
 class StableCheckpoint(Struct, frozen=True, array_like=True, tag="stable-checkpoint"):
     """The newest stable checkpoint. It is sent if a replica needs log entries that were deleted.
 
-    `body` is the body of the checkpoint's log entry. The receiver needs it to learn the cluster's
-    time at that point. The header in the certificate contains the body's digest.
+    `body` is the body of the checkpoint's log entry. The receiver reads the entry's timestamp from
+    the body. It can verify the body, because the certificate contains the body's digest.
     """
 
     certificate: Certificate
@@ -41,7 +41,7 @@ class StableCheckpoint(Struct, frozen=True, array_like=True, tag="stable-checkpo
 class StateRange(Struct, frozen=True, array_like=True, gc=False):
     """The records with keys in [low, high). None means no upper limit.
 
-    `listing` is the hash of the range's listing.
+    The field `listing` holds only a hash of the range's listing, not the listing itself.
     """
 
     low: bytes

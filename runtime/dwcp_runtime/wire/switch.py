@@ -4,9 +4,10 @@ An *epoch* is a period with fixed members, settings and protocol. To change any 
 puts the signed requests into a special log entry, called a SWITCH. If the log contains several
 SWITCH entries when the epoch ends, only the first valid one counts (epochs.md, Switching).
 
-*Sites* are organizations that run a cluster together. Such a cluster has no admin. An agreed
-*policy* says what each site may do. The *agreed time* is the cluster's own clock, which each log
-entry carries.
+*Sites* are organizations that run a cluster together. Such a cluster has no admin. Instead, a
+shared *policy* says what each site may do.
+
+The *agreed time* is the cluster's own clock: the timestamp in each log entry.
 """
 
 from __future__ import annotations
@@ -47,8 +48,8 @@ class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):
 class RequestedSwitch(Struct, frozen=True, array_like=True, tag="requested-switch"):
     """Matching requests from several members to switch to `protocol`.
 
-    The requests must outnumber the members that may be faulty. At least one request then comes from
-    an honest member, which has respected the minimum time between switches.
+    If up to f members may be faulty, at least f+1 requests are needed. One of them then comes from
+    an honest member, so faulty members alone cannot force a switch.
     """
 
     protocol: Protocol
@@ -72,7 +73,7 @@ class AdminOrder(Struct, frozen=True, array_like=True, tag="admin-order"):
     encoded_settings: EncodedSettings | None = None
     """The complete new settings, or None for no change."""
     is_learning: bool = False
-    """If true, the order only lets the new members copy data, and does not end the epoch."""
+    """If true, the epoch does not end yet. The future members only start to copy the data."""
     expires_ms: Count = 0
     """The agreed time at which the order expires, so that a liar cannot use it months later."""
 
@@ -107,10 +108,11 @@ class VersionOffer(Struct, frozen=True, array_like=True, tag="version-offer"):
 class TimedSwitch(Struct, frozen=True, array_like=True):
     """A SWITCH whose signatures expire.
 
-    Of the subclasses, only `AdminSwitch` can change the protocol.
+    `protocol` is the protocol of the next epoch. It must be the current protocol, except in an
+    `AdminSwitch`.
 
-    `stamp_ms` is a copy of the agreed time in the SWITCH's log entry. Expiry is checked against
-    this time, so the SWITCH stays valid even if ending the epoch takes a long time.
+    `stamp_ms` is the timestamp of the SWITCH's log entry. Expiry is checked against this timestamp,
+    not against the current time. So a valid SWITCH stays valid, even if the epoch is slow to end.
     """
 
     protocol: Protocol

@@ -49,7 +49,7 @@ def trail_bytes(quota_bytes: int) -> tuple[int, int]:
 
 
 def checkpoint_bytes(quota_bytes: int) -> int:
-    """A checkpoint is due after this many bytes of new log entries, regardless of their number."""
+    """A checkpoint is due when the log has grown by this many bytes, even with few new entries."""
     return max(1, min(quota_bytes // CHECKPOINT_PART, CHECKPOINT_BYTES_MAX))
 
 
@@ -61,9 +61,10 @@ class Shares:
     - `log_bytes`: the space that the log needs, including temporary space for truncating it.
     - `evidence_bytes`: with this much evidence in the archive, the member asks for a new *epoch* (a
       new section of the log), so that the old evidence can be deleted.
-    - `view_bytes`: the state's file may grow to this size to keep old checkpoints readable.
-    - `reserve_bytes`: a safety margin on top of `log_bytes`. Below this margin, space counts as
-      low.
+    - `view_bytes`: keeping old snapshots of the state open makes the state's file grow. If the file
+      grows beyond this size, the snapshots are closed.
+    - `reserve_bytes`: a safety margin. Space counts as low if less than `log_bytes + reserve_bytes`
+      is available.
     - `spare_bytes`: the size of a placeholder file, which is deleted to make room when the disk is
       full.
     """
@@ -105,9 +106,10 @@ class Shares:
     def growth_bytes(self, room_bytes: int) -> int:
         """How many bytes of history (old values) one commit may add to the state's file.
 
-        The file must not grow into the space that the log needs. Deleting keys would not return
-        that space: the file can only be shrunk by copying it, and the copy needs space too.
-        Ordinary commits are smaller than `reserve_bytes`, and are always allowed.
+        The file must not grow into the space that the log needs, because that is hard to undo. The
+        only way to shrink the file is to copy it, and the copy needs free space too.
+
+        The result is at least `reserve_bytes`, so that ordinary commits are always allowed.
         """
         needed_bytes = self.log_bytes * 3 // 4 + self.reserve_bytes // 4
         return max(room_bytes - needed_bytes, self.reserve_bytes)
