@@ -40,7 +40,10 @@ from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.json_log import LogFormat, configure_logging
 
 GARBAGE_OBJECTS: Final = 5_000
-"""The garbage collector's threshold. It is fairly low, because garbage can hold large messages."""
+"""The garbage collector runs after this many new objects.
+
+With a higher number, unreachable objects would keep large messages in memory for too long.
+"""
 SWITCH_INTERVAL_S: Final = 0.0005
 """How long a thread waits for the GIL before Python makes the running thread release it."""
 
@@ -142,7 +145,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     callback=_require,
     is_eager=True,
     expose_value=False,
-    help="Start only if the given custom state machine (MODULE:CLASS) has the given version.",
+    help="Start only if this custom state machine (MODULE:CLASS) supports this version number.",
 )
 def _command(
     token_file: Path | None,

@@ -1,9 +1,11 @@
 """The limits and intervals of one replica process, in one place.
 
-Some limits are shared by all connections that have the same *owner*. Normally the owner is the
-client, identified by its public key, and the `client_` limits apply. If several independent parties
-(*sites*) run the cluster, the owner is the client's site, and the `site_` limits apply. The
-`client_` limits are higher, because many programs often connect as the same client.
+Some limits are shared by all connections that have the same *owner*:
+
+- Normally the owner is the client, identified by its public key. The `client_` limits apply. They
+  are generous, because many programs often connect with the same key.
+- If several independent parties (*sites*) run the cluster, the owner is the client's site. The
+  `site_` limits apply.
 """
 
 from dataclasses import dataclass
@@ -30,14 +32,20 @@ class NodeLimits:
     doc_unsent_bytes_max: int = 8 * 1024 * 1024
     """The maximum size of unsent data on a connection that syncs shared documents.
 
-    Only error messages can pile up on such a connection.
+    The limit is checked when we send an error message, because other messages cannot pile up.
     """
     witness_s_max: float = 10.0
-    """The timeout for another site's download of our document list. Large lists get extra time."""
+    """How long another site may take to download our list of documents (the *witness*).
+
+    A large list gets extra time.
+    """
 
     # Watches and reads
     progress_s: float = 5.0
-    """A watch polls for events with a *pull*. If none occur for this long, the answer is empty."""
+    """How long a *pull* waits for events before it gets an empty answer.
+
+    A pull is a client's request for the next events of a watch.
+    """
     pulls_max: int = 16_384
     page_bytes_max: int = 1024 * 1024
     page_events_max: int = 10_000
@@ -64,7 +72,7 @@ class NodeLimits:
     If a sync takes longer, the disk is no longer considered fast.
     """
     disk_stalled_s_min: float = 2.0
-    """A disk counts as stalled if a write exceeds both this time and the request timeout."""
+    """A disk counts as stalled if a write takes longer than both this and the request timeout."""
     syncs_remembered: int = 16
     log_entries_max: int = 4096
     """The log is compacted after this many entries, because a restart must read them all."""
@@ -78,8 +86,9 @@ class NodeLimits:
     doc_queue_bytes: int = 4 * WINDOW_BYTES
     """The maximum size of one sender's queued messages about shared documents.
 
-    A sender is a member, an owner of client connections, or the replicated log. An honest sender
-    never reaches this limit, because it pauses after WINDOW_BYTES.
+    Each member counts as one sender. So does each owner of client connections, and so does the
+    replicated log. An honest sender never reaches this limit, because it waits for us to catch up
+    after sending WINDOW_BYTES.
     """
     frontier_check_s: float = 5.0
     """How often a member checks whether old edits of documents can be deleted."""

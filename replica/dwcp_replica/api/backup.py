@@ -11,7 +11,7 @@ run by several independent organizations, called *sites*. The permit must then b
 that runs this member. The witness is an exception: a permit from any site is enough to read it.
 
 The state is read from a snapshot, so writes continue. Only one backup runs at a time, because an
-open snapshot makes the state's file grow.
+open snapshot keeps the database from reusing space, so its file grows.
 """
 
 from __future__ import annotations
@@ -142,8 +142,8 @@ class BackupHandler:
             raise RequestError(503, "busy", "another backup of this site is in progress")
         self._asking_sites.add(site)
         try:
-            # Without a timeout, an attacker could replay a site's permit and never read the answer.
-            # That site would then be refused as busy forever.
+            # Each site may have only one request in progress. An attacker could replay a site's
+            # permit and never read the answer. Without a timeout, that would lock out the site.
             async with asyncio.timeout(self._host.limits.witness_s_max) as limit:
                 await take_turn(request, 0, documents.count() * _LIST_DOCUMENT_S)
                 holdings, witness = await documents.holdings(self._saved_state(), site)
@@ -178,7 +178,10 @@ class BackupHandler:
         records: tuple[CertifiedRecord, ...],
         outline: Outline,
     ) -> web.StreamResponse:
-        """Send the entries up to the checkpoint from disk, and the later ones from memory."""
+        """Send the log entries above index `after`.
+
+        Entries up to the checkpoint are read from disk. The later entries are in memory.
+        """
         entries: Iterator[Entry] = (
             entry for entry in outline.entries if entry.header.index > after
         )
@@ -246,7 +249,7 @@ def _permit_problem(
     permit = _permit_in(request)
     if permit is None:
         return f"the permit is missing or malformed: {how}"
-    # A backup contains all data, regardless of client roles, so only the admin may permit it.
+        # A backup contains all data, so a client's key is never enough to sign a permit.
     # The signature covers the cluster's ID (the genesis hash), so a permit fits only one cluster.
     signed = permit.signing_bytes(genesis.record.hash())
     if not Ed25519Verifier.check(admin, signed, permit.sig):
@@ -259,7 +262,10 @@ def _permit_problem(
 async def _send(
     request: web.Request, parts: Iterator[BackupPart], limit: asyncio.Timeout | None = None
 ) -> web.StreamResponse:
-    """Stream the parts. `limit` is an untrusted caller's timeout, and is extended for each part."""
+    """Stream the parts of a backup.
+
+    For an untrusted caller, pass the request's timeout as `limit`. Each part extends the timeout.
+    """
     response = web.StreamResponse(headers={"Content-Type": OCTETS})
     await response.prepare(request)
     began_s = time.monotonic()

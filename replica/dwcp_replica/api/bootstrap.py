@@ -1,11 +1,12 @@
 """The HTTP endpoints through which the operator makes a new replica a member.
 
-The operator first reads the replica's *identity*: its public key and its certificate. To found a
-cluster, it then offers the *genesis*, the cluster's first record, which the replica signs. To add
-the replica to a running cluster, it sends an invitation instead.
+The operator first reads the replica's *identity*: its public key and its certificate. To create a
+new cluster, the operator then offers the *genesis* (the cluster's first configuration) for the
+replica to sign. To add the replica to a running cluster, the operator sends an invitation instead.
 
-A new replica knows no admin key yet. So offers and invitations carry a MAC, made with a token that
-the replica got at its start. node/genesis.py checks them.
+A new replica cannot verify the operator's signature, because it lacks the public key. So offers
+and invitations carry a MAC. The MAC's key is a secret token that the replica received at startup.
+node/genesis.py checks the MAC.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """GET /dwcp/v1/connect: the WebSocket over which a client sends requests and gets answers.
 
-The server first sends a nonce and its public key. The client signs both, and answers with that
-signature and the client's public key. After this handshake, the client can send:
+The server first sends a nonce and the server's public key. The client signs both, and replies with
+the signature and its own public key. After this handshake, the client can send:
 
 - *envelopes*: operations for the replicated log
 - *queries*: reads
@@ -9,8 +9,9 @@ signature and the client's public key. After this handshake, the client can send
 - its session's number, so that the session's replies go to this connection (reply_routes.py)
 
 A client is connected to several members, but needs a large result from only one of them. The other
-members *withhold* the result and send its hash. Large answers are sent in parts, and the client
-confirms each part with an empty frame (dwcp/limits/channel.py).
+members *withhold* the result and send its hash. Each connection has a *channel*, which queues large
+answers and sends them in parts (dwcp/limits/channel.py). The client confirms each part with an
+empty frame.
 
 Limits apply to each *owner*. Normally, each client is an owner. If several independent
 organizations (*sites*) run the cluster, all clients of a site have the same owner.
@@ -71,9 +72,10 @@ HEARTBEAT_S: Final = 10.0
 BACKLOG_BYTES: Final = 1024 * 1024
 """While a connection has this much unsent data, its watches get no further pages."""
 _SMALL_PAGE_BYTES: Final = BACKLOG_BYTES // QUEUE_FRAMES_MAX
-"""Pages above this size always go through the channel's queue.
+"""Pages above this size wait in the channel's queue, instead of going straight to the socket.
 
-Thousands of watches can get a page at the same time, which would otherwise flood the socket.
+Thousands of watches can get a page at the same time. Without the queue, they would flood the
+socket.
 """
 TOO_MANY: Final = "too-many-connections"
 
@@ -244,7 +246,8 @@ class _AnswerWriter:
     def answer_query(self, query: Query, answer: Answer) -> None:
         """Send the answer to a query, without large results if the client wants only a hash."""
         if type(answer) is QueryReply and len(answer.results) > SMALL_RESULTS_BYTES:
-            # Send the hash ahead of large results. On a slow link, we would otherwise seem silent.
+            # Even if the client wants the full results, send the hash first. Large results take
+            # long on a slow link, and the hash shows the client that this member is answering.
             if query.hash_only or len(answer.results) > PART_BYTES:
                 self.put(encode_answer(answer.without_results()))
             if query.hash_only:
@@ -277,9 +280,10 @@ class _AnswerWriter:
         self._queued_bytes = 0
         for frame, answer in frames:
             is_page = type(answer) is Page
-            # Drop this answer if an earlier answer to the same request is still being sent. When a
-            # client repeats a request, the second answer may be the short error "the result was
-            # too large to keep". That error must not overtake the large result.
+            # Skip an answer while the channel is still sending an earlier answer to the same
+            # request. Suppose that a client retries while its large result is in transit. The retry
+            # may get a short error, because the member does not keep large results. If we sent that
+            # error, it would reach the client before the result.
             if is_page or answer is None or not self.channel.carries(answer.request):
                 is_ordered = is_page and len(frame) > _SMALL_PAGE_BYTES
                 self.channel.put(frame, time.monotonic() * 1000, is_ordered=is_ordered)
@@ -347,7 +351,8 @@ class ConnectHandler:
             finally:
                 self._unlist(answers)
                 service.unwatch(answers.answer)
-                # A normal close would keep the unsent data in memory, where no limit counts it.
+                # Abort if data is still unsent. A normal close would keep that data in memory,
+                # although it no longer counts toward the owner's limit.
                 if socket.unsent_bytes:
                     self._drop(request, socket, client)
                 del backlog[answers]

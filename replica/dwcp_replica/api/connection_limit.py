@@ -1,4 +1,4 @@
-"""Limits how many connections one client can open, and how much memory its unread frames can use.
+"""Limits a client's connections, and the memory for its frames that the server has not read yet.
 
 This keeps one client from locking out the others. Usage is counted for each *owner*. Normally, each
 client is an owner. If several independent organizations (*sites*) run the cluster, each site is an

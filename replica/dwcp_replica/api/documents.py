@@ -85,7 +85,8 @@ class _PermissionsChangedError(Exception):
 class _FrameSource:
     """Supplies a connection's outgoing frames, until the client's permissions change.
 
-    Permissions are checked when a document is opened, so after a change the client must reconnect.
+    Permissions are checked when a document is opened. If they change later, we close the
+    connection, so that the client has to open its documents again.
     """
 
     def __init__(self, documents: DocumentService, client: bytes, link: int) -> None:
@@ -96,8 +97,8 @@ class _FrameSource:
 
     def __call__(self) -> bytes | None:
         """The next frame, if any. Raises _PermissionsChangedError."""
-        # The permissions are unknown while this replica fetches the state from other members.
-        # Treat that as a change, because they may have been revoked in the new state.
+        # While this replica copies the store from other members, the permissions are unknown. That
+        # counts as a change too, because the client may have lost its permissions meanwhile.
         if self._documents.rights(self._client) != self._rights:
             raise _PermissionsChangedError
         return self._documents.next_frame(self._link)
@@ -205,10 +206,10 @@ class DocumentsHandler:
             case SyncMessage():
                 if name not in opened:
                     return self._deny(socket, name, "not-open", "open the document first")
-                # Check the author's role, not the sender's, because clients may forward each
-                # other's edits. If the sender signed an edit with one of its own former keys, use
-                # the sender's current role. Do not do this for forwarded edits, because a
-                # former key may have been stolen.
+                # Clients may forward each other's edits, so check the permissions of each edit's
+                # author. `own_keys` holds this client's current and former keys. An edit signed
+                # with any of them gets this client's current permissions. Former keys of other
+                # clients get no such treatment, because they may have been stolen.
                 authors = (
                     client if operation.author in own_keys else operation.author
                     for operation in message.operations
@@ -253,8 +254,8 @@ class DocumentsHandler:
             raise RequestError(413, "too-large", text)
         for operation in message.operations:
             name = document_of(operation)
-            # This endpoint has no login. Permissions are checked for the author and the document
-            # in each signed operation. `message.document` is not signed, so it must match.
+            # This endpoint has no login, so we trust only what is signed: each operation's author
+            # and document name. The unsigned `message.document` must equal that name.
             if name != message.document or not documents.allows(operation.author, name, write=True):
                 raise RequestError(
                     403,
@@ -353,7 +354,7 @@ class DocumentsHandler:
             text = "make a new token: tokens last an hour. If a new token fails, check the clocks"
             raise RequestError(401, "token-expired", text)
         known = service.is_client(token.client)
-        # The signature covers the cluster and the document's name, so the token opens nothing else.
+        # A token is valid for only one cluster and one document, because its signature covers both.
         message = token.signing_bytes(service.genesis.hash(), name)
         if not known or not service.verifier.verify(token.client, message, token.sig):
             raise RequestError(401, "token", "the token does not verify for this document")
@@ -373,7 +374,7 @@ async def _write(socket: FrameSocket, has_more: asyncio.Event, frames: _FrameSou
     except _PermissionsChangedError:
         await socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED)
     except ConnectionError:
-        return  # the reader notices too, and ends the connection
+        return  # the task that reads from this socket notices too, and ends the connection
 
 
 async def _stream_versions(

@@ -104,8 +104,8 @@ class EnvelopeHandler:
                 "same envelope"
             )
             raise RequestError(504, "timeout", message)
-        # A connection starts with the strict limits for anonymous callers. Relax them only after a
-        # real reply, which proves that the signature was valid. Anybody can get a refusal.
+        # A connection starts with the strict limits for anonymous callers. Relax them only if the
+        # request was accepted, because only then do we know that its signature was valid.
         if not isinstance(answer, BusyReply | Rejected):
             trust(request)
         return _respond(answer)

@@ -37,7 +37,8 @@ RECORDS_MAX: Final = 64
 REFUSAL_FACTOR: Final = 10
 """Throttles callers that send an invalid `SitesOrder`.
 
-The time spent on checking the order is multiplied by this factor, and added to the caller's usage.
+The server limits each connection's processor time. If checking an invalid order took 1 ms, the
+connection is charged an extra 10 ms.
 """
 
 _decode_request: Callable[[bytes], KeyRequest] = canonical_decoder_of(KeyRequest)

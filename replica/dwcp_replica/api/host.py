@@ -1,4 +1,4 @@
-"""The interfaces through which the HTTP handlers reach the replica, without importing `node`.
+"""The interfaces that let the HTTP handlers use the replica without importing the `node` package.
 
     Host               the process, even before it has joined a cluster   node/process.py
     ClientService      the key-value store of a running member            node/clients/admission.py
@@ -79,9 +79,10 @@ class ClientService(Protocol):
     def in_turn(
         self, client: bytes, take: Callable[[bytes], None], frame: bytes
     ) -> Awaitable[None] | None:
-        """Call `take(frame)` now, and return None.
+        """Call `take(frame)` as soon as it is this client's turn.
 
-        If the client's site is throttled, return an awaitable instead, which makes the call later.
+        Normally the call happens at once, and the result is None. If the client's site is
+        throttled, the result is an awaitable that makes the call later.
         """
         ...
 
@@ -93,8 +94,8 @@ class ClientService(Protocol):
         `sender` is the client that has logged in on the connection, if any.
 
         The reply to a new request is sent through `replies`. `answer` is used only for a refusal
-        (`BusyReply` or `Rejected`), or to repeat the reply to an already executed request. It is
-        called at most once, now or later.
+        (`BusyReply` or `Rejected`), or to repeat the reply to an already executed request. `answer`
+        is called at most once, now or later.
         """
         ...
 
@@ -163,7 +164,7 @@ class DocumentService(Protocol):
         ...
 
     def next_frame(self, member: int) -> bytes | None:
-        """The next frame to send on a link. If this returns None, wait until `wake` is called."""
+        """The next frame to send, or None until `wake` is called. `member` is the link's number."""
         ...
 
     def receive_from_client(self, link: int, message: ClientGossip, size_bytes: int) -> bool:
@@ -183,9 +184,9 @@ class DocumentService(Protocol):
     ) -> tuple[list[Holding], Witness]:
         """Return a copy of all documents for a backup, and a signed list of those documents.
 
-        The signature also covers `state`, the digest of the saved state. If the request comes from
-        a site, pass its name as `site`, so that the work goes through that site's queue. The copy
-        omits the content of the versions in `known`.
+        - `state`: the digest of the key-value state on disk. It is signed together with the list.
+        - `site`: the site that is asking, if any. The work waits in that site's queue.
+        - `known`: the document versions that the caller already has. Their content is left out.
         """
         ...
 

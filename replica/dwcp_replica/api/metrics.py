@@ -76,16 +76,16 @@ _NAME = "dwcp_v3_component"
 
 
 class ReplicaMetrics:
-    """All metrics of a replica process. Names get the prefix dwcp_. Gauges are set on a scrape."""
+    """All metrics of a replica process. Their names get the prefix `dwcp_`."""
 
     def __init__(self) -> None:
         self.registry = new_registry()
         self.tls = TlsMonitor(self.registry)
         self.refusals = Refusals(self.registry)
         self.owners: dict[bytes | None, Owner] = {}
-        """Maps a client's public key to the client or site under which refusals are counted."""
+        """Refusals are counted per client or per site. This maps public keys to those owners."""
         self.mode = "Internet"
-        """The current mode, as the label for latencies."""
+        """The current mode. It is used as the label of `mode_latency`."""
         self._make_progress()
         self._make_core()
         self._make_transport()
@@ -485,7 +485,7 @@ class ReplicaMetrics:
         self.peer_refused.labels(reason).inc()
 
     def read_paused(self) -> None:
-        """A peer's next frame has to wait."""
+        """Reading from a peer was paused, because the peer has sent too much."""
         self.peer_pauses.inc()
 
     def dial_failed(self, reason: str) -> None:

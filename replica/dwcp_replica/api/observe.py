@@ -81,7 +81,8 @@ class ObserveHandler:
 def _history_query(request: web.Request) -> HistoryQuery | None:
     """Parse the optional parameters `epoch` and `index`.
 
-    They ask for hashes of this replica's history at that point, which are added to the status.
+    If they are given, the status includes two more hashes: one of that epoch's configuration, and
+    one of the log entry at that index. Callers use the hashes to compare the replicas' histories.
     """
     if "index" not in request.query:
         return None

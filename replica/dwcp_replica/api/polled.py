@@ -24,7 +24,7 @@ def as_delta(request: web.Request, whole: web.Response, recent: RecentAnswers) -
 
 
 async def drop_default_headers(_request: web.Request, response: web.StreamResponse) -> None:
-    """Remove the headers that aiohttp adds to a delta. They are about as long as the delta."""
+    """Remove aiohttp's default headers from a delta response. They would about double its size."""
     if response.status == DELTA_STATUS:
         for name in ("Content-Type", "Date", "Server"):
             response.headers.popall(name, None)

@@ -23,7 +23,10 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 T = TypeVar("T")
 UPLOAD_S_MAX: Final = 30.0
-"""An upload's timeout. Each chunk moves the deadline, but at most this far into the future."""
+"""The initial timeout for reading a request's body.
+
+Each received chunk adds some time, but the remaining time never exceeds this value.
+"""
 
 
 class RequestError(Exception):

@@ -3,14 +3,16 @@
 Every member executes every request and replies to it, even if the client sent the request to
 another member. So a member cannot simply reply on the connection where the request arrived.
 
-An HTTP caller waits for one request, so we find the caller by that request's hash. For a WebSocket
-(an *outlet*), the client's public key is not enough, because many processes may share one key.
-Each outlet therefore has a *claim*, which says which replies it wants:
+An HTTP caller waits for one request, so we find the caller by that request's hash.
+
+A client's WebSocket is called an *outlet*. We cannot find the right outlet by the client's public
+key alone, because many processes may share one key. Each outlet therefore has a *claim*, which says
+which replies it wants:
 
 1. A new outlet first sends a request to open a session. Its claim is the hash of that request.
 2. When the session is open, the outlet claims the session, and gets all of the session's replies.
-3. The session's first reply may be ready before that claim arrives. So a reply for an unclaimed
-   session goes to all of the client's outlets that are still at step 1.
+3. The session's first reply may be ready before the outlet has claimed the session. Such a reply
+   goes to all of the client's outlets that are still at step 1.
 """
 
 from __future__ import annotations
@@ -120,7 +122,10 @@ class ReplyRoutes:
     def claim(
         self, client: bytes, session: int | bytes, outlet: Receiver, *, shared: bool = False
     ) -> None:
-        """Note which session a connection uses, and whether it understands SharedReplies."""
+        """Set an outlet's claim: a session, or a request's hash.
+
+        `shared` says whether the outlet understands SharedReplies.
+        """
         self._release(outlet)
         if shared:
             self._sharing.add(outlet)

@@ -3,11 +3,11 @@
 A client compares the replies of several members, but needs the results only once. So one member
 sends the results. The other members *withhold* the results, and send only a hash.
 
-Later, the client sends a `ReleaseReply` to each withholding member. Usually this means "forget the
-reply". If the first member has failed to deliver the results, it means "send the reply".
+Later, the client sends a `ReleaseReply` to each withholding member. Usually this message says
+"forget the reply". If the client has not received the results, the message says "send the reply".
 
-The store may have dropped such large results by then. So each connection (connect.py) keeps its
-withheld replies here.
+By then, the member's store may have dropped the results, because they are large. So each connection
+(connect.py) keeps its withheld replies here.
 """
 
 from __future__ import annotations

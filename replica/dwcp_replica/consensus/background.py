@@ -62,7 +62,7 @@ class Restarts:
     def pause_s(self, ran_s: float, draw: float) -> float:
         """Return the pause in seconds. The pause doubles with each failure, up to a minute.
 
-        `ran_s` is how long the part ran before it failed. After more than a minute, earlier
+        `ran_s` is how long the part ran before it failed. If it ran for more than a minute, earlier
         failures are forgotten. `draw` is a random number from 0 to 1. It varies the pause, so that
         members do not all restart the part at the same time.
         """

@@ -24,7 +24,7 @@ This is enough for the largest message, or for all log entries that can be in fl
 ALL_SHARES_BYTES: Final = 192 * 1024 * 1024
 """The limit of all shares together. In a large cluster, the shares are smaller."""
 EARLY_MAX: Final = 256
-"""The maximum number of messages of a later view or epoch, for each sender."""
+"""`FutureMessages` stores at most this many messages per sender."""
 RESERVED: Final = 8
 """One eighth of each share is reserved for small messages."""
 SMALL_BYTES: Final = 16 * 1024
@@ -59,8 +59,8 @@ class Budget:
 
     def fits(self, sender: int, size_bytes: int) -> bool:
         """True if the sender's share has room for another `size_bytes`."""
-        # Without the reserve, an honest leader's early proposals could fill its whole share, and
-        # its votes would be dropped.
+        # Large messages may not use the reserved part. Otherwise a leader's log entries could fill
+        # its whole share, and we would have to drop that leader's votes.
         reserved = 0 if size_bytes <= SMALL_BYTES else self.share_bytes // RESERVED
         return self.by_sender.get(sender, 0) + size_bytes <= self.share_bytes - reserved
 

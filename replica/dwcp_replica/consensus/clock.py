@@ -6,10 +6,10 @@ would conclude that the leader has been silent for two seconds. On a busy machin
 replace one good leader after another. So if this clock is read later than planned, it skips the
 delay.
 
-The clock must not skip too much. On a machine that is always busy, every reading is late, and
-replacing a dead leader would take many times the timeout. So after skipping one second, the clock
-runs for three seconds without skipping (`COUNTED_PER_LEFT_OUT`). A timeout then takes at most 4/3
-of its nominal time, plus the longest delay.
+The clock must not skip every delay. On a machine that is always busy, the clock would then barely
+advance, and a dead leader would be replaced far too late. So for each second that the clock skips,
+it then runs for three seconds without skipping (`COUNTED_PER_LEFT_OUT`). A timeout of 3 s thus
+takes at most 4 s of real time, plus the longest single delay.
 
 The clock also pauses while the member executes slow log entries. All members execute the same
 entries and do not vote meanwhile, so the leader is not to blame for this time.

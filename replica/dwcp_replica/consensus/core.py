@@ -11,10 +11,10 @@ Terms used here:
 - *View* and *term* mean the same, and so do *primary* and *leader*.
 - A *prepared certificate* is a quorum of PREPAREs for an entry. A *final certificate* is a quorum
   of COMMITs. An entry is *final* when it can never be undone and may be executed.
-- An *election certificate* proves that a quorum let a term (a view, in PBFT) start after a certain
-  entry.
-- A *SEAL* is the signed description of its log that a member sends when an epoch ends. The epoch is
-  then *sealed* at that member.
+- An *election certificate* proves that a quorum has agreed to start a view. It also determines the
+  entry after which the view starts.
+- When an epoch ends, each member signs and sends a description of its log, called a *SEAL*. The
+  epoch is then *sealed* at that member.
 - A *mute* replica signs nothing, because it has lost the end of its log and may have forgotten a
   vote.
 - *Catch-up* means fetching missed entries from other members.
@@ -151,8 +151,10 @@ class Core:
     def high(self) -> int:
         """The high water mark: later entries are not accepted (Castro and Liskov 1999, §4.2).
 
-        It keeps a lying primary from filling the log while no checkpoint becomes stable. The first
-        entries of the current view are always accepted, because they make earlier entries final.
+        The mark keeps a lying primary from filling the log. It rises with each stable checkpoint.
+
+        The mark always leaves room for the first entries of a new view. Entries left over from the
+        old view become final only together with a new entry, so a full log would otherwise stall.
         """
         checkpoints = self.checkpoints
         return max(checkpoints.low + checkpoints.window, self.view.start + IN_FLIGHT_MAX)
@@ -160,9 +162,9 @@ class Core:
     def has_room(self, intervals: int) -> bool:
         """False if the log holds so many bytes that the next entry must wait for a checkpoint.
 
-        The entries above the stable checkpoint cannot be deleted, so they must fit on the disk. The
-        limit is `intervals` times `interval_bytes`. A checkpoint is due after `interval_bytes` at
-        the latest, so a full log always contains a checkpoint that can become stable and make room.
+        The entries above the stable checkpoint cannot be deleted, so they must fit on the disk.
+        They may use `intervals * interval_bytes` bytes. This limit cannot block the log forever: a
+        checkpoint is taken at least every `interval_bytes`, and makes room when it becomes stable.
         """
         checkpoints = self.checkpoints
         fits = self.log.bytes_after(checkpoints.low) < intervals * checkpoints.interval_bytes
@@ -206,17 +208,18 @@ class Core:
         timers = self.timers
         leader = self.view.primary
         self.peers.note_traffic(arriving, leaving, self.now_ms + timers.heartbeat_every_ms)
-        # This replica may already hold entries that are still on their way to the rest of a quorum.
+        # Large entries that have arrived here may still be on their way to the other members. The
+        # votes of those members will then be late.
         size_bytes = self.log.bytes_after(self.certificates.final)
         is_awaited = (
             timers.heartbeat_every_ms < self.now_ms - timers.progress_ms < transfer_ms(size_bytes)
         )
         is_sending = bool(leaving) if leader == self.me else leader in leaving
         silent_ms = self.now_ms - self.peers.heard_ms.get(leader, 0)
-        # Heartbeats overtake large messages, so busy links do not normally excuse a silent leader.
-        # The exception is a large message from the leader to this replica. A heartbeat cannot
-        # overtake data that is already in TCP's buffer, and that data can take seconds on a lossy
-        # link.
+        # Cancel the extension if the leader has been silent for a normal timeout. Traffic does not
+        # explain the silence, because heartbeats are sent ahead of queued messages. But keep the
+        # extension while a large message is arriving from the leader. A heartbeat can then be stuck
+        # behind that message in TCP's buffer for seconds.
         if (
             leader != self.me
             and not self.phase.sealed
@@ -236,11 +239,12 @@ class Core:
     def hear(self, member: int) -> None:
         """Note that a member has sent a message.
 
-        After a start, connecting takes a while. The primary must not be blamed for that time, so
-        its first message restarts the timers.
+        When this replica starts, it needs a while to connect. The primary must not be blamed for
+        that delay, so the first message from the primary restarts the timers.
         """
-        # `heard_ms` is in the future only until the first message arrives. If every message
-        # restarted the timers, a primary could stay in the lead with heartbeats alone.
+        # At the start, `heard_ms` is set to a future time. If it is still in the future, this is
+        # the member's first message. Later messages must not restart the timers, or a primary could
+        # stay in the lead with heartbeats alone.
         if member == self.view.primary and self.peers.heard_ms.get(member, 0) > self.now_ms:
             self.timers.restart(self.now_ms)
             self.peers.note_leader_connected()
@@ -265,9 +269,9 @@ class Core:
     def afford(self, peer: int, size_bytes: int) -> bool:
         """True if the peer's rate limit allows a large answer now. If so, deduct its size."""
         if is_granted := self.peers.afford(peer, size_bytes, self.now_ms):
-            # Peers are throttled for useless messages. This request counts as useful, because the
-            # rate limit above already restricts it. A request with a tiny answer counts only in
-            # part.
+            # Separately, the network layer throttles peers that send many useless messages. Report
+            # the peer's request as useful, so that it is not limited twice. The credit is
+            # proportional to the answer's size, so a flood of tiny requests is still throttled.
             self.out.note_progress(size_bytes / ANSWER_BYTES_PER_MS)
         return is_granted
 
@@ -310,7 +314,7 @@ class Core:
                 branch = tuple(self.log.after(self.checkpoints.low, prepared.header.index))
                 self.certificates.keep_branch(branch)
                 self.out.persist(BranchRecord(tuple(logged.entry for logged in branch)))
-            # A later view may start with these entries after all, and ask for their bodies.
+            # Cache the bodies of the removed entries, because a later view may bring them back.
             for logged in self.truncate(keep):
                 self.bodies.keep(self.me, logged.header.batch, logged.entry.body)
         for logged in entries:
@@ -385,9 +389,9 @@ class Core:
 
     def sign(self, message: bytes) -> bytes:
         """Sign with this replica's key."""
-        # A mute replica could contradict a vote that it has forgotten (epochs.md, Damaged tail). A
-        # vote after the SEAL could make an entry final although no SEAL proves that entry. The next
-        # epoch could then lose the entry.
+        # A mute replica could contradict a vote that it has forgotten (epochs.md, Damaged tail).
+        # Voting after the SEAL is unsafe too, because the next epoch's start is chosen from the
+        # SEALs. A later vote could make an entry final that the next epoch leaves out.
         assert self.mute is None, f"a mute replica ({self.mute}) signs nothing"
         assert not self.phase.sealed, (
             f"epoch {self.record.epoch} is sealed: nothing is signed in it"
@@ -400,8 +404,8 @@ class Core:
 
     def vote_prepare(self, header: EntryHeader) -> Prepare:
         """Sign and count this replica's PREPARE (Raft: ack) for an entry of its log."""
-        # In a view the log only grows, so an honest member prepares one entry at each index. Two
-        # quorums share an honest member, so only one entry there can get a certificate.
+        # Within a view, the log only grows, so an honest member prepares only one entry per index.
+        # Any two quorums share an honest member, so only one entry per index gets a certificate.
         assert self.phase.active, "no prepare outside an active view"
         assert header.term == self.view.number, "a prepare is for the present view"
         assert self.log.hash_at(header.index) == header.hash(), "I prepare only what I hold"
@@ -474,9 +478,10 @@ class Core:
     def save_final(self) -> None:
         """Write the latest final certificate to disk, if it is not there yet.
 
-        To save a disk sync, this write may lag behind execution, but by one entry at most. Suppose
-        that executing entry 10 crashes every member. The disks must then prove that entry 9 is
-        final, because a backup file contains only entries that are proven to be final.
+        To save a disk sync, one entry may be executed before its certificate is on disk. The lag
+        must not be larger, because a backup can include only entries that are proven to be final.
+        Suppose that executing entry 10 crashes every member. The certificate for entry 9 is then on
+        disk, so a backup made from the disks can still rescue entries 1 to 9.
         """
         certificate = self.certificates.take_unsaved_final()
         if certificate is not None:
@@ -495,7 +500,10 @@ class Core:
             execution.mark_emitted(upto)
 
     def set_stable(self, certificate: Certificate) -> None:
-        """Adopt a verified stable checkpoint. The log contains its entry, or begins right after."""
+        """Adopt a verified stable checkpoint.
+
+        The log must contain the checkpoint's entry, or begin right after that entry.
+        """
         index = certificate.header.index
         if index > self.certificates.final:
             self.set_final(certificate)  # a quorum has executed the entry, so it is final

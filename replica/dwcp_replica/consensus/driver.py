@@ -32,8 +32,7 @@ class ProtocolDriver(Generic[CoreT]):
     - `resume` restores the view after a restart. It gets the number of the last entered view.
     - `begin` is called at the first clock tick, and when a new epoch begins.
     - `on_tick` handles the timers that have expired.
-    - `deadline_ms` returns the time at which the next tick is needed, on the scale of
-      `Core.now_ms`.
+    - `deadline_ms` returns the value of `Core.now_ms` at which the next tick is needed.
     - `restored` is called when a state transfer from other members is complete.
     - `read` handles a `ReadIndex` request.
     - `hand_over` passes the leadership to the given member. With None, any member will do.

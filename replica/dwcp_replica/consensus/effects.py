@@ -9,10 +9,11 @@ Terms used here:
 
 - An *epoch* is a period with fixed members and one protocol. The *epoch record* names both.
 - An entry is *final* when it can never be undone and may be executed.
-- An *election certificate* proves that a quorum let a term (a view, in PBFT) start after a certain
-  entry.
+- A *term* (in Raft) or *view* (in PBFT) is the period of one leader.
+- An *election certificate* proves that a quorum has agreed to start a term or view. It also
+  determines the log entry from which the new leader continues.
 - A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
-- A *SEAL* is the signed description of its log that a member sends when an epoch ends.
+- A *SEAL* is a signed description of a member's log. Each member sends one when an epoch ends.
 - The *slot* is the single instance of PBFT that decides the next epoch record.
 
 Inputs and outputs are Structs, because creating a frozen dataclass takes several times as long.
@@ -85,7 +86,8 @@ class CertificateRecord(Struct, frozen=True, array_like=True, tag="certificate")
 class BranchRecord(Struct, frozen=True, array_like=True, tag="branch"):
     """The entries that lead up to the highest prepared certificate.
 
-    They are saved separately because a new view is about to replace them in the log.
+    A new view is about to replace these entries in the log. They are saved separately, because this
+    replica may still have to show them in a later view change.
     """
 
     entries: tuple[Entry, ...]
@@ -124,8 +126,8 @@ class EnteredRecord(Struct, frozen=True, array_like=True, tag="entered"):
 class TermRecord(Struct, frozen=True, array_like=True, tag="term"):
     """The current Raft term, and this replica's vote in that term, if it has voted.
 
-    The replica signs nothing in a lower term. For term 1, only the leader writes this record,
-    before it starts to lead.
+    The replica signs nothing in a lower term. Term 1 has no election. Only its leader writes this
+    record, to remember after a restart that it has already led that term.
     """
 
     term: View
@@ -142,7 +144,7 @@ class BaseRecord(Struct, frozen=True, array_like=True, tag="base"):
     """The log begins after the entry at `index`. A stable checkpoint covers the deleted entries.
 
     The other fields describe the entry at `index`, and `stamp_ms` is its timestamp. `certificate`
-    and `body` may be unknown. They are kept for members that need to catch up.
+    and `body` help other members to catch up. They are empty if this replica does not have them.
     """
 
     index: Count
@@ -227,7 +229,7 @@ def expanded(records: Iterable[Record]) -> Iterator[Record]:
 
 @dataclass(frozen=True, slots=True)
 class ViewChangeStarted:
-    """This replica has asked for `view`, or has voted for its Raft candidate."""
+    """This replica has asked for `view` (PBFT), or has voted in the term `view` (Raft)."""
 
     view: int
     reason: ViewChangeReason
@@ -294,7 +296,7 @@ class StateDiverged:
 
 @dataclass(frozen=True, slots=True)
 class TransferStarted:
-    """This replica cannot reach the checkpoint at `index` by its log, and now fetches the state."""
+    """This replica has begun to fetch the state of the checkpoint at `index` from other members."""
 
     index: int
     reason: str
@@ -318,7 +320,7 @@ class SourceLied:
 
 @dataclass(frozen=True, slots=True)
 class Halted:
-    """This replica must stop: more than f members have lied, or its own data is wrong."""
+    """This replica must stop, usually because too many members have lied or its data is wrong."""
 
     reason: str
     is_outdated: bool = False
@@ -346,17 +348,19 @@ class EpochEntered:
 
 @dataclass(frozen=True, slots=True)
 class Unmuted:
-    """A replica that had lost the end of its log can sign again, beginning with this epoch."""
+    """This replica may sign again, beginning with `epoch`.
+
+    It had stopped signing because it lost the end of its log, and might have forgotten a vote.
+    """
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class Retired:
-    """The members of `epoch`, or of a later epoch, no longer need the former members.
+    """Members that were removed before `epoch` began can now stop, and erase their signing keys.
 
-    A quorum of the new members now holds the state with which their epoch starts. Former members
-    can stop, and erase their signing keys.
+    They are no longer needed, because a quorum of the newer members has the state.
     """
 
     epoch: int
@@ -407,13 +411,13 @@ class Ready(Struct):
     """The work that the shell must do after a step, in the order of the fields.
 
     - `persist`: write these records, and wait until they are on disk.
-    - `send`: send these messages. Messages at the front of the list may be marked `early`. They
-      need not wait for this step's records, but must still wait for the records of all earlier
-      steps.
+    - `send`: send these messages. Messages at the front of the list may be marked `early`. An early
+      message may be sent before `persist` is written, as soon as the records of all earlier steps
+      are on disk.
     - `apply`: execute these entries.
     - `transfer`: prepare the local state for a state transfer, and answer with `TransferBegun`. The
       value is the index and the state digest of the checkpoint to fetch. The engine then writes the
-      fetched data through its `StateTree`.
+      fetched data into the local state.
     - `transferred`: the transfer is complete. Answer with `Restored`.
     - `progress`: how useful this step's incoming message was. 0 means useless, and 1 or more means
       fully useful. The shell throttles peers that cause much useless work (net/throttle.py).
@@ -476,14 +480,14 @@ class Tick(Struct, frozen=True):
     now_ms: int
     wall_ms: int
     delay_ms: int = 0
-    """The longest recent delay of this process, caused by its work, its disk or other processes."""
+    """The longest recent stall of this process, for example due to a slow disk or a busy CPU."""
     connected: frozenset[int] = frozenset()
     """The peers with an open connection, numbered as in `FromPeer`.
 
     When a peer's process dies, its connection closes.
     """
     arriving: frozenset[int] = frozenset()
-    """The peers from which a large message is arriving at the minimum supported rate or faster."""
+    """The peers that are in the middle of sending us a large message, at an acceptable speed."""
     leaving: frozenset[int] = frozenset()
     """The peers that have yet to acknowledge a large message from us (limits/channel.py)."""
     round_trip_ms: int = 0
@@ -510,10 +514,10 @@ class Submit(Struct, frozen=True):
 
     envelope: Envelope
     timing: Timing | None = None
-    """The time of arrival. It is set only if the request came directly from its client.
+    """The time of arrival, from which this replica measures how fast the leader is.
 
-    If relayed requests were timed too, a slow leader could look fast. It would pass each request to
-    the other members just before proposing it.
+    It is set only if the request came directly from its client. Otherwise a slow leader could look
+    fast: it could hold a request back, and relay it to us just before proposing it.
     """
 
 
@@ -522,8 +526,8 @@ class Applied(Struct, frozen=True):
 
     - `state` is the digest of the state if `index` is a checkpoint.
     - `saved` is the index of the state on disk. A restart needs only the entries after that index.
-    - `has_garbage` is True while a compaction is incomplete. Each entry does a part of that work,
-      so more entries are needed even if no client sends requests.
+    - `has_garbage` is True while a compaction is incomplete. Compaction advances only when an entry
+      is executed, so the leader must keep proposing entries even if no client sends requests.
     """
 
     index: int
@@ -559,7 +563,7 @@ class HandOver(Struct, frozen=True):
 class Stopping(Struct, frozen=True):
     """This replica is about to stop, and must store the proof that its executed entries are final.
 
-    A backup that is made from its disk contains only proven entries.
+    Without that proof, a backup from this replica's disk would leave out those entries.
     """
 
 
@@ -595,7 +599,7 @@ class ReadIndex(Struct, frozen=True):
 class Order(Struct, frozen=True):
     """A signed instruction to change the cluster in the next epoch. It has not been verified yet.
 
-    It comes from the administrator, or from the independent hosts (*sites*) that share the cluster.
+    It comes from the admin, or from the organizations (*sites*) that run the cluster together.
     """
 
     switch: AdminOrder | SitesOrder

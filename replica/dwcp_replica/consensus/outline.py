@@ -4,9 +4,9 @@ A backup starts from a saved state, which is either a stable checkpoint or the c
 state. The log entries after that state come next. They may span several *epochs*, which are periods
 with fixed members and one protocol.
 
-A restore verifies every entry, so a backup includes only entries with a proof. The signed record
-that starts an epoch proves all entries before that epoch. Entries of the current epoch need a
-*certificate*: the signed votes of a quorum.
+A restore verifies every entry, so a backup includes only entries that are proven to be committed.
+Each epoch starts with a signed record, which is the proof for all earlier entries. For entries of
+the current epoch, the proof is a *certificate*: the signed votes of a quorum.
 """
 
 from __future__ import annotations

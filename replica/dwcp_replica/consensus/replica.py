@@ -113,9 +113,10 @@ class Replica:
 
     - `me`: the replica's number in genesis, or None if it joins later
     - `records`: everything that the replica has stored on disk, in order
-    - `mute`: if the replica has lost the end of its log, the reason. A mute replica may have
-      forgotten a vote, so it executes entries but signs nothing. It counts as a faulty member until
-      a new epoch makes voting safe. `mute_for_good` means that the log cannot be written either.
+    - `mute`: the reason why the replica must not sign, or None. A replica is *mute* if it has lost
+      the end of its log, because it may have forgotten a vote. It still executes entries, but
+      counts as a faulty member until it can safely vote again in a new epoch.
+    - `mute_for_good`: True if the replica must stay mute, because it cannot write its log
     - `own` describes the state that was found on disk, and `state` gives access to its data.
       Without these two arguments, all entries are executed again, and state transfers are disabled.
     - `keys`: all signing keys of the replica (default: only `signer`). The shell can add a new key.
@@ -162,8 +163,8 @@ class Replica:
     def _drop_old_commands(self, saved: int) -> None:
         """Drop the entries of old epochs if the cluster runs a user-defined state machine.
 
-        A peer that fetched those entries would need an old version of the user's code to execute
-        them.
+        The user's code may have changed since those epochs. A peer that is behind must therefore
+        fetch the state, instead of executing the old entries with the new code.
         """
         core = self._core
         if core.record.settings.machine is not None:
@@ -236,9 +237,9 @@ class Replica:
     def quiet_ms(self) -> int:
         """Return how long the shell may skip its regular ticks. `deadline_ms` still applies.
 
-        `deadline_ms` does not cover all timeouts: some are simply checked at each tick. These
-        timeouts cannot expire soon if there is no pending work and heartbeats are arriving. That
-        means that the leader and a quorum have each missed at most one heartbeat.
+        Regular ticks check the timeouts that `deadline_ms` does not cover. None of those timeouts
+        can expire soon while there is no pending work and heartbeats keep arriving. Ticks must
+        resume when we have not heard from the leader, or from a quorum, for two heartbeat periods.
         """
         core = self._core
         if not core.is_quiet:
@@ -254,7 +255,10 @@ class Replica:
 
     @property
     def learners(self) -> dict[bytes, bool]:
-        """The learners of this epoch, by public key. False means that the admission expired."""
+        """Map each learner's public key to whether the learner is still admitted.
+
+        A learner is a future member. It is admitted for a limited time, to copy the data.
+        """
         admitted = self._manager.directory.learners
         return {key: self._core.stamp_ms <= until_ms for key, until_ms in admitted.items()}
 
@@ -279,7 +283,7 @@ class Replica:
         return catchup.proof_of(self._core, index)
 
     def outline(self, saved: int) -> Outline | None:
-        """Collect the proof of the state at `saved` and the later final entries, for a backup."""
+        """Collect data for a backup: a proof of the state at `saved`, and later final entries."""
         return outline(self._core, self._manager.past, saved)
 
     @property
@@ -400,9 +404,9 @@ class Replica:
                 self._note_time(event)
                 self._tick()
             case Submit(envelope, timing) if core.execution.has_state:
-                # A replica without a usable state ignores requests, because it cannot tell whether
-                # they were executed long ago. It would wait for an old request, and blame the
-                # leader for not proposing it.
+                # Accept requests only while the state is usable. The state tells which requests
+                # were already executed. Without it, this replica could wait for such a request to
+                # be proposed again, and wrongly blame the leader.
                 self._submit(envelope, timing)
             case Applied(index, state, saved, has_garbage):
                 core.execution.note_garbage(is_left=has_garbage)
@@ -429,9 +433,9 @@ class Replica:
         # Measure the leader's speed only with requests that are still waiting. An honest leader
         # ignores a request that has already been executed.
         if timing is not None and core.f and core.pool.is_waiting(envelope.digest()):
-            # The request may already have been in the pool, because a liar can relay it before the
-            # client's own copy arrives. Forward it anyway: the measurement starts now, so the
-            # leader must have the request now.
+            # If we start to time a request, forward it to the leader, even if it was already in our
+            # pool. The measurement is fair only if the leader has the request too. The copy in our
+            # pool may have come from a liar that never sent it to the leader.
             self._judge.follow(core.record, self.followed)
             backlog = core.log.last - core.execution.applied
             is_timed = self._judge.start(envelope, timing, backlog)
@@ -451,7 +455,8 @@ class Replica:
                     epoch_switch.on_order(core, core.me, switch)
                 self._manager.order(core, switch)
             case ReadIndex(token) if self._is_idle:
-                # The next epoch may already have confirmed writes that this replica has not seen.
+                # Make the read go through the log. This replica is between epochs, and may not
+                # have seen the latest writes.
                 core.out.answer_read(token, None)
             case ReadIndex(token):
                 self._driver.read(core, token)
@@ -607,11 +612,11 @@ class Replica:
         elif kind in ENDINGS:
             ENDINGS[kind](core, sender, message)
         else:
-            # The driver gets no messages after the SEAL. One more vote could make an entry final
-            # although no SEAL proves that entry, and the next epoch could lose it
-            # (epochs.md, Switching, step 2). The driver also gets no messages while data from
-            # before the epoch is missing. A vote would claim that this replica holds that data
-            # (epochs.md, Changing members).
+            # The driver must not vote in these two phases, so it gets no messages:
+            # - Sealed. The next epoch's log is built from the SEALs. A vote after our SEAL could
+            #   make an entry final that the next epoch then loses (epochs.md, Switching, step 2).
+            # - Waiting for data from before the epoch. A vote would claim that this replica holds
+            #   that data (epochs.md, Changing members).
             is_idle = self._is_idle
             table = WAITING if phase.waiting else IDLE if is_idle else self._handlers
             handler = table.get(kind)
@@ -701,7 +706,8 @@ class Replica:
         manager.emit_history(core)
         self._driver.resume(core, 1)
         self._driver.begin(core)
-        # Some requests were dropped with the end of the old log, or arrived between the epochs.
+        # Send the waiting requests to the new leader. They may have arrived between the epochs, or
+        # their entries may have been dropped when the old epoch ended.
         peers.forward_waiting(core)
         for place, message in manager.take_early():
             self._receive(place, message)
@@ -711,9 +717,9 @@ class Replica:
     def _replay(self, records: Iterable[Record], own: OwnState | None) -> None:
         """Restore all epochs from the disk records. The only output is entries to execute again.
 
-        Each new log file begins with a copy of the retained epoch records. A crash may have cut off
-        the rest of that file. So a repeated epoch record must not discard what was read from the
-        older files.
+        The same `EpochBegun` can occur several times, because each new log file repeats it. Only
+        the first occurrence starts the epoch. Starting it again would discard the entries from the
+        older files. After a crash, the new file may have no complete copy of those entries.
         """
         segment: list[Record] = []
         for record in expanded(records):
@@ -726,7 +732,7 @@ class Replica:
                 resume.replay_epoch(self._core, self._manager.past, segment, self._driver.resume)
                 # Replaying must not write or send anything again.
                 self._core.out.take()
-                # Whether the saved state is usable is decided only when the last epoch is replayed.
+                # Assume for now that the saved state is usable. It is checked after this loop.
                 self._core.execution.regain_state()
                 self._replace_core(record.certified)
                 segment = []

@@ -6,8 +6,8 @@ the position just before the oldest entry that is still kept.
 
 The protocol's own code (its *driver*) then decides how the replica takes part again. In both
 protocols, a restarted leader never continues a term in which it has proposed entries
-(epochs.md, Restart). It may have forgotten one of those entries. If it signed another entry at the
-same index, the two signatures would prove that it is a liar.
+(epochs.md, Restart). The leader may have forgotten one of those entries, and could sign a different
+entry at the same index. The other members would take the two signatures as proof of lying.
 """
 
 from __future__ import annotations
@@ -95,9 +95,9 @@ def replay(
 def replay_entry(core: Core, entry: Entry) -> None:
     """Restore an entry. Ignore it if it is below the base or already in the log.
 
-    A new log file begins with copies of the old file's entries, and a crash may have interrupted
-    the copying. So a repeated entry must not truncate the log: the entries after it may exist only
-    in the old file.
+    An entry can occur twice, because a new log file begins with copies of the old file's entries.
+    The copy must not truncate the log. Suppose that the old file has entries 1 to 9, and a crash
+    stopped the copying after entry 5. Truncating would then lose entries 6 to 9.
     """
     index = entry.header.index
     is_in_log = core.log.hash_at(index) == entry.header.hash()
@@ -111,8 +111,8 @@ def replay_base(
 ) -> None:
     """Restore the base of the log. Later entries are kept if they continue from this base.
 
-    After a power failure, the saved state at `applied` may be older than the base. The entries
-    below the base are then kept too, because they must be executed again.
+    Entries up to the base are normally dropped. But after a power failure, the saved state (at
+    index `applied`) may be older than the base. The entries are then kept, to be executed again.
     """
     point = Point(record.index, record.hash, record.term)
     if core.log.hash_at(point.index) == point.hash:
@@ -186,6 +186,6 @@ def begin(core: Core) -> None:
     ):
         state_transfer.begin_at_stable(core)
     elif (state := core.checkpoints.my_states.get(core.execution.applied)) is not None:
-        # This checkpoint vote may not have been sent before the restart, and other members may need
-        # it.
+        # The saved state is at a checkpoint. Send our vote for that checkpoint, in case the vote
+        # did not go out before the restart.
         checkpoints.vote(core, core.execution.applied, state)

@@ -41,7 +41,7 @@ class StateTree(Protocol):
         ...
 
     def align(self, ranges: Sequence[StateRange]) -> list[StateRange]:
-        """Divide the local state at the same bounds as a peer's consecutive `ranges`.
+        """Split the local state into ranges with the same bounds as a peer's consecutive `ranges`.
 
         Returns the resulting local ranges, which can then be compared with the peer's ranges.
         """
@@ -56,7 +56,7 @@ class StateTree(Protocol):
         ...
 
     def holds(self, index: int) -> bool:
-        """True if the state at this checkpoint can be sent to others."""
+        """True if the state at the checkpoint with this log index can be sent to peers."""
         ...
 
     def shown(self, index: int) -> RangeReader:

@@ -1,7 +1,7 @@
 """A snapshot of the consensus engine's state, for the rest of the replica process.
 
-Status pages and metrics show this snapshot, and reads use it to decide whether they may be
-answered. An *epoch* is a period with fixed members and one protocol. The *epoch record* names both.
+Status pages and metrics show this snapshot. The replica also checks it before answering a read.
+An *epoch* is a period with fixed members and one protocol. The *epoch record* names both.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ class EngineStatus(Struct, frozen=True, kw_only=True):
       None if it is not a member.
     - `peers` has the last heartbeat of each member, by member number. `outsiders` has the same for
       learners and former members, which get their numbers from epochs/directory.py.
-    - `history_base`: the entries of ended epochs above this index are still kept.
+    - `history_base`: the replica keeps entries of earlier epochs, but only above this index.
     - `read_index`: a linearizable read that arrives now waits until this entry is executed.
     - `sealed` is True if this replica has stopped voting in the epoch, and waits for the next
       epoch.
-    - `waits_since_ms` is the start of the longest-running request timer, on the engine's clock.
+    - `waits_since_ms`: pending requests have timers, as in PBFT. This is when the oldest running
+      timer started, on the engine's clock.
     - `unchecked_bytes`: the size of messages that are stored until they can be checked.
     """
 

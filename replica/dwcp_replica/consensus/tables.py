@@ -1,8 +1,8 @@
 """The tables in which `Replica` looks up the handler for a peer's message.
 
 An *epoch* is a period with fixed members and one protocol, PBFT or Raft. Each protocol has its own
-handlers for proposals and votes. The tables here cover the other messages, and the time between two
-epochs, when neither protocol runs.
+handlers for proposals and votes. The tables here cover the other messages. They also cover the time
+between two epochs, when neither protocol runs.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ WAITING: Final[dict[type[Any], Handler]] = {
 }
 """The handlers for a replica that still lacks entries from before its epoch.
 
-It ignores entries of the current epoch, because they must not be executed before the missing ones.
+The replica must execute the missing entries first, so it ignores entries of the current epoch.
 """
 ENDINGS: Final[dict[type[Any], Handler]] = {
     Panic: epoch_switch.on_panic,
@@ -112,7 +112,8 @@ OUTSIDERS_MAY_SEND: Final = (
 These senders may report their status, ask for data, and send data that the receiver can verify.
 """
 SENT_BY_MEMBERS_BEHIND: Final = (Seal, SlotProposal, SlotVote, SlotChange, ViewChange)
-"""If such a message belongs to an ended epoch, its sender is stuck in that epoch.
+"""The messages that can reveal a member that is stuck in an old epoch.
 
-The receiver answers with the signed records that describe the newer epochs.
+If such a message belongs to an epoch that has ended, the receiver answers with the signed records
+that describe the newer epochs.
 """

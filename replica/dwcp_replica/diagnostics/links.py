@@ -70,8 +70,8 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
     """Predict the commit time for every protocol and leader. Faster leaders come first.
 
     The current leader measures how long its commits take. Subtracting the network delays from that
-    measurement gives the processing time of the current protocol. The other protocol's processing
-    time is estimated by comparing how much work the two protocols do for a commit.
+    measurement gives the processing time of the current protocol. For the protocol that is not in
+    use, we scale that time: twice as much work per commit means twice the processing time.
     """
     matrix = delays_ms(record, reports)
     if matrix is None:

@@ -1,8 +1,8 @@
 """Tracks whether this replica has caught up with each peer's documents since it started.
 
-The consensus log does not contain all document edits. A new member may therefore have applied the
-whole log and still lack documents. The old members must stay until it has caught up, or these
-documents could be lost.
+Some document edits bypass the consensus log. A new member may therefore have applied the whole log
+and still lack documents. When members are replaced, the old members must keep running until the new
+members have caught up. Otherwise documents could be lost.
 
 Documents are grouped into *parts* by the hash of their names, and peers exchange a digest for each
 part. A part is done when the digests are equal. If they differ, we check the part's documents in
@@ -35,7 +35,10 @@ class _Peer:
 
 
 class DocumentCatchUp:
-    """`done` is the set of peers that we have caught up with. Any thread may read `done`."""
+    """Tracks our progress with each peer.
+
+    `done` is the set of peers that we have caught up with. Any thread may read `done`.
+    """
 
     def __init__(self, gossip: Gossip) -> None:
         self._gossip = gossip
@@ -70,8 +73,8 @@ class DocumentCatchUp:
             name = version.document
             if name < first or self._gossip.parts.state(name) == version.state:
                 continue
-            # If a document is edited all the time, the versions may never be equal. It is enough
-            # that we have the edits which the peer reported earlier.
+            # If a document is edited all the time, our version may never equal the peer's. So the
+            # document is also done if we have the edits that the peer reported earlier.
             heads = peer.heads.pop(name, ())
             graph = self._gossip.store.find(name).graph
             if not heads or not all(head in graph for head in heads):

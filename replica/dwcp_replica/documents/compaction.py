@@ -41,9 +41,10 @@ STALLED_ROUNDS: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class Due:
-    """`count` is the number of due operations. `wanted` is how many the member proposes to compact.
+    """How many of a document's operations are due, and how many this member wants to compact.
 
-    Both start from the oldest operation, but `wanted` excludes what is already in the image.
+    The oldest `count` operations are due. Some of them may already be in the image. The member
+    proposes to add the next `wanted` operations to the image.
     """
 
     count: int
@@ -68,8 +69,9 @@ def due(
     is_needed = used >= 7 / 8 or (used >= 1 / 2 and size_bytes >= document.image_bytes / 16)
     is_idle = idle_s >= max(IDLE_S, IDLE_S_PER_MIB * document.image_bytes / MIB)
     is_finished = is_idle and size_bytes >= IDLE_WORTH_BYTES
-    # Members don't confirm an operation that arrives very late. Its author learns that it is stored
-    # only when it appears in an image, so we should make the next image soon.
+    # Members normally tell an author that its operation is stored. For a *late* operation, they
+    # don't (see `dwcp.crdt.coverage`). The author then waits to see the operation in an image, so
+    # we should make the next image soon.
     is_awaited = bool(graph.coverage.closed and graph.late())
     is_urgent = is_large or is_needed or is_finished or is_awaited
     count = durable if is_urgent else min(old, durable)
@@ -82,7 +84,7 @@ def due(
         return None
     # Members that have reached their memory limit may refuse each other's newest operations. They
     # can then agree only on an older frontier. If voting stalls, propose the oldest half of the
-    # operations, then the oldest quarter, and so on. Finally start again with all operations.
+    # operations, then the oldest quarter, and so on down to one. Then start over with all of them.
     halvings = rounds // STALLED_ROUNDS % max(1, operations.bit_length())
     return Due(count, operations >> halvings)
 
@@ -111,7 +113,7 @@ def is_acceptable(document: Document, due_now: Due, heads: Collection[bytes]) ->
 
 
 def may_forget(document: Document, heads: Collection[bytes], rounds: int) -> bool:
-    """True if this member agrees that the next image drops the oldest sessions.
+    """True if this member votes for leaving the oldest sessions out of the next image.
 
     A session is one run of a client program. An image lists sessions in order to recognize
     duplicate operations (see `dwcp.crdt.coverage`). Dropping sessions requires a unanimous vote. If

@@ -10,8 +10,8 @@ sender retries until there is room.
 How much of the share may be used depends on the operation:
 
 - Operations from clients are accepted up to 100%.
-- Operations from other members are accepted up to 125%. Several members may fill their last free
-  space with different operations, and must still be able to exchange them.
+- Operations from other members are accepted up to 125%. Two members may both reach 100% with
+  different operations. Each of them then needs extra room for the operations that it lacks.
 - Operations that remove content are accepted up to 150%, so that users can free space.
 """
 
@@ -33,7 +33,7 @@ from dwcp_runtime.wire.volume import MIB, documents_file_bytes
 SHARE_BYTES_MAX: Final = 256 * MIB
 """The upper limit for the share. It is needed because members hold all documents in memory."""
 BEFORE_REMOVAL: Final = 1.125
-"""The limit for operations that precede a removal in the same batch.
+"""The limit for operations that precede a removal in the same batch: 112.5% of the share.
 
 The removal builds on these operations, so refusing them would block the removal too.
 """
@@ -45,9 +45,9 @@ FULL: Final = (
 
 
 def share_bytes(quota_bytes: int) -> int:
-    """Compute the share from the cluster's storage quota. It limits total `Document.size_bytes`."""
-    # With removals, usage can reach 1.5 times the share. That is half of the disk space for the
-    # documents' SQLite file. The other half is for SQLite's own overhead and its WAL.
+    """Compute the share, which limits the sum of `Document.size_bytes` over all documents."""
+    # The share is a third of the disk space for the documents' SQLite file. So even at 150% of the
+    # share, the documents fill only half of that space. The rest is for SQLite's overhead and WAL.
     return min(documents_file_bytes(quota_bytes) // 3, SHARE_BYTES_MAX)
 
 

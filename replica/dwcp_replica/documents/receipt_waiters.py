@@ -5,8 +5,8 @@
 
 A *receipt* is a member's signed promise that an operation (an edit of a document) is on its disk. A
 client needs receipts from several members, and asks for them with a `Claim`. If the client cannot
-reach enough members, it sets the flag `Claim.others`. This member then forwards the claim to the
-other members, and relays their receipts. It cannot forge them, because they are signed.
+reach enough members, it sets the flag `Claim.others`. The member that gets such a claim forwards it
+to the other members, and relays their receipts. The receipts are signed, so they cannot be forged.
 
 A claim can arrive before the operation is on disk. If the claim came directly from a client, the
 member remembers it and answers later. Forwarded claims are not remembered: the client retries them.

@@ -4,17 +4,16 @@ A *site* is one of several organizations that run a cluster together, and it may
 site has a memory budget, called its *share*. When a client makes an operation (a signed edit), the
 client's site *pays* for the memory out of that share.
 
-A single limit per site would not work. A hostile site could send different edits to each member,
-until its share is full everywhere. Each member would then refuse the edits that the other members
-have accepted. Honest edits that build on the refused edits would be blocked too.
+The share cannot be a hard limit. Suppose that a hostile site sends a full share of edits to member
+A, and a full share of different edits to member B. When A forwards its edits, B would have to
+refuse them. B could then never apply the honest edits that build on the refused ones.
 
 The limit therefore depends on who sends us the edit:
 
 - The sender is a client, the consensus log, or a member of the author's own site. We check that the
   site may write the document, and that the edit fits into the site's share.
 - The sender is a member of another site. That member has already made these checks, and *vouches*
-  for the edit. We use a higher limit, which suffices even if every member has accepted a full share
-  of different edits.
+  for the edit. We then apply a higher limit, which has room for one full share from each member.
 """
 
 from __future__ import annotations
@@ -33,9 +32,10 @@ from dwcp_replica.documents.quotas import REMOVALS, Quotas, edits_of
 from dwcp_replica.store.kv.keystore import KeyStore
 
 _KEPT_BYTES: Final = 512
-"""An extra charge per operation, for the data that a snapshot will keep about it.
+"""An extra charge per operation.
 
-With this charge paid in advance, compaction does not increase a site's usage.
+Compaction replaces operations with a snapshot, which keeps some data about each of them. This
+charge pays for that data in advance, so that compaction does not increase a site's usage.
 """
 _UNCHECKED_BYTES_MAX: Final = 1024
 """If an operation is larger than this, check its signature before the more expensive decoding."""
@@ -53,7 +53,7 @@ class _Bill:
     """How many of the document's operations have been counted."""
     total: Counter[str] = field(default_factory=Counter)
     operations: Counter[str] = field(default_factory=Counter)
-    """The part of `total` that is for applied operations, which compaction can replace."""
+    """The part of `total` that pays for applied operations that are not compacted yet."""
     held: dict[bytes, tuple[str, int]] = field(default_factory=dict)
     """The site and the cost of each operation that cannot be applied yet, by hash."""
 
@@ -76,8 +76,9 @@ class SiteQuotas(Quotas):
     def site_bytes(self) -> int:
         """The size of one site's share.
 
-        A hostile site can use one share per member (`policy.size`), by sending different edits to
-        each. The total memory must hold all of these, plus one share for every other site.
+        `share_bytes` is the memory for all sites together. A hostile site can fill one share at
+        each of the `policy.size` members, and every member ends up with all those edits. So the
+        memory must hold `policy.size` shares for that site, plus one share for every other site.
         """
         policy = self._owners.policy
         assert policy is not None, "a cluster never loses its policy"
@@ -90,7 +91,7 @@ class SiteQuotas(Quotas):
         return int(self._owners.policy.size * REMOVALS * self.site_bytes)
 
     def follow(self, keys: KeyStore | None) -> None:
-        """Do nothing. The per-client quota is ignored, because sites have no way to change it."""
+        """Do nothing. The base class reads the per-client quota here, but sites do not use it."""
 
     def usage(self, member: bytes) -> tuple[int, int]:
         """The used bytes and the allowed bytes of this member's site."""
@@ -131,7 +132,7 @@ class SiteQuotas(Quotas):
                 continue
             bill = self._bills.get(name) or _Bill()
             if operation.hash() in bill.held or self._is_large_forgery(name, operation):
-                kept.append(operation)  # free of charge: duplicates and forgeries are not stored
+                kept.append(operation)  # no charge: the store will discard a duplicate or forgery
                 continue
             is_new = site not in bill.total and (site, name) not in paid
             after_bytes = used[site] + _cost_bytes(operation)
@@ -195,8 +196,8 @@ class SiteQuotas(Quotas):
                 self._charge(bill, site, size_bytes)
 
     def _charge(self, bill: _Bill, site: str, size_bytes: int) -> None:
-        # Each site also pays once for the empty document. That cost is never refunded, because the
-        # document stays even if the site's waiting operations are dropped.
+        # A site's first charge also includes the fixed cost of a document. This cost is not
+        # refunded if the site's held operations are dropped, because the document still exists.
         if site not in bill.total:
             size_bytes += DOCUMENT_BYTES
         bill.total[site] += size_bytes

@@ -3,10 +3,11 @@
 The leader signs the header of each log entry. Two different headers for the same position prove
 that the leader has lied. So the log compactor (node/engine/log_compactor.py) saves the headers here
 before it deletes log files (*segments*). A header needs about 140 bytes, even for a large entry.
+An *election certificate* holds the votes that elected a leader.
 
-Evidence is grouped by *epoch*, a period with fixed members and settings. It is kept until a quorum
-has started a later epoch (epochs.md, Checkpoints). Each compaction writes one file for each epoch.
-Several files may contain the same header.
+Evidence is grouped by *epoch*, a period with fixed members and settings. An epoch's evidence is
+kept until a quorum has started a later epoch (epochs.md, Checkpoints). Each compaction writes one
+archive file for each epoch. Several files may contain the same header.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Archive:
         self.limit_bytes = sys.maxsize
         """The archive's size limit. Above it, the oldest files are deleted even if still needed."""
         self.first_epoch = 0
-        """The evidence of earlier epochs is no longer needed."""
+        """The oldest epoch whose evidence is still needed."""
         self._lock = threading.Lock()
         self._sizes = {file.name: file.stat().st_size for file in path.glob(f"*{_SUFFIX}")}
 

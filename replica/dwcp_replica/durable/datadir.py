@@ -11,7 +11,7 @@ member has to be replaced under a new name.
 - `member.json`: written last, so it shows that the first start was completed
 - `wal/`: the write-ahead log
 - `genesis.msgpack`: the cluster's first record, which lists its founding members
-- `log-opened`: shows that the log has been used, so an empty `wal/` means that the log was lost
+- `log-opened`: created when the log is first used. From then on, an empty `wal/` means data loss.
 - `cluster-version-N`: keeps older versions of DWCP from starting. They would mistake files in a
   newer format for damaged files.
 - `results`: only with a custom state machine (node/results_file.py)
@@ -83,12 +83,13 @@ class DataDirectory:
         self.name = name
         self.cluster = cluster
         self._lock_fd = lock_fd
-        sync_directory(path)  # a killed process may have created a file without this sync
+        sync_directory(path)  # an earlier process may have been killed before it could sync
         self._member = _open_member(path, name, cluster)
         self._signer, self._fingerprint = _read_keys(path, self._member)
         self._next = rekey.next_key(path)
         self._genesis = _load_genesis(path / _GENESIS)
-        # Without its genesis, the member could join a new cluster after voting in the old cluster.
+        # The genesis ties a member to one cluster. A member that has lost its genesis could join a
+        # second cluster, with the first cluster's votes still in its log.
         if self._genesis is None and any(self.wal_path.iterdir()):
             raise LostIdentity(f"{path} has a log but has lost {_GENESIS}: {_REPLACE}")
         # Delete temporary files from before a crash. We hold the lock, so nobody is writing them.
@@ -249,9 +250,9 @@ class DataDirectory:
         Raises DiskFailure.
         """
         with disk_errors(f"erase the key in {self.path}"):
-            # A thief with the keys of removed members could sign a false history (epochs.md,
-            # Changing members). Write removed.json first. If we crash before the keys are erased,
-            # the next start finds that file and erases them.
+            # The keys must be erased, because a thief could use them to sign a false history
+            # (epochs.md, Changing members). Write removed.json first. If we crash in between, the
+            # next start finds that file and erases the keys.
             replace_file(self.path / _REMOVED, msgspec.json.encode(RemovedFile(epoch)) + b"\n")
             rekey.erase_all(self.path)
 

@@ -54,7 +54,7 @@ class DirectoryLocked(DataFault):
         self.pid = pid
         holder = "another process" if pid is None else f"process {pid}"
         super().__init__(
-            f"{path} is in use by {holder}: a member's key must never run twice, "
+            f"{path} is in use by {holder}: two processes must never use the same member's key, "
             "so stop that process first"
         )
 

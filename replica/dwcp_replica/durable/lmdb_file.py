@@ -7,8 +7,8 @@ makes it atomic:
     end_write      let readers see the new state
     undo_write     restore the remembered header pages and size
 
-Undoing works because a read transaction of the earlier state stays open during the write. LMDB does
-not reuse the pages of a state that is being read. Nothing is synced here; state_files.py does that.
+Undoing needs the old data pages to be intact. So we keep a read transaction open during the write,
+which stops LMDB from reusing those pages. Nothing is synced here; state_files.py does that.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class LmdbFile:
     def begin_write(self) -> None:
         """Remember how to undo the coming write. Raises DiskFailure.
 
-        If an earlier write is unfinished, its undo point is kept.
+        If an earlier write is unfinished, `undo_write` will undo both writes.
         """
         if self.is_temporary:
             self._undo = _UndoPoint(b"", self.used_bytes)
@@ -163,7 +163,7 @@ class LmdbFile:
 
     def view(self, table: RangeTable) -> LmdbView:
         """Open a snapshot of the committed state. `table` lists that state's key ranges."""
-        # During a write, a new transaction would see a part of that write.
+        # During a write, reuse `self.read`. A new transaction would see the half-written state.
         transaction = self.env.begin() if self._undo is None else self.read
         view = LmdbView(self, transaction, table)
         self._views.append(view)
@@ -190,8 +190,8 @@ class LmdbFile:
     def replace_file(self, copy: Path) -> None:
         """Replace the file with a copy from `copy_to`. Raises OSError and lmdb.Error.
 
-        Deleting a large file is slow. So we try to keep a hard link to the old file next to `copy`,
-        and the caller deletes that link later.
+        Freeing a large file's disk space is slow. To postpone that work, we try to create a hard
+        link to the old file. The link is in the directory of `copy`. The caller deletes it later.
         """
         self.close()
         with suppress(OSError):

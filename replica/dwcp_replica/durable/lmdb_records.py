@@ -10,8 +10,9 @@ checkpoint. state_files.py explains why. A change passes through these methods:
 
 If the disk is full, the write is undone (lmdb_file.py), and its layers wait for the next attempt.
 
-The digest is computed from ranges of keys. Its intermediate results are called *nodes*
-(store/digest.py). They are saved with the records, so that a restart need not compute them again.
+To compute the state's digest, store/digest.py splits the keys into *ranges* and hashes each range.
+The intermediate results are called *nodes*. They are saved with the records, so that a restart need
+not compute them again.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ class LmdbRecords:
         self._held = Overlay()
         """The changes that are not committed yet. None stands for a removed record."""
         self._recent: dict[bytes, bytes | None] = {}
-        """A cache of records from the file. The store reads a record three times to change it."""
+        """A cache of records from the file. One update typically reads its record three times."""
         self._skips: tuple[dict[bytes, bytes], ...] = ({}, {})
         """Shortcuts for forward and backward scans (see `_merged`). Each commit clears them."""
         self._changed: dict[bytes, bytes | None] = {}
@@ -206,12 +207,11 @@ class LmdbRecords:
     ) -> Iterator[tuple[bytes, bytes]]:
         """Combine the records on disk with the changes in memory.
 
-        A record on disk is skipped if it was changed or deleted in memory. Members commit at
-        different times, so they skip different numbers of records. The store's limit on the work
-        of a request must be deterministic, and therefore cannot include this skipping.
+        A record on disk is skipped if it was changed or deleted in memory. `_skips` remembers where
+        each run of skipped keys ends, so that later scans can jump straight to that end.
 
-        To keep skipping cheap, `_skips` remembers where each sequence of skipped keys ends. Later
-        scans jump straight to that end.
+        Without `_skips`, a client could delete many keys and then send scans that look cheap, but
+        step over all those keys each time.
         """
         held = self._held.keys(low, high, reverse=reverse)
         values = self._held.values
@@ -317,7 +317,7 @@ class LmdbRecords:
         return self._file.live_bytes
 
     def set_target(self, target: Target | None) -> None:
-        """Save that a state transfer has started. Pass None when it has ended. Raises DiskFull."""
+        """Store the `target` of a state transfer, or None after the transfer. Raises DiskFull."""
         before = self._target
         self._target = target
         if not self.commit():
@@ -371,8 +371,8 @@ class LmdbRecords:
             except lmdb.PanicError as error:
                 raise DiskFailure(f"the state cannot be written: {error}") from error
             except (lmdb.Error, DiskFull) as error:
-                # LMDB reports a short write as an I/O error, so any error may mean a full disk.
-                # Nothing is lost, because the changes stay in memory.
+                # Treat every other error like a full disk, because LMDB may report a full disk as a
+                # plain I/O error. Nothing is lost, because the changes stay in memory.
                 self._undo_write()
                 self.failure = f"the state cannot be written to {self._file.directory} ({error})"
                 self.unsaved_bytes = self.held_bytes
@@ -387,7 +387,7 @@ class LmdbRecords:
             self.guard.before_commit()
         due = self._due(upto)
         if upto != NOW and _is_history_above(due.records, self.history_bytes_max):
-            raise DiskFull("the history would take the log's room: compact it")
+            raise DiskFull("the key history would leave no room for the log: compact the history")
         target = None if self._target is None else msgspec.msgpack.encode(self._target)
         changes = {
             self._file.records_db: due.records,

@@ -13,9 +13,9 @@ For example, a key with three segments is stored like this:
     second database  hash(first), second segment, 00              (nothing)
                      hash(first + second), last segment           value
 
-A marker is always 511 bytes long, and every other stored key is shorter. In LMDB's order, a marker
-takes the place of all the long keys that pass through it. So a depth-first walk returns the keys in
-order, and a scan never has to sort in memory. Reading a single key takes one lookup.
+A marker is always 511 bytes long, and every other stored key is shorter. A marker sorts exactly
+where its long keys would sort if LMDB could store them whole. So a depth-first walk returns the
+keys in order, and a scan never has to sort in memory. Reading a single key takes one lookup.
 
 Keys with a common prefix share their markers. A marker is deleted when no key needs it any more.
 """
@@ -81,8 +81,8 @@ class LmdbTable:
         level = hashed.digest() if prefix else b""
         skip = len(level)
         size = SHORT_BYTES_MAX - skip
-        # If a bound is longer than one segment, some keys behind its marker may be in the range.
-        # So the walk must include that marker.
+        # Shorten a long bound to one segment, in such a way that the walk includes that segment's
+        # marker. The marker may lead to keys that are in the range.
         start = level + (low if len(low) <= size else low[:size] + b"\0")
         if high is None:
             end = level + b"\xff" * (size + 1)

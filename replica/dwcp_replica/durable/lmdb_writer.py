@@ -19,7 +19,7 @@ import lmdb
 from dwcp_replica.durable.lmdb_table import LmdbTable
 
 STEPS_MAX: Final = 32
-"""The approximate limit for the steps of one write. New changes pile up while a write runs."""
+"""A write takes at most about this many steps, because new changes pile up until it finishes."""
 KEY_BYTES_PER_RECORD: Final = 128
 """Long keys are slower to write. This many bytes of key cost as much time as one extra record."""
 VALUE_BYTES_PER_RECORD: Final = 512
@@ -43,7 +43,8 @@ class LmdbWriter:
         """The log index of the checkpoint that is being written."""
         self._env = env
         self._remaining: list[tuple[LmdbTable, list[bytes], Mapping[bytes, Any]]] = []
-        # Work is taken from the ends of the lists. Removals go first, to free their pages.
+        # `_fill` works through these lists from the end. So it handles a table's removals before
+        # the table's new values, which can then reuse the freed pages.
         for table, values in changes.items():
             kept = [key for key, value in values.items() if value is not None]
             removed = [key for key, value in values.items() if value is None]

@@ -47,7 +47,7 @@ class Overlay:
         self._fresh.clear()
 
     def keys(self, low: bytes, high: bytes | None, *, reverse: bool) -> Iterator[bytes]:
-        """The keys in [low, high), in order. Deleted keys are omitted at no extra cost."""
+        """The keys in [low, high), in order. The iteration never visits deleted keys."""
         values = self.values
         # Sorting all keys again is faster than inserting more than a few of them.
         if self._order is None or len(self._fresh) > len(values) // 16:

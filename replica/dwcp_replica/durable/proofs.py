@@ -16,7 +16,7 @@ from dwcp_replica.durable.faults import DiskFailure
 from dwcp_runtime.files import DirectorySyncError, make_directory, replace_file
 
 PROOFS_MAX: Final = 256
-"""Beyond this number, the oldest proofs are deleted. They concern members removed long ago."""
+"""How many proofs are kept. Older proofs are deleted, since those liars were removed long ago."""
 
 
 class ProofArchive:

@@ -1,8 +1,8 @@
 """Reads the write-ahead log when a replica starts, and finds out whether it is damaged.
 
 The log consists of numbered files, called segments (segment.py). Its records include the replica's
-votes. After losing records, a replica must not vote, because it could contradict a forgotten vote.
-There are three kinds of damage (see wal.py):
+votes. After losing synced records, a replica must not vote, because it could contradict a forgotten
+vote. There are three kinds of damage (see wal.py):
 
     Kind          Meaning                                 Action
     unfinished    a crash interrupted the last write      cut off the end, and continue as usual
@@ -154,7 +154,7 @@ def _cut_tail(log: RecoveredLog, path: Path, tail: bytes, kind: DamageKind) -> N
     """
     where = f"from byte {log.end} of {path.name} on"
     if kind is DamageKind.UNFINISHED:
-        if log.damage is None:  # earlier damage is more serious, and must still be reported
+        if log.damage is None:  # don't hide more serious damage that state.json remembers
             log.damage = Damage(kind, f"{where}, a crash has interrupted a write")
     else:
         aside = path.with_name(f"{path.stem}-{log.end}.dropped")
@@ -162,7 +162,7 @@ def _cut_tail(log: RecoveredLog, path: Path, tail: bytes, kind: DamageKind) -> N
             replace_file(aside, tail)
         log.damage = Damage(kind, f"{where}, records are lost that may have been synced votes")
         log.state = msgspec.structs.replace(log.state, damage=log.damage)
-        # Save the damage before truncating. In the opposite order, a crash between the two steps
-        # would leave a log that looks intact, and the member would vote again.
+        # Record the damage in state.json before truncating. Suppose that we truncated first and
+        # then crashed. The log would look intact, and the member would vote again.
         store_state(path.parent, log.state)
     os.truncate(path, log.end)  # wal.py syncs the truncation before it appends anything

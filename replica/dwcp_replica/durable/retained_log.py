@@ -59,8 +59,8 @@ class RetainedLog:
         """Return the entries from index `after + 1` up to `last`, or None if any is missing.
 
         To verify an entry, one needs its *epoch record*, which lists the members at that time. The
-        replica may no longer have old epoch records in memory. So this method adds those that it
-        finds in the segments to `records`.
+        replica may no longer have old epoch records in memory. So when this method finds an epoch
+        record in a segment, it adds the record to `records`.
 
         Both this call and the returned iterator do blocking I/O.
         """

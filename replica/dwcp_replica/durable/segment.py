@@ -2,17 +2,17 @@
 
 A segment consists of a header and records. The header contains the segment's number, the number of
 its first record, and the *binding*: a hash that identifies the member and its cluster. Records are
-numbered consecutively across all segments. This number, the *ordinal*, is covered by a CRC, so a
-moved, repeated or missing record is detected.
+numbered consecutively across all segments. A record's number is its *ordinal*. The ordinal is
+covered by a CRC, so a moved, repeated or missing record is detected.
 
 Each record starts with a marker. If a record is damaged, we search the rest of the file for markers
 to see whether more records follow. A client could store a value that looks like a record. To keep
 such a value from fooling the search, the marker and the records' CRCs depend on a random salt,
 which clients do not know.
 
-A record's field `unsynced` says how many preceding records were still waiting for a sync. For
-example, if record 10 has `unsynced=2`, then records 1 to 7 were safely on disk. Damage to those
-seven records cannot be the harmless result of a crash (wal.py).
+A record's field `unsynced` says how many preceding records were still waiting for a sync. Suppose
+that record 10 has `unsynced=2`. Then records 8 and 9 were waiting, and records 1 to 7 were safely
+on disk. So a crash can explain damage to record 8, but not damage to record 7 (wal.py).
 
 In this layout, sizes are in bytes. All numbers are big-endian.
 
@@ -88,7 +88,7 @@ class SegmentHeader:
 
     @property
     def seed(self) -> int:
-        """The start value of all CRCs in this segment."""
+        """The start value for the CRCs of this segment's records."""
         return zlib.crc32(self.salt)
 
 

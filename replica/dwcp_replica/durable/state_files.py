@@ -19,8 +19,8 @@ steps, but that would block the event loop. So LMDB's own syncing is off, and th
 3. At startup, the saved header pages are copied back. This undoes any unsynced commit, which could
    be incomplete after a power failure. The undone changes are replayed from the write-ahead log.
 
-A crash in step 1 can corrupt the saved header pages. But the LMDB file has just been synced at that
-point, so it needs no undo.
+A crash at the end of step 1 can leave the saved header pages half written. Step 3 is then skipped.
+That is safe, because step 1 had already synced the LMDB file, so there is nothing to undo.
 
 LMDB's memory map is always read-only. With a writable map, a stray pointer could damage the state,
 and a write on a full disk would kill the process.
@@ -99,9 +99,9 @@ _log = logging.getLogger(__name__)
 class Scrubber:
     """Checks all committed records for damage, a few at a time. Commits may happen in between.
 
-    It compares each key range with the range's stored hash. Nothing else would notice corruption
-    on disk: LMDB has no checksums, and the digest is updated only when records are written. A
-    member would serve a corrupted value until a client overwrites it.
+    The scrubber compares each key range with the range's stored hash. Nothing else would notice
+    corruption on disk: LMDB has no checksums, and the digest is updated only when records are
+    written. Without the scrubber, a member would keep serving a corrupted value.
     """
 
     def __init__(self, records: LmdbRecords) -> None:
@@ -189,7 +189,7 @@ class StateDirectory:
             if scrubber.damaged:  # a repair works only if LMDB's keys are still in order
                 self.records.check_order()
             elif marker.exists() and self.records.target is not None:
-                raise lmdb.CorruptedError("a transfer met a record that scans do not find")
+                raise lmdb.CorruptedError("a state transfer found damage that cannot be located")
         except _DAMAGE as error:
             self.records.close()
             (self.path / _HEADER).unlink()  # the next start begins with an empty state
@@ -199,8 +199,8 @@ class StateDirectory:
             _log.error("state-damaged", extra={"detail": detail})
             for range_ in scrubber.damaged:
                 self.records.ranges().repair(range_)
-            # Pretend that a state transfer was interrupted, so that the replica starts a new
-            # transfer. The value of the target does not matter.
+            # A stored `target` means that a download of the state from other members is unfinished.
+            # Store a target, so that the replica starts such a download. Any value will do.
             self.records.set_target(self.records.target or (0, bytes(_HASH_BYTES)))
             self.sync()
             scrubber.damaged.clear()
@@ -380,7 +380,9 @@ def _restore_header(path: Path) -> bool:
     saved = data[_HASH_BYTES:]
     with (path / _LIVE / DATA).open("r+b") as file:
         if hashlib.sha256(saved).digest() != data[:_HASH_BYTES]:
-            return True  # the saved header is invalid only when the LMDB file is fully synced
+            # The saved pages are half written, or were invalidated on purpose. Both happen only
+            # after the LMDB file has been synced, so there is nothing to undo.
+            return True
         size_bytes = int.from_bytes(saved[:_SIZE_BYTES], "big")
         pages = saved[_SIZE_BYTES:]
         actual = file.read(len(pages))

@@ -1,9 +1,9 @@
 """The sync mark: a small file that stores how many records of the log have been synced.
 
-If the end of the write-ahead log (wal.py) is lost, the member may have forgotten votes. The log
-alone cannot reveal this loss. A shortened log either looks complete, or looks like the harmless
-result of a crash during a write. So at startup, the member checks that the log has at least as many
-records as the mark says.
+If the disk loses the end of the write-ahead log (wal.py), the member may have forgotten votes. The
+log alone cannot reveal this loss. If the log is cut between two records, it looks complete. If it
+is cut inside a record, it looks as if a crash had interrupted the last write, which is harmless.
+So at startup, the member checks that the log has at least as many records as the mark says.
 
 The mark is updated after each sync of the log. The mark's own file is synced only when the log is
 opened or closed. So the mark can be too low after a power failure, but it is never too high.

@@ -7,25 +7,26 @@ corresponding message only after `sync` has returned. Losing an unsynced record 
 The log consists of numbered files, called *segments*. A new segment begins after 64 MiB. A segment
 gets its final file name only after its header is on disk.
 
-*Damage.* When the log is opened, we must distinguish an unfinished write from a lost promise. Two
-things can prove that a record was synced: a separate counter called the *sync mark* (sync_mark.py),
-and a field in later records (segment.py). There are three kinds of damage:
+*Damage.* If we find a bad record at startup, we must know whether that record was synced. If it
+was, a promise may be lost. Two things can prove a sync. A separate file, the *sync mark*, counts
+the synced records (sync_mark.py). Also, each record says which earlier records were already synced
+(segment.py). There are three kinds of damage:
 
 - `unfinished`: a crash interrupted a write. The first bad record is incomplete or has a sector of
-  zeros, and nothing proves that it was synced. No message depends on this record or on later
-  records, so they are cut off. This is harmless.
+  zeros, and nothing proves that it was synced. The log is cut off at this record. That is harmless,
+  because no message was sent for the removed records.
 - `tail`: a synced record is missing at the end, or the last record is corrupted in a way that a
   crash cannot cause. The end of the log is saved in a separate file and cut off. The replica
   becomes *mute*: it signs nothing, even after a restart (epochs.md, Damaged tail). Each vote is
-  valid for only one *epoch*, a period with a fixed configuration. So the replica may sign again
-  when it enters an epoch that is too new for any lost vote.
+  valid for only one *epoch*, a period with a fixed configuration. So the replica may sign again in
+  an epoch that began after the loss.
 - `middle`: like `tail`, but more records come after the damage. A missing segment, or a segment of
-  another member, also falls under this kind. Cutting the log would lose even more promises, so the
+  another member, also counts as `middle`. Cutting the log would lose even more promises, so the
   log becomes read-only. The records before the damage can be read, and `append` raises LogDamaged.
   The replica then either refuses to start, or runs mute without a log.
 
-Some damage looks exactly like an unfinished write (docs/design/storage.md lists the cases). A
-member with such damage counts as one of the faulty members that the cluster tolerates.
+In some cases, the loss of a synced record looks exactly like an unfinished write, and goes
+unnoticed (docs/design/storage.md). The member then counts as one of the tolerated faulty members.
 
 *Errors.* After a failed sync, the replica must stop. The kernel may mark the unwritten pages as
 clean, so that the next sync succeeds without writing them (PostgreSQL's "fsyncgate", 2018). After a
@@ -37,10 +38,12 @@ A killed process may leave complete but unsynced records. They are kept, and syn
 
 A full disk is not a failure: `append` raises DiskFull, and the log is unchanged.
 
-*Deleting old records.* From time to time, the replica starts a new segment and writes everything
-that it still needs from the older segments (consensus/rules/collection.py). The older segments are
-deleted when the corresponding state is on disk too. Their entry headers and election certificates
-can prove that a leader has lied, so these are first copied to the archive (archive.py).
+*Deleting old records.* From time to time, the replica starts a new segment, and copies the records
+that it still needs into that segment (consensus/rules/collection.py). The older segments are
+deleted once the store has saved the effects of their log entries. These segments contain signatures
+that could prove that a leader has lied, so this evidence is first copied elsewhere (archive.py).
+
+The log's directory contains these files:
 
     NNNNNNNNNNNNNNNN.seg    a segment
     state.json              the numbers of the first and last segment, and any known damage
@@ -82,8 +85,8 @@ SEGMENT_BYTES: Final = 64 * 1024 * 1024
 WRITE_BYTES: Final = 256 * 1024
 """Records are written in parts of about this size.
 
-A new segment can begin with many megabytes. Encoding all of them first would need three copies in
-fresh memory, and allocating that memory takes longer than the write.
+A single `append` can have many megabytes of records. Encoding them all at once would need memory
+for three copies of the data. Allocating that memory takes longer than the write.
 """
 DROPPED_FILES_MAX: Final = 2
 
@@ -173,7 +176,8 @@ class Wal:
         for data in self._encode_in_parts(tail.header, records):
             self._write(tail, data)
             added_bytes += len(data)
-        # Move the end only now. If the disk fills up, `_write` must remove the earlier parts too.
+        # Advance `tail.end` only after the last part. If the disk fills up, `_write` truncates the
+        # file to `tail.end`, which must remove all parts of this call.
         tail.end += added_bytes
         self._next += len(records)
         self._unsynced += len(records)
@@ -259,8 +263,8 @@ class Wal:
     def start_over(self, records: Sequence[Record]) -> int:
         """Begin a new segment with records that replace all earlier ones, and sync it.
 
-        Returns the segment's number. Earlier segments can be removed when the corresponding state
-        is on disk too.
+        Returns the segment's number. Earlier segments can be removed once the store has saved the
+        effects of their log entries.
 
         Raises DiskFull or DiskFailure. After DiskFull, the log's records are unchanged.
         """
@@ -278,8 +282,10 @@ class Wal:
     def remove_before(self, segment: int, archive: Path, retention_bytes: int = 0) -> None:
         """Delete all segments before `segment`, which must be a number returned by `start_over`.
 
-        The caller must first save the evidence in these segments (archive.py). For incremental
-        backups, up to `retention_bytes` of the newest segments are kept in the directory `archive`.
+        The caller must first save the evidence that these segments contain (archive.py).
+
+        Incremental backups need old segments. So the newest of these segments are moved to the
+        directory `archive` instead of being deleted, up to a total size of `retention_bytes`.
 
         Raises DiskFull or DiskFailure. After DiskFull, nothing has been deleted.
         """
@@ -330,8 +336,9 @@ class Wal:
             fd = os.open(path, os.O_WRONLY | os.O_APPEND)
         except OSError as error:
             if error.errno in NO_SPACE:
-                # Delete the new segment durably. Records may still be added to the old segment. If
-                # the new file reappeared after a power failure, their numbers would conflict.
+                # Delete the new segment durably. Further records may go into the old segment. If
+                # the new segment reappeared after a power failure, both segments would claim the
+                # same record numbers.
                 with suppress(OSError):
                     path.unlink(missing_ok=True)
                     sync_directory(self._directory)

@@ -39,7 +39,7 @@ from dwcp_runtime.wire.peer import PeerMessage, encode_message, is_proposal
 REDIAL: Final = Backoff(50, 2000)
 STALL_CHECK_S: Final = 0.5
 FRESH_S: Final = 5.0
-"""When a peer connects to us, we redial it if our own connection is older than this."""
+"""When a peer dials us, we redial that peer, unless our connection to it is newer than this."""
 
 _log = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ class PeerLink:
         self.connected = False
 
     def write(self, frame: bytes) -> None:
-        """Write a frame now, if connected. Abort the connection if the peer does not read."""
+        """Write a frame now, if connected. Abort the connection if too much data stays unsent."""
         if self._socket is None:
             return
         unsent_bytes = self._socket.send(frame)
@@ -131,8 +131,8 @@ class PeerLink:
     def peer_is_up(self) -> None:
         """Redial now, because the peer has connected to us and may have a new address.
 
-        If our own connection is recent, keep it. Without this exception, each redial would make the
-        other side redial too, and the two members would never stop.
+        If our connection to the peer is recent, we do not redial. Otherwise our redial would make
+        the peer redial, which would make us redial again, and so on forever.
         """
         if not self.connected or time.monotonic() - self._connected_s > FRESH_S:
             self.redial()
@@ -204,9 +204,9 @@ class PeerLink:
 
     def _answer(self, challenge: bytes) -> bytes:
         try:
-            # If independent parties run the cluster, a hostile party can register its member with
-            # the address and certificate of an honest member. We would then dial the honest member
-            # twice, and the second connection would displace the first.
+            # Check that we have reached the member that we meant to dial. Suppose that a hostile
+            # member X is registered with the address and certificate of an honest member A. When we
+            # dial X, we reach A. If we answered, A would drop its existing connection from us.
             if not is_from(self._roster.members[self._number].identity, challenge):
                 raise FrameError("another-member")
             return answer(self._roster.local, self._peer.certificate, challenge)
@@ -242,8 +242,8 @@ class PeerLink:
 async def _drop_when_stalled(socket: FrameSocket) -> None:
     """Abort the connection when it stalls, because redialing is faster than waiting for TCP.
 
-    TCP doubles its timeout after each lost retransmission. After an outage of 6 s, it can stay
-    silent for another 6 s. In contrast, we redial every second or two.
+    TCP doubles its timeout after each lost retransmission. After a network outage of 6 s, TCP can
+    wait another 6 s before it tries again. In contrast, we redial every second or two.
     """
     while socket.is_open:
         if is_stalled(socket.transport.get_extra_info("socket")):
@@ -341,7 +341,7 @@ class PeerDialer:
             link.channel.flush(_now_ms())
 
     def peer_is_up(self, number: int) -> None:
-        """The peer is up. Redial immediately instead of waiting on an old address."""
+        """Note that this peer has connected to us. We may redial it: see `PeerLink.peer_is_up`."""
         if (link := self._numbers.get(number)) is not None:
             link.peer_is_up()
 

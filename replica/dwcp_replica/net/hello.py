@@ -43,7 +43,10 @@ class Challenge(Struct, frozen=True, omit_defaults=True):
 
 
 class Hello(Struct, frozen=True):
-    """The dialer's answer to a Challenge. `epoch` numbers the configuration that it is using."""
+    """The dialer's answer to a Challenge.
+
+    `epoch` is the version of the cluster's configuration that the dialer is using.
+    """
 
     identity: PublicKey
     epoch: Count
@@ -78,9 +81,9 @@ def _signing_bytes(
     cluster: bytes, nonce: bytes, certificate: bytes, identity: bytes, epoch: int
 ) -> bytes:
     """The bytes that a dialer signs."""
-    # Signing the nonce prevents a replay. Signing the server's certificate prevents a relay attack:
-    # a lying server could hand the dialer a challenge from a third member, and then use the
-    # dialer's answer to impersonate the dialer there.
+    # Signing the nonce prevents a replay. Signing the server's certificate prevents a relay attack.
+    # Suppose that A dials a liar, and the liar passes on a challenge from B. If A signed only the
+    # nonce, the liar could send A's answer to B, and B would mistake the liar for A.
     payload = nonce + certificate + identity + epoch.to_bytes(8, "big")
     return Scope(cluster, cluster).signing_bytes("peer-hello", payload)
 

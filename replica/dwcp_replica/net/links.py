@@ -8,7 +8,7 @@ rows, each member learns the round-trip time between any two members. At the end
 read the kernel's statistics for each connection, and may send a probe.
 
 A *probe* is a padded ping that measures bandwidth. Only links with a short round-trip time are
-probed, because the bandwidth of other links does not affect the cluster's choice. Probing sends at
+probed. A link with a long round-trip time counts as slow, whatever its bandwidth. Probing sends at
 most `probe_bytes` per link every PROBE_ROUNDS rounds. If a member sends too many pings, throttle.py
 slows it down.
 """
@@ -259,7 +259,8 @@ class LinkMonitor:
         now_ns = time.perf_counter_ns()
         neighbour = self._neighbours.get(sender)
         ping = None if neighbour is None else neighbour.pending.get(pong.nonce)
-        # The nonce is random, so a member cannot answer in advance and seem closer than it is.
+        # A pong must repeat the random nonce of one of our pings. Otherwise a member could send its
+        # pong before our ping arrives, in order to seem closer than it is.
         if neighbour is None or ping is None:
             return self._counters.frame_refused("pong-not-asked")
         key = self._members()[sender].identity

@@ -16,9 +16,9 @@ it may hand over its shared documents to the remaining members.
 A member that rotates its key gets a second number. Only one of the two keys is in the current
 record. The other key's number is an *alias*, and is not dialed.
 
-If several independent parties (*sites*) run the cluster, a hostile site could create many learners
-and former members to multiply its resource limits. To prevent that, all learners and former members
-of a site share one set of limits, called an *account*.
+Several independent parties (*sites*) may run the cluster together. If every peer had its own
+resource limits, a hostile site could get more resources by adding and removing many peers. So all
+learners and former members of a site share one set of limits, called an *account*.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class Roster:
         )
 
     def _find_accounts(self) -> None:
-        """Give each site one account for its non-members, using their lowest peer number."""
+        """Let the non-members of each site share an account, numbered like the first of them."""
         first_of_site: dict[str, int] = {}
         accounts = {}
         for number, member in enumerate(self.members):
@@ -137,19 +137,21 @@ class Roster:
         return number in self._aliases
 
     def is_former(self, number: int) -> bool:
-        """True for a former member, or a learner that never joined."""
+        """True for a former or retired member, and for a learner that may no longer join."""
         return number in self._former
 
     def is_retired(self, number: int) -> bool:
-        """True for a former member that is no longer needed. It may only learn of its removal."""
+        """True for a former member that is no longer needed, and is not marked as leaving."""
         return number in self._retired and number not in self.leaving
 
     def is_denied(self, number: int, message: PeerFrame) -> bool:
         """True if this peer was removed, and may no longer send this message."""
-        # Until it is retired, a former member may answer our requests (epochs.md, Changing
-        # members). It may never ask for data. Denying data only to retired members would not be
-        # enough, because after a restart we briefly do not know which members are retired. A Status
-        # message is always allowed, because our answer tells the sender that it was removed.
+        # A former member may send only these messages (epochs.md, Changing members):
+        # - A Status, because our answer tells the sender that it was removed.
+        # - Messages about shared documents, while it is leaving.
+        # - Answers to our requests, until it is retired.
+        # We deny its requests for data even before it is retired, because after a restart we
+        # briefly do not know which members are retired.
         if number not in self._former or isinstance(message, Status):
             return False
         if isinstance(message, SyncMessage | Claim | ImagePart):

@@ -113,9 +113,9 @@ class PeerServer:
         )
 
     async def dismiss(self) -> None:
-        """Close the connections of former members that are no longer needed.
+        """Disconnect the former members that the cluster no longer needs.
 
-        A former member may reconnect later, to find out that it was removed.
+        They can still reconnect, so that they can learn of their removal.
         """
         retired = [
             socket for number, socket in self._sockets.items() if self._roster.is_retired(number)

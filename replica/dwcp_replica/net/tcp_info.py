@@ -23,7 +23,7 @@ After two timeouts, the packet has been sent four times: the original, TCP's los
 retransmissions.
 """
 STALLED_WAIT_US_MIN: Final = 2_000_000
-"""The minimum retransmission timeout of a stalled connection.
+"""A connection counts as stalled only if TCP waits at least this long between retransmissions.
 
 If TCP is going to retry sooner than this, reconnecting would not be faster.
 """

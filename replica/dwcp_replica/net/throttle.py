@@ -2,9 +2,9 @@
 
 A hostile member could keep this replica busy with useless messages. So each member has an allowance
 of processor time, which refills steadily. The time that we spend on a message is *charged* to the
-sender, that is, deducted from its allowance. The consensus engine's work is free if the message
-advanced consensus (`Ready.progress`). While a member's allowance is used up, server.py does not
-read from that member.
+sender, that is, deducted from its allowance. We don't charge for the consensus engine's work if the
+message was useful, which the engine reports in `Ready.progress`. While a member's allowance is used
+up, server.py does not read from that member.
 
 The time to receive and decrypt data cannot be measured, so every byte is charged at a fixed rate.
 Under heavy load, this charge would throttle honest members too. To prevent that, all members get a
@@ -31,7 +31,7 @@ CHECK_S: Final = 0.00005
 VOTES_BYTES: Final = 8192
 """An upper bound on the size of the votes and certificates that a member sends for one entry."""
 FORGERY_REASONS: Final = frozenset({"signature", "header-signature", "client-signature"})
-"""The engine never refuses an honest member's message for these reasons."""
+"""The engine's error codes for forged signatures. An honest member never causes them."""
 FORGERY_FACTOR: Final = 50
 """The charge for a message is multiplied by this factor if it contains a forged signature."""
 
@@ -49,8 +49,8 @@ class Throttle:
         self._earned_ms = 0.0
         """The sum of all refunds, expressed as refill time.
 
-        Allowances refill as time passes. Adding this value to the current time therefore gives the
-        refund to all members.
+        Allowances refill as time passes. So we add this value to the clock that the allowances see,
+        and all members get the refund at once.
         """
 
     def wait_ms(self, member: int, now_ms: float) -> float:
@@ -66,8 +66,8 @@ class Throttle:
         for entry in ready.apply:
             refund_bytes = 2 * len(entry.body) + VOTES_BYTES
             self._earned_ms += refund_bytes * BYTE_S / SHARE * 1000
-        # A useful message is free even if the engine found forgeries while handling it. The message
-        # may have unblocked messages from other members, which could be the forged ones.
+        # A useful message is free even if `ready` reports a forgery. The engine may also have
+        # processed other members' queued messages, so the forger may be someone else.
         if ready.progress >= 1:
             return
         reasons = {event.reason for event in ready.events if type(event) is MessageRefused}

@@ -47,8 +47,8 @@ class NodeConfig:
     - `token`: a one-time secret that authenticates the operator when it sets up this member
     - `stay_on_refusal`: if the data directory cannot be used, stay up and report why
     - `is_copy`: this Pod was restored or copied, so its volume may lack the member's latest votes
-    - `log_bytes`: compact the log when it has grown this much; None derives it from the quota
-    - `log_retention_bytes`: how much truncated log to keep for incremental backups
+    - `log_bytes`: compact the log when it has grown this much; by default, based on the data quota
+    - `log_retention_bytes`: how much old log to keep after a compaction, for incremental backups
     - `client_tls_files`: a certificate for the client port, instead of the member's own
     - `restore`: the path or https URL of the backup to restore
     - `restore_tls`: the directory with the TLS files for that URL
@@ -65,7 +65,7 @@ class NodeConfig:
     token: bytes | None = None
     stay_on_refusal: bool = False
     owns_process: bool = False
-    """True if the replica has the process to itself. It may then exit if its volume disappears."""
+    """True if nothing else runs in this process, so the replica may exit if its volume vanishes."""
     is_copy: bool = False
     log_bytes: int | None = None
     log_retention_bytes: int = 0

@@ -50,8 +50,8 @@ class HaltedError(Exception):
 class EventReporter:
     """Reports events, and keeps the proofs against members that have lied.
 
-    Events refer to members by number. `record` returns the current configuration, which lists the
-    members. `name_of` converts a member's number to its name.
+    Events refer to members by number. The callback `name_of` converts such a number to a name. The
+    callback `record` returns the current configuration, which lists the members.
     """
 
     def __init__(

@@ -1,10 +1,10 @@
 """Handles unexpected exceptions that occur while the store executes a request.
 
-Such a *failed step* may happen on all members, or only on this member. In the second case, this
-member's state is wrong from then on, and clients must not see its answers. To find out which case
-applies, the member reports the failure through the replicated log. It holds back its answers until
-a quorum has reported the same failure. Until then, the failed step is *pending*. The rules are in
-store/failed_steps.py.
+Such an exception is called a *failed step*. If the step fails on all members, their states stay
+equal. If it fails only on this member, this member's state is now wrong, and clients must not see
+its answers. So the member reports the failure through the replicated log, and holds back its
+answers until a quorum has reported the same failure. Until then, the failed step is *pending*. The
+rules are in store/failed_steps.py.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class FailureReporter:
         return tuple(released)
 
     def catch_up(self) -> None:
-        """If the failed steps have changed, wake `run` to send or withdraw a report."""
+        """Wake `run` if the store's failed steps have changed, because a report may be due."""
         if self._store.failed.state != self._settled:
             self._changed.set()
 

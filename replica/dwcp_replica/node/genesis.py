@@ -1,8 +1,8 @@
 """Assigns a new replica to its cluster. The assignment is permanent.
 
 A *record* is a cluster's configuration: its members, the admin's public key and its settings. The
-first record is called the *genesis*. The operator proves that it knows a new replica's secret
-token, and sends the genesis in one of two ways:
+first record is called the *genesis*. Each new replica shares a secret token with the operator. The
+operator authenticates itself with that token, and sends the genesis in one of two ways:
 
 - A founding member gets the genesis as an *offer*, and signs it. The genesis is *complete* when all
   founding members have signed. The operator distributes the signatures, and members also fetch them
@@ -128,7 +128,8 @@ class MemberGenesis:
         if fault := chain.extend(records) or version_problem(chain.current.version):
             return fault
         # A valid chain is not enough, because an attacker with the keys of removed members could
-        # sign a false chain. The admin's anchor rules that out (epochs.md, Changing members).
+        # sign a false chain. But that attacker cannot forge the anchor, which the admin signs
+        # (epochs.md, Changing members).
         if invitation.anchor is not None and (fault := chain.anchor_fault(invitation.anchor)):
             return fault
         # Never reuse the name of an earlier member. This replica does not know how that member

@@ -42,7 +42,7 @@ class HealthMonitor:
         self._epoch_since_ms = monotonic_ms()
 
     async def watch(self) -> None:
-        """Record when the epoch changes and when we gain or lose a leader, until cancelled."""
+        """Track epoch changes, and whether we have a working leader. Runs until cancelled."""
         engine = self._engine
         while True:
             await engine.watch(
@@ -89,7 +89,8 @@ def illness(
 ) -> str | None:
     """Explain why a member is unhealthy. Returns None if it is healthy.
 
-    `now_ms` is the engine's time. `unable_ms` says how long the member has had no working leader.
+    `now_ms` comes from the consensus engine's clock. `unable_ms` says how long the member has had
+    no working leader.
     """
     if status.halted is not None:
         return f"halted: {status.halted}"

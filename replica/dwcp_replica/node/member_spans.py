@@ -56,7 +56,8 @@ class MemberSpans:
                     if len(self._ends_ns) > KEPT_MAX:
                         self._ends_ns.popitem(last=False)
                 case CertificateRecord(certificate) if certificate.kind == "prepare":
-                    # A quorum's prepare votes also end the prepare phase of all earlier entries.
+                    # A quorum has voted for this entry. That ends the prepare phase of the entry,
+                    # and of all earlier entries that have only a "propose" time so far.
                     index = certificate.header.index
                     while len(self._ends_ns.get(index, ())) == 1:
                         self._ends_ns[index]["prepare"] = now_ns

@@ -50,7 +50,10 @@ class PeerDocuments(LowPriorityFrames, Protocol):
 
 
 class _DocumentFrames:
-    """Connects the dialer to the documents. A former member is included only while leaving."""
+    """Passes the dialer's calls on to `PeerDocuments`.
+
+    A new connection to a former member is reported only while that member is leaving.
+    """
 
     def __init__(
         self, roster: Roster, documents: PeerDocuments, closed: Callable[[], None]
@@ -121,7 +124,7 @@ class Mesh:
             self._follow()
 
     def enter(self, signer: Signer, record: EpochRecord) -> None:
-        """Switch to the epoch that `record` describes. `signer` has our signing key for it."""
+        """Switch to the epoch that `record` describes. `signer` has our key for that epoch."""
         roster = self.roster
         old_key = self.roster.local.signer.public_key
         old_members = set(filter(roster.is_member, roster.others()))
@@ -191,9 +194,9 @@ class Mesh:
         return sum(self.connected(number) and self._has_found_us(number) for number in members)
 
     def _has_found_us(self, number: int) -> bool:
-        # An outgoing connection is not enough. A new Pod can dial its peers immediately, but
-        # receives nothing until they find its address in DNS. We also accept a past incoming
-        # connection, so that our readiness does not flap while a peer reconnects.
+        # Require an incoming connection. Our Pod can dial its peers as soon as it starts, but it
+        # receives nothing until the peers find its address in DNS. A past incoming connection
+        # counts too, so that our readiness does not flap while a peer reconnects.
         return number in self.server.inbound or self.server.silence_ms(number) is not None
 
     def _follow(self) -> None:

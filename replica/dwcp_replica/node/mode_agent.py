@@ -2,7 +2,8 @@
 
 The *mode* determines the consensus protocol: Raft on a fast network, and PBFT on a slow one.
 
-1. Each member measures its links in rounds. Its *reach* is the quality of its links to a quorum.
+1. Each member regularly measures its links to the other members. It picks its best links, just
+   enough for a quorum. The quality of the worst link among them is the member's *reach*.
 2. The member submits its reach to the replicated log, as a signed report.
 3. Each member derives the mode from the median of the reports (store/modes.py). All members have
    the same log, so they all choose the same mode.
@@ -41,7 +42,7 @@ from dwcp_runtime.waiting import monotonic_ms
 PLACE_ROUNDS: Final = 60
 """A leader waits this many measurement rounds before it yields to a better-connected member."""
 REQUEST_VALID_MS: Final = 10_000
-"""A user's request for another leader expires after this long, by the cluster's shared clock."""
+"""How long a user's request for another leader stays valid."""
 REQUEST_CHECK_S: Final = 0.02
 
 _log = logging.getLogger(__name__)

@@ -62,8 +62,8 @@ def order_fault(records: Sequence[EpochRecord], order: AdminOrder, stamp_ms: int
     record = records[-1]
     if record.has_sites:
         return "switch-signature", "this cluster has sites and no admin key: change its policy"
-    # The consensus engine checks the order too, but we must check it first. As soon as an order is
-    # accepted, the new members in it may connect to this replica.
+    # The consensus engine checks the order too, but that would be too late. As soon as the HTTP API
+    # accepts an order, this replica allows connections from the new members that the order lists.
     membership = Membership(record, scope_of(genesis, record), Ed25519Verifier())
     reason = admin_order_fault(membership, order, stamp_ms)
     if reason is not None:
@@ -120,8 +120,8 @@ def key_refusal(
     reason = request_fault(record, scope, request, Ed25519Verifier())
     if reason is None and name != request.member:
         reason = "key-member"
-    # The next key is stored in a single file. Until the previous rotation has finished, that file
-    # still holds the key that we are signing with. We must not offer that key as a new key.
+    # There is only one file for the next key. Until the previous rotation has finished, that file
+    # holds the key that is already in use. This request would get that key instead of a new one.
     if reason is None and settling:
         reason = "key-settling"
     if reason is None and mute is not None:

@@ -4,9 +4,11 @@
        └──────────────── the directory cannot be used ──────────> Refused
 
 A new replica waits until the operator gives it the *genesis*, which is the cluster's initial
-configuration (genesis.py). The replica then reads its log and its state, and runs
-(running_replica.py). After a restart, it resumes in the same phase, because the data for a phase is
-saved before the phase starts. Each later configuration is called an *epoch record*.
+configuration (genesis.py). Each later configuration is called an *epoch record*. Once it has the
+genesis, the replica reads its log and its state, and runs (running_replica.py).
+
+The diagram shows the replica's *phases*. The replica saves its progress before it enters a new
+phase, so a restart does not send it back to an earlier phase.
 
 The HTTP API is served in every phase, so that the operator can ask why a replica does not vote.
 """
@@ -330,7 +332,8 @@ class ReplicaProcess:
             try:
                 await self._api.disconnect_clients()  # after a failure, they are still connected
             finally:
-                # If the log has failed because the volume is gone, report the volume as the cause.
+                # A lost volume also makes log writes fail. Check for that loss first, so that the
+                # real cause is reported.
                 if self._watch is not None:
                     self._watch.exit_if_gone()
                 await running.close()
@@ -441,11 +444,11 @@ class ReplicaProcess:
         )
 
     def results(self, after: int) -> ResultMarks:
-        """The hashes of a custom state machine's results, for the entries above this index."""
+        """The hashes of a custom state machine's results, for the entries after index `after`."""
         return ResultsFile(self.config.data).read(after)
 
     def backup(self) -> tuple[Outline, View | None] | None:
-        """A snapshot of the saved state with its certificates, or None if it is not certified."""
+        """The certificates and snapshot for a backup. None until a quorum has signed our state."""
         return None if self.running is None else self.running.engine.backup()
 
     def order(self, order: AdminOrder | SitesOrder) -> tuple[str, str] | None:

@@ -49,7 +49,7 @@ MODE_OF: Final = {"pbft": "Internet", "raft": "Datacenter"}
 ROLES: Final = {"pbft": ("backup", "primary"), "raft": ("follower", "leader")}
 """The role names of a follower and of a leader."""
 INDEX_STEPS: Final = (1, 4, 16, 64, 256)
-"""A member reports the log hashes at its current index, rounded down to each of these steps.
+"""A member rounds its log index down to a multiple of each step, and reports the hashes there.
 
 The operator can only compare hashes at the same index, and busy members are rarely at the same
 index. Rounding gives them indexes in common. For example, members at 1030 and 1041 both report the
@@ -131,11 +131,12 @@ def illness_of(why_not_voting: str | None, running: RunningReplica | None) -> st
 
 
 def _backlogs(store: Store) -> dict[str, Backlog]:
-    """How far each audit archive lags behind the store's audit trail, by metric label."""
+    """Map each archive's id to how far the archive lags behind the audit trail that it copies."""
     if store.is_fetching_state:
         return {}
     trail = store.trail.backlogs()
-    # A new archive starts at the oldest row that still exists, so it has not lost any rows.
+    # Under the id `NO_ARCHIVE`, report the lag that an archive would have if it were created now.
+    # Such an archive would start at the trail's oldest remaining row, so no rows count as lost.
     of_new_archive = Backlog(trail.after(TrailPosition()).ratio, has_lost_rows=False)
     backlogs = {NO_ARCHIVE: of_new_archive}
     for archive in store.key_store.archives.all():
@@ -343,13 +344,13 @@ def _links(running: RunningReplica) -> dict[str, LinkState]:
     engine = running.engine
     waits_for_disk = engine.is_disk_stalled or engine.disk.is_full
     if running.health.is_starting or waits_for_disk or engine.status.halted is not None:
-        return {}  # this member is not listening, so silence says nothing about the links
+        return {}  # this member may not be reading messages, so even a good link can seem silent
     timeout_ms = running.record.settings.request_timeout_ms
     links = {}
     for name, number in _other_members(running).items():
         is_connected = running.mesh.connected(number)
         silence_ms = running.mesh.server.silence_ms(number)
-        if silence_ms is None:  # the member may have joined only with the latest configuration
+        if silence_ms is None:  # never heard from; it may be new, so count from the epoch's start
             silence_ms = running.health.epoch_age_ms
         links[name] = link_state(silence_ms, timeout_ms, is_connected=is_connected)
     return links

@@ -1,11 +1,11 @@
 """Decides whether a running replica is ready to vote, and whether it may answer a read by itself.
 
-Readiness to vote is shown in the replica's status. A replica that may answer a read uses its local
-state, so the read needs no entry in the replicated log.
+Readiness to vote is shown in the replica's status. To answer a read by itself, a replica uses its
+local state, and adds no entry to the replicated log.
 
-Both decisions depend on how long the log was at startup, because a restarted replica must first
-execute those entries again. A *mute* member is never ready. It may have lost votes from its disk,
-and has stopped signing so that it cannot contradict them.
+Both decisions depend on the length of the log at startup, because a restarted replica must first
+execute those entries again. A *mute* member is never ready. Such a member may have lost some of its
+votes from its disk. It has stopped signing, so that it cannot contradict those votes.
 """
 
 from __future__ import annotations

@@ -103,9 +103,9 @@ def _import_backup(
 ) -> None:
     origin = signed.origin
     assert origin is not None, "the genesis names a backup"
-    # A backup can name a custom state machine, and reading the backup imports that Python code.
-    # This happens before the backup is fully verified. To keep a forged backup from importing
-    # arbitrary modules, allow only the state machines that are listed in the genesis.
+    # A backup can name a custom state machine, which is a Python plug-in. We import the plug-in
+    # before the backup is fully verified. To keep a forged backup from importing arbitrary modules,
+    # allow only the state machines that are listed in the genesis.
     machines = (origin.machine, signed.record.settings.machine)
     names = [machine.name for machine in machines if machine is not None]
     trusted = TrustedHistory(origin.genesis, machines=names)

@@ -26,7 +26,7 @@ from dwcp_runtime.wire.backup import RESULT_MARKS_MAX, RESULTS_HASH_BYTES, Resul
 
 _MARK: Final = struct.Struct(f">QL{RESULTS_HASH_BYTES}sQQ?")
 _SLOT: Final = struct.Struct(f">{_MARK.size}sL")
-"""A mark and its checksum. The checksum tells a damaged slot apart from a changed result."""
+"""A mark and its checksum. Without the checksum, disk damage would look like a changed result."""
 
 
 class ResultsFile(ResultMarks):
@@ -37,7 +37,7 @@ class ResultsFile(ResultMarks):
         self._path = volume / "results"
 
     def read(self, after: int) -> tuple[ResultMark, ...]:
-        """The marks of the entries above this index. Raises OSError."""
+        """Return the marks of the entries with an index greater than `after`. Raises OSError."""
         data = self._path.read_bytes() if self._path.exists() else b""
         whole_bytes = len(data) - len(data) % _SLOT.size
         slots = _SLOT.iter_unpack(data[:whole_bytes])

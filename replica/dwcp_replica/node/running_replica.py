@@ -10,9 +10,9 @@ An *epoch* is a period with fixed members and settings. They are listed in the e
 When the consensus engine enters a new epoch, this module passes the record on to all parts. The
 epoch is *settled* when a quorum of its members has the state from which the epoch starts.
 
-A replica does not always vote. A *learner* is not a member yet, and only fetches the state. A
-*mute* member may have lost votes from its disk. It has stopped signing, so that it cannot
-contradict those votes.
+Two kinds of replica do not vote. A *learner* is not a member yet, and only fetches the state. A
+*mute* member may have lost data from its disk, including votes that it has cast. A new vote could
+contradict a lost one.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ class RunningReplica:
         )
 
     def _set_up_network(self, recovered: Recovered, signer: Signer) -> None:
-        """Create the connections to the peers, and the agent that measures them."""
+        """Create the connections to the peers, and the `ModeAgent`, which measures the network."""
         genesis = self.genesis
         metrics = self.metrics
         keys = (signer, self._directory.certificate_fingerprint)
@@ -234,7 +234,8 @@ class RunningReplica:
     def _check_machine(self) -> None:
         """Load the user's state machine, so that missing code is noticed before a command runs."""
         machine = self.record.settings.machine
-        # Skip learners. They pass through old epochs, and may never need those epochs' code.
+        # Skip this on a learner. While it catches up, `record` may be an old record that names a
+        # state machine which is no longer in use.
         if self.me is not None and machine:
             load_machine(machine)
 
@@ -265,8 +266,9 @@ class RunningReplica:
             pause_s = (voter.due_ms() - monotonic_ms()) / 1000
             await wait_at_most(pause_s, self.engine.watch(voter.has_news))
             vote = voter.poll(monotonic_ms(), self.signer)
-            # While our state has diverged from the other members, clients cannot renew leases here.
-            # Don't vote to expire those leases, because their keys are needed for the recovery.
+            # A lease expires when enough members vote for its expiry. Don't vote while our state
+            # differs from that of other members. We refuse all clients during that time, so they
+            # cannot renew their leases, and would lose their keys.
             if vote is not None and self.engine.comparison.divergence is None:
                 self._submit(vote)
 
@@ -319,7 +321,7 @@ class RunningReplica:
 
     @property
     def record(self) -> EpochRecord:
-        """The record of the epoch that all parts have entered."""
+        """The record of the current epoch."""
         return self.standing.record
 
     @property
@@ -360,8 +362,8 @@ class RunningReplica:
         self.intake.enter(self.record)
         self._check_machine()
         self.engine.serve(self.record)
-        # Announce the record first. The next step disconnects revoked clients, and the record tells
-        # them why.
+        # Send the new record to the clients first. `admission.enter` disconnects the clients whose
+        # access was revoked, and the record tells them why.
         self.admission.replies.announce(self.record.epoch, event.certified)
         if event.me is not None:
             self.admission.enter(self.record, event.me, self.signer)
@@ -448,9 +450,13 @@ class RunningReplica:
     # --- runner.Effects -------------------------------------------------------------------------
 
     def links(self) -> tuple[frozenset[int], frozenset[int], frozenset[int]]:
-        """Return the sets of peers for the `Tick` fields `connected`, `arriving` and `leaving`."""
-        # `send` also updates the peers. But a one-member cluster never calls `send`, and must still
-        # notice new learners.
+        """Return three sets of peers, for the engine's next `Tick` event.
+
+        They are the connected peers, the peers that are sending us a large message, and the peers
+        that are receiving a large message from us.
+        """
+        # Tell the mesh about new peers. `send` does that too, but a one-member cluster never calls
+        # `send`, and would not notice new learners.
         self._follow_peers()
         return self.mesh.present, self.mesh.server.arriving, self.mesh.dialer.leaving
 
@@ -473,8 +479,8 @@ class RunningReplica:
 
     def advanced(self) -> None:
         """Notify the parts that depend on the store's state, because that state has changed."""
-        # Even an empty entry advances the cluster's time, which can make client sessions expire. So
-        # always tell clients the new time.
+        # Tell the clients the cluster's time, on which the expiry of their sessions depends. Every
+        # log entry advances that time, even an entry without requests.
         self.admission.replies.note_time(self.store.stamp_ms)
         self._failures.catch_up()
         self.admission.pulls.catch_up()

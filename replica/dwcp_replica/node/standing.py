@@ -5,7 +5,7 @@ During a change of epoch, `RunningReplica` calls three methods, in this order:
 
     seal    the replica has stopped voting in the old epoch
     enter   a new record applies, which may add or remove this replica, or change its key
-    settle  a quorum has the state with which the new epoch starts
+    settle  a quorum of the new epoch's members has received that epoch's starting state
 
 A removed member must not leave before `settle`. An old key must not be erased before then either.
 """
@@ -60,8 +60,8 @@ class Standing:
     def settle(self) -> bool:
         """Complete a pending removal or key rotation. Returns True if the key was rotated."""
         self.settled = True
-        # Keys must not be erased earlier. Until a quorum has the new epoch's starting state, the
-        # cluster may still need the old members (epochs.md, Changing members).
+        # Only now may a removed member leave, or an old key be erased. Before the new epoch is
+        # settled, the cluster may still need them (epochs.md, Changing members).
         if self.me is None and self.was_member:
             self.removed.set()
         elif self.me is not None and self.signer is self._directory.next_signer:
@@ -90,8 +90,8 @@ class Standing:
     def next_key(self, request: KeyRequest, mute: str | None) -> NextKey | Refusal:
         """Return this member's next public key, or a refusal. Creates the key pair if necessary.
 
-        If this member has stopped signing because it may have forgotten votes, `mute` gives the
-        reason. Raises DiskFailure.
+        `mute` is normally None. If this member has stopped signing, for example after damage to its
+        log, `mute` says why. Raises DiskFailure.
         """
         refusal = key_refusal(
             request,

@@ -104,8 +104,9 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
         raise ForeignDirectory(str(error)) from error
     results.expect(results.read(store.applied_index))
     checkpoints = CheckpointStore(store)
-    # If the cluster was restored from a backup, its initial state is not in the log. Replaying the
-    # log into an empty store would give the wrong state, so treat the state as lost.
+    # A cluster that was restored from a backup starts with data that is not in the log. If such a
+    # cluster's member has an empty store, replaying the log cannot rebuild the state.
+    # `applied = None` tells the core that the state is lost.
     is_blank = genesis.previous != ZERO_HASH and store.is_blank
     applied = None if store.is_fetching_state or is_blank else store.applied_index
     verifier = Ed25519Verifier()

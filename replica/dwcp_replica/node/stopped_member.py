@@ -1,8 +1,8 @@
 """Makes a backup from the volume of a stopped member, to recover a cluster that has no quorum.
 
-This module opens the log and the state like a starting member, but executes no entries. Opening can
-modify files, for example by cutting off the damaged end of the log. The volume may hold the last
-copy of the data, and may be mounted read-only. So all work is done on a temporary copy.
+This module opens the log and the state as a member does at startup, but executes no entries.
+Opening can modify files, for example by cutting off the damaged end of the log. The volume may hold
+the last copy of the data, and may be mounted read-only. So all work is done on a temporary copy.
 """
 
 from __future__ import annotations
@@ -80,9 +80,9 @@ def backup_of(
 ) -> Generator[BackupPart, None, None]:
     """Generate a backup from the saved state and the agreed log entries that come after it.
 
-    The backup is not verified. If `skip_commands_from` is set, the backup includes a signed
-    instruction for the restore. It says to skip all commands of the user's custom state machine,
-    starting at that log index.
+    The backup is not verified. `skip_commands_from` is for clusters that run a user-defined state
+    machine. If it is set, the backup includes a signed instruction: the restore must skip that
+    machine's commands from this log index on.
 
     The temporary directory needs room for a copy of the volume. Raises OSError and the errors in
     durable/faults.py. A damaged or hostile volume can cause other exceptions, too.

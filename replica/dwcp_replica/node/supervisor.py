@@ -2,7 +2,8 @@
 
 Each task belongs to a named *part*, such as "engine" or "watches". A part is *vital* if the member
 cannot vote without it (consensus/background.py has the list). An error in a vital part ends the
-process. Any other part is restarted after a pause. A failure of the disk always ends the process.
+process. If any other part fails, it is restarted after a pause. A disk failure ends the process,
+no matter in which part it occurs.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ regular expression match, holds the GIL and blocks all other threads.
 
 While the event loop is running, it keeps postponing a SIGALRM timer. If the loop is stuck, the
 alarm rings every second. When it has rung `STUCK_S` times during the same entry, the handler logs
-the entry and the stack. The handler then exits with `EXIT_STUCK`, because the operator can see an
-exit code on every platform.
+the entry and the stack. It then ends the process with the exit code `EXIT_STUCK`, which tells the
+operator what happened.
 
 The entry may just be slow, like a large data migration. So before it exits, the process writes the
 entry's index to a *note* file in the volume. After the restart, that entry has no time limit.
@@ -50,8 +50,8 @@ class Watchdog:
         """Postpone the alarm until cancelled. Must run on the main thread."""
         with suppress(OSError, ValueError):
             self._excused_upto = int(self._note.read_text())
-            # The note is valid for one start only. If the Pod is replaced and gets stuck again, it
-            # must exit again, because only an exit makes the problem visible in its status.
+            # Use the note only once. If the Pod is later replaced and hangs on the same entry, we
+            # want it to exit again. Otherwise the new Pod's status would not show the problem.
             self._note.unlink()
         signal.signal(signal.SIGALRM, self._ring)
         try:

@@ -30,7 +30,7 @@ from dwcp_replica.store.refusals import Refusal, RefusalReason
 from dwcp_replica.store.store import Outcome, Store
 
 SPARE_PLACES: Final = PENDING_PER_CLIENT_MAX // 2
-"""This many places in each share of the pool are kept for lease renewals and forwarded requests."""
+"""In each share of the pool, only lease renewals and forwarded requests may use the last places."""
 SUBMIT_AGAIN_S: Final = 1.0
 """A repeated envelope is submitted again after this long, in case the pool has dropped it."""
 _NOT_A_CLIENT: Final = Refusal(
@@ -74,8 +74,8 @@ class AdmissionRules:
             # log entry that added the client.
             return Verdict.BEHIND if is_new else refusal
         if not is_client and self._store.record.member_with(envelope.client) is not None:
-            # Leaders are judged by how fast they order clients' requests. A lying member must not
-            # get its own requests into that measurement.
+            # Refuse an envelope that a member has signed. The cluster judges its leader by how fast
+            # clients' requests are ordered, and a lying member could distort that measurement.
             return _NOT_A_CLIENT
         if self._store.is_fetching_state:
             return Verdict.BEHIND
@@ -95,13 +95,14 @@ class AdmissionRules:
         """
         known = self._store.lookup(envelope, body)
         if isinstance(known, Outcome) and not self._store.failed.is_certain(known.index):
-            # An operation has raised an exception on this member. Later answers are held back until
-            # a quorum confirms the failure (failed_steps.py).
+            # An operation has raised an unexpected exception on this member, so this answer may be
+            # wrong. Hold it back until a quorum reports the same exception (failed_steps.py).
             return Verdict.WAIT
         if known is not None:
             return known
-        # Only a request that comes directly from its client is timed. A liar could send us a copy
-        # first, to make the original look like a repeat. So the two are tracked separately.
+        # Track timed and untimed copies of a request separately. A copy is timed only if it comes
+        # directly from the client. Suppose that a liar forwards a copy first. If the client's own
+        # copy then counted as a repeat, we would skip it, and the leader would not be timed.
         request = envelope.digest(), is_timed
         first_s, last_s = self._submitted_s.get(request, (now_s, -inf))
         if now_s - last_s < SUBMIT_AGAIN_S:

@@ -71,9 +71,9 @@ class CheckpointStore:
         its log and save its state. So an extra checkpoint is due after large changes, and after a
         request to defragment.
 
-        All members must make their checkpoints at the same entries, because a checkpoint can change
-        how the digest is computed (digest.py). To ensure this, every member measures the changes
-        from the same point: the previous checkpoint.
+        All members must make their checkpoints at the same entries, or their digests could differ
+        (see digest.py). Every member measures the changes since the previous checkpoint, so all
+        members find an extra checkpoint due at the same entry.
 
         A cluster that was restored from a backup also makes a checkpoint after its first entry. The
         restored data is not in the log, so a new member must copy the state, and copying needs a
@@ -83,8 +83,8 @@ class CheckpointStore:
         self._log_bytes += body_bytes
         before = self._before
         now = self._measure()
-        # Remember the highest count. Its distance from the current count shows how many deleted
-        # keys have been removed.
+        # Track the peak of `pending_keys`. If the peak was 1,000 and the count is now 300, then the
+        # records of at least 700 deleted keys have been removed.
         before.pending_keys = max(before.pending_keys, now.pending_keys)
         changed_bytes = max(
             self._log_bytes,
@@ -96,7 +96,7 @@ class CheckpointStore:
             or changed_bytes >= checkpoint_bytes(settings.quota_bytes)
             or now.defragments != before.defragments
             or before.pending_keys - now.pending_keys >= PENDING_KEYS_STEP
-            # Only a restored store begins with a compacted history.
+            # If the store is already compacted at entry 1, it was restored from a backup.
             or (self._store.applied_index == 1 and self._store.key_store.quota.head.compacted > 0)
         )
         return self.checkpoint() if is_due else None
@@ -140,7 +140,7 @@ class CheckpointStore:
     def view(self) -> View:
         """Open a view of the newest saved checkpoint, for a backup.
 
-        Close the view soon. The storage layer may have to close it before you are done.
+        Finish reading soon, and close the view. The storage layer may close an old view by force.
         """
         self._backups = [*self._open_backups(), self._records.view()]
         return self._backups[-1]

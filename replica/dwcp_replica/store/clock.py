@@ -16,9 +16,9 @@ class StoreClock:
     """The time as of the last executed entry. `stamp_ms` never goes back."""
 
     stamp_ms: int = 0
-    """The agreed time: how long the cluster has run, including the time before any restore."""
+    """The agreed time: how long the cluster has run. A restore continues from the backup's time."""
     start_ms: int = 0
-    """The agreed time when this cluster was created. The entries' timestamps are relative to it."""
+    """The backup's agreed time, or 0 without a restore. It is added to each entry's timestamp."""
     wall_ms: int = 0
     """The leader's wall clock. Nobody checks it, so it is only for people to read."""
 

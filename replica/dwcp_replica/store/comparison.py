@@ -5,8 +5,8 @@ with a different digest knows that its state is wrong. That check is not enough,
 
 - No quorum forms if too many states differ. For example, a user-defined state machine may have
   stored each member's local time.
-- A quiet cluster may not reach its next checkpoint for hours. Meanwhile it could acknowledge writes
-  whose results would be different after a restart.
+- A quiet cluster may not reach its next checkpoint for hours. Meanwhile it would keep acknowledging
+  writes, although the members' states already differ.
 
 So members also send each other *samples*. A sample is the digest of the state after one log entry.
 All members take their samples after the same entries:
@@ -15,11 +15,11 @@ All members take their samples after the same entries:
 - every SAMPLE_EVERY_MS between checkpoints, measured by the timestamps in the log;
 - after the last entry, when no new entries arrive.
 
-Of n members, up to d may be down, and up to f may lie. A member compares itself with each peer at
-the newest entry that both have sampled. If more than d peers differ, the member has *diverged*, and
-stops answering clients. The reason is that at most n - d - 1 members can then share its state, and
-a quorum needs n - d. In the rare case that f is larger than d, more than f peers must differ. So
-liars alone can never make a member stop.
+A member compares itself with each peer at the newest entry that both have sampled. If so many peers
+differ that no quorum can share the member's state, the member has *diverged*, and stops answering
+clients. For example, with 4 members and a quorum of 3, this happens when 2 peers differ. Up to f
+members may lie, so we also require that more than f peers differ. Liars alone can thus never make a
+member stop.
 
 A diverged member goes on voting, since the order of the log does not depend on the state. It
 resumes answering if the states agree again, for example when a rolling update is complete.
@@ -108,7 +108,7 @@ class StateComparison:
 
         `sender` is that replica's public key, and `record` is the cluster's newest configuration.
         """
-        # Ignore replicas that are not current members. The limit of f liars holds only for members.
+        # Ignore replicas that are not current members, because any number of them could be liars.
         if record.member_with(sender) is not None:
             self._peers.setdefault(sender, _Peer()).samples = message.samples
             self._judge(record)

@@ -9,16 +9,16 @@ the digest. To find their differences, two replicas compare their trees from the
 equal subtrees (Castro and Liskov 2002).
 
 Updates are cheap, because changing a record replaces only one hash in one listing. Even in a huge
-state, a listing has at most 512 hashes. Changes are also collected, so a listing is hashed and
-stored once for many changes.
+state, a listing has at most 512 hashes. Changes are applied in batches, so a listing is hashed and
+stored only once per batch.
 
 The digest also covers the *bounds*: the keys at which the ranges begin. So all members must have
 the same bounds. New bounds are chosen only in `rebalance`, which all members call at the same
 checkpoints. When the state is copied to a replica or into a backup, the bounds are copied with it.
 
 `rebalance` chooses the bounds by the sizes of the records, not by their hashes. So a client cannot
-pick keys that produce huge or tiny ranges. Each range stays small enough for one message, and any
-two neighboring ranges together have at least half the maximum size.
+pick keys that produce huge or tiny ranges. A range is split if it is too large for one message. Two
+neighbors are merged if together they have at most half of the maximum size.
 
 The caller decides whether ranges and listings are stored in memory or on disk. If they are on disk,
 a restarted member knows its digest without reading all records.
@@ -65,7 +65,11 @@ Large records hold most of the bytes. If they waited for the checkpoint, all mem
 there at the same time to hash several megabytes.
 """
 LARGE_HASHES_MAX: Final = 16_384
-"""Limits the cache of hashes during a state transfer, when no checkpoint empties the cache."""
+"""The maximum number of cached hashes of large records.
+
+Each checkpoint empties the cache. But there are no checkpoints while a replica copies the state
+from its peers, so the cache needs a limit.
+"""
 RANGE: Final = b"range/"
 LISTING: Final = b"listing/"
 """A *node* is a stored range or listing.
@@ -128,14 +132,15 @@ def load_table(nodes: Iterable[bytes]) -> RangeTable | None:
 
 
 def _separator(below: bytes, key: bytes) -> bytes:
-    """Return the shortest prefix of `key` that sorts after the other argument."""
+    """Return the shortest prefix of `key` for which `prefix > below`."""
     return key[: bisect_right(range(len(key)), below, key=lambda length: key[:length])]
 
 
 class RangeDigest:
     """Maintains the ranges and listings. It reads the records through `get` and `scan`.
 
-    Call `will_change` before each change of the records, and `flush` before any other method.
+    Call `will_change` before you change any records. After a series of changes, call `flush` before
+    you use the remaining methods.
     """
 
     def __init__(
@@ -254,7 +259,8 @@ class RangeDigest:
         ]
         for at in reversed(large):
             self._split(at)
-        # These records now go to disk. A later split must hash them again, to notice any damage.
+        # The large records now go to disk, where they may get corrupted. Forget their cached
+        # hashes, so that a later `_split` hashes the stored bytes and notices any corruption.
         self._large_hashes.clear()
         sizes = pairwise([range_.size_bytes for range_ in ranges])
         small = [at for at, (left, right) in enumerate(sizes) if left + right <= merged_size_max]

@@ -2,7 +2,8 @@
 
 A log entry holds signed requests (*envelopes*), and each envelope holds one or more operations. A
 *step* is a unit of work that can fail: an operation, a whole envelope, or a housekeeping task such
-as compaction. A step is identified by (log index, place in the entry, operation number).
+as compaction. A step is identified by (log index, place, operation number). The *place* is the
+position of the envelope or task within the entry.
 
 If a step raises an exception, the store undoes the step, and the client gets an error. But a later
 release may fix the bug. When that release replays the log, the step would succeed, although the
@@ -16,8 +17,8 @@ While a step is pending, a member cannot know whether the step failed on the oth
 member goes on executing, but holds back all answers that may depend on the step.
 
 A member that replays the log looks ahead for reports, and skips each step whose failure was
-confirmed. If the member has already executed the step successfully when it finds the reports, it
-stops with OverruledError.
+confirmed. A member may find the reports too late, after it has executed the step successfully. That
+member stops with OverruledError.
 """
 
 from __future__ import annotations
@@ -61,8 +62,8 @@ class _State(Struct, frozen=True, array_like=True):
     - `pending`: the unconfirmed steps, oldest first, each with the store's revision when it failed
     - `confirmed`: the newest confirmed step
     - `reports`: each member's latest report
-    - `requests`: the digests of the latest envelopes that failed as a whole. A client's session
-      normally detects repeats, but the undo has removed these envelopes from their sessions.
+    - `requests`: the digests of the latest envelopes that failed as a whole. An undone envelope
+      leaves no other trace, so this list is needed to recognize the envelope if it is sent again.
     - `paused`: the housekeeping tasks that have failed, each with the time when it may run again
     """
 
@@ -102,7 +103,7 @@ class FailedSteps:
         self.state = state
 
     def is_certain(self, index: int) -> bool:
-        """True if clients may see the results of this entry."""
+        """True if entry `index` comes before all pending steps, so clients may see its results."""
         if not self.state.pending:
             return True
         (failed_index, _, _), _ = self.state.pending[0]
@@ -156,7 +157,7 @@ class FailedSteps:
 
     def stale(self, member: bytes, report: FailureReport) -> Failure | None:
         """Refuse a report that is not newer than the member's last one. Otherwise return None."""
-        # A lying leader could put an old report into the log again, after its member withdrew it.
+        # Without this check, a lying leader could replay a report that the member has withdrawn.
         return None if report.sequence > self._latest(member).sequence else STALE_REPORT
 
     def take(
@@ -171,9 +172,10 @@ class FailedSteps:
         }
         reports[member] = report
         votes = Counter(step for latest in reports.values() for step in set(latest.steps))
-        # f+1 reports are not enough, where f is the number of members that may lie. The operation
-        # might have succeeded on f+1 other members, and the client would accept their answer
-        # (storage.md, When an operation fails unexpectedly).
+        # Require a quorum. Suppose that two reports were enough in a cluster of four. The operation
+        # might have succeeded on the other two members, and a client accepts two equal answers. The
+        # client would then believe in an operation that the log records as failed (storage.md, When
+        # an operation fails unexpectedly).
         needed = quorum(len(record.members), record.trust)
         agreed = sorted(
             step for step, count in votes.items() if count >= needed and step > state.confirmed
@@ -200,7 +202,7 @@ class FailedSteps:
     def look_ahead(self, index: int, batch: Batch, record: EpochRecord, applied_index: int) -> None:
         """Collect the failure reports in entry `index`, before that entry is executed.
 
-        Reports about entries up to `applied_index` are ignored, because they come too late.
+        Reports about entries up to `applied_index` are ignored: those entries are already executed.
         """
         members = {member.identity for member in record.members}
         for envelope in batch.envelopes:

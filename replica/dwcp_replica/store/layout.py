@@ -36,11 +36,11 @@ run a cluster together. An audit log's name consists of: kind of log, site, 00, 
 Every value of a key is stored once. The newest value is in the Live record. Each older value is in
 the event that replaced it. So a compaction only has to delete the oldest events, in order.
 
-*Finding an old version.* The version of a key at revision R is stored in the key's first event
-after R. The events of a key form a linked list from the newest to the oldest. Each event also has a
-*jump pointer* to an event further back, chosen as in Myers' skew-binary lists (1983). With these
-pointers, a search finds any event in O(log n) steps. Computing a new event's pointer takes at most
-one read.
+*Finding an old version.* To read a key at revision R, find the key's first event after R. That
+event holds the version that it replaced, which is the version at R. The events of a key form a
+linked list from the newest to the oldest. Each event also has a *jump pointer* to an event further
+back, chosen as in Myers' skew-binary lists (1983). With these pointers, a search finds any event in
+O(log n) steps. Computing a new event's pointer takes at most one read.
 
 Numbers are big-endian, and most have 8 bytes. In signed numbers, the sign bit is inverted, so that
 the bytes sort in the same order as the numbers.
@@ -74,10 +74,10 @@ OWNED: Final = b"\x15\x01"
 VOTERS: Final = b"\x15\x02"
 ATTACHED: Final = b"\x16"
 OUTLIVED: Final = ATTACHED
-"""The record key of a flag. It is the prefix ATTACHED with nothing appended.
+"""The record key of a flag that means "some key has outlived its lease".
 
-The flag is set when a lease ends and one of its keys cannot be deleted, because that key is
-append-only.
+This can happen to append-only keys, which cannot be deleted. The flag's record key is the prefix
+ATTACHED with nothing appended.
 """
 ARCHIVE: Final = b"\x17\x01"
 PREPARED: Final = b"\x17\x02"
@@ -117,8 +117,8 @@ class KeyVersion(Struct, frozen=True, array_like=True, gc=False):
 class Tip(Struct, frozen=True, array_like=True, gc=False):
     """The head of a key's linked list of events.
 
-    `place` is the newest event. Starting there, one jump leads to `jump`, and a second jump leads
-    to `further`.
+    `place` is the newest event. Its jump pointer leads to the event `jump`. That event's jump
+    pointer leads to the event `further`.
     """
 
     place: Place
@@ -170,8 +170,8 @@ class StoredLease(Struct, frozen=True, array_like=True):
     - `owner`: the client or site that created the lease.
     - `renewal`: the serial number of the latest renewal. Creating the lease counts as a renewal.
     - `stamp_ms`: the cluster's time at that renewal.
-    - `votes`: each member's latest vote since that renewal, as (sequence number, expired). If
-      `expired` is False, the vote means that half of the time has passed.
+    - `votes`: each member's latest vote since that renewal, as (sequence number, expired). A member
+      votes "halfway" (False) after half of `ttl`, and "expired" (True) after the full `ttl`.
     """
 
     ttl: int
@@ -187,9 +187,9 @@ class Voter(Struct, frozen=True, array_like=True):
     - `sequence`: the sequence number of the member's latest vote.
     - `first`: the sequence number of the member's oldest valid vote. Earlier votes are canceled.
     - `since_ms`: when the member last restarted its timers for all leases.
-    - `renewals`: the total number of lease renewals at the time of the latest vote.
-    - `credits`: how many more leases the member may vote on, as of its latest vote. The first
-      number is for "halfway" votes, and the second for "expired" votes.
+    - `renewals`: the store's total count of lease renewals when the member last voted.
+    - `credits`: the credits left after that vote, as (for "halfway" votes, for "expired" votes).
+      Voting on a lease costs one credit, which limits the work that a lying member can cause.
     """
 
     sequence: int
@@ -211,8 +211,8 @@ def decoder(shape: type[_Shape]) -> Callable[[bytes], _Shape]:
 def record_bytes(key: bytes, value: bytes | None) -> int:
     """Return how many bytes of the quota a record uses. A value of None uses 0 bytes.
 
-    The members' votes and reports use no quota. Otherwise one lying member could force a compaction
-    or trigger the NOSPACE alarm.
+    The members' votes and reports use no quota. Otherwise one lying member could fill the quota
+    with them, and so force a compaction or trigger the NOSPACE alarm.
     """
     if value is None:
         return 0

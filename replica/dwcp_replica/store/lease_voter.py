@@ -6,25 +6,24 @@ two timers for a lease. After half of the TTL it votes "halfway", which helps to
 remaining time. After the full TTL it votes "expired". This module reads no clock: the current time
 is an argument of `poll`.
 
-A member starts the timers when it has executed a renewal of the lease. This is always later than
-the moment when the client sent the renewal. So a lying leader cannot make a timer fire early.
+A member starts the timers when it executes a renewal of the lease. A lying leader can delay that
+moment, but cannot move it to before the client sent the renewal. So a timer never fires early.
 
 *Outages.* Clients cannot renew their leases without a quorum. So a member votes only while it is in
 contact with a quorum. After a long loss of contact or a restart, the member *starts over*: it
-resets all timers to their full time. A leader cannot fake an outage, because the members talk to
-each other directly.
+resets all timers to their full time. A lying leader cannot prolong leases by faking an outage,
+because the members hear from each other directly.
 
 *Delayed renewals.* A lying leader could try to end a lease by keeping its renewal out of the log.
 So a member does not vote "expired" while a renewal for that lease is waiting in its request pool.
 
-*Idle clusters.* The cluster's clock needs log entries to keep running
-(consensus/state/cluster_clock.py). Time-based work, such as compaction by age, depends on that
-clock. So if no entry has arrived for a while, a member sends a vote even if it has no lease to vote
-on.
+*Idle clusters.* The cluster has a shared clock for time-based work, such as compaction by age. That
+clock stops unless new log entries arrive (consensus/state/cluster_clock.py). So if the log has been
+idle for a while, a member sends an empty vote, just to create an entry.
 
 *Limits.* Each member has at most one vote in flight. A vote is treated like a client's request: if
-the leader ignores it, the leader is replaced. One vote can list only a limited number of leases,
-and that number is divided equally among the leases' owners.
+the leader ignores it, the leader is replaced. One vote can list only a limited number of leases.
+Each client that owns due leases gets an equal share of that list.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ GIVE_UP_MS: Final = 10_000
 OUTAGE_MS_MIN: Final = 3000
 """Losing contact with a quorum for this long counts as an outage.
 
-This is a minimum. The actual threshold is at least 1.5 times the request timeout.
+If 1.5 times the request timeout is longer, that value is used instead.
 """
 IDLE_MS: Final = AHEAD_MS // 2
 """After this long without an entry, a member sends a vote."""
@@ -229,8 +228,9 @@ class LeaseVoter:
             self._first = sequence
         expired: Renewals = ()
         halfway: Renewals = ()
-        # After starting over, first send an empty vote, which cancels this member's earlier votes.
-        # Until the empty vote is executed, `_due` would think that the earlier votes still count.
+        # Our first vote after starting over is empty, and cancels our earlier votes. We list leases
+        # only after that vote is executed (the test below). Before that, `_due` would skip leases
+        # that still have one of our earlier votes.
         if me in voters and voters[me].first == self._first:
             expired = self._due(keys, now_ms, me, voters, expired=True)
             halfway = self._due(keys, now_ms, me, voters, expired=False)
@@ -261,9 +261,9 @@ class LeaseVoter:
                 _, renewal, id_ = timer
                 if (lease := keys.leases.renewed_by(renewal, id_)) is None:
                     continue
-                # When the cluster shrinks, a lease needs fewer votes, so it may already have
-                # enough. But the store checks that only when a vote arrives. So we vote again in
-                # that case.
+                # Normally we do not repeat a vote that has been counted. The exception is a lease
+                # that has enough votes but still exists. That can happen after the cluster shrinks,
+                # because fewer votes are needed then. A new vote makes the store count again.
                 is_counted = vote_of(me, lease, voters) in (True, expired)
                 if is_counted and not keys.leases.has_enough_votes(lease, voters):
                     self._counted[kind].append(timer)

@@ -31,9 +31,9 @@ class StoreLimits:
     - `envelope_budget`: when an envelope has caused this much work (meter.py), its remaining
       operations are deferred. This matters because a replica can do nothing else while it executes
       an envelope.
-    - `entry_budget`: the limit on a client's recent work. The store adds up each client's work, and
-      subtracts `envelope_budget` from that sum at every log entry. If several organizations run the
-      cluster, the clients of one organization have one sum together.
+    - `entry_budget`: the limit on a client's recent work. The store counts each client's work.
+      Every log entry lowers each counter by `envelope_budget`, so that old work is forgotten. If
+      several organizations run the cluster, all clients of one organization share a counter.
     - `small_budget`: the budget for each envelope of a client that has exceeded `entry_budget`.
       Operations that need more work are deferred.
     - `answer_bytes`: the maximum size of one operation's result.

@@ -17,11 +17,12 @@ other operations, such as puts.
 
 Those puts should have the same outcome as the first time. But the machine and the keys share one
 quota, so the machine's size can decide whether a put succeeds. A mark therefore also stores that
-size. When the recovery skips a command, it uses the mark's size for the quota.
+size. When the recovery skips a command, the quota uses the size in the mark, as if the command had
+run.
 
-This method is not always exact. An entry may have several commands, but it has only one mark. Also,
-a command's huge answer may originally have made the store postpone the next put. To detect such
-cases, a mark stores the revision too. The recovery warns if it arrives at a different revision.
+A put can still have a different outcome. For example, a put may lie between two commands of one
+entry, while the entry's mark holds only one size. To detect such cases, a mark also contains the
+store's revision. The recovery warns if it arrives at a different revision.
 """
 
 from __future__ import annotations
@@ -49,7 +50,10 @@ from dwcp_runtime.wire.backup import RESULTS_HASH_BYTES, ResultMark
 
 _LATEST: Final = b"\x03"
 _DATA: Final = b"\x04"
-"""The kinds of records that this module uses. store.py lists all kinds."""
+"""Key prefixes: `_LATEST` for the running hash, and `_DATA` for the machine's records.
+
+store.py lists all prefixes.
+"""
 _decode_latest: Callable[[bytes], tuple[MachineSetting, bytes]] = decoder(
     tuple[MachineSetting, bytes]
 )
@@ -111,9 +115,9 @@ class ResultMarks:
         return self.skipped_from is not None and index >= self.skipped_from
 
     def skip_command(self, quota: Quota) -> None:
-        """Skip a command, and copy the machine's size and the "full" flag from the entry's mark."""
+        """Skip a command. Copy the machine's size and `is_full` from the mark into the quota."""
         if self.expected is None:
-            return  # an entry without a mark was never answered by this member
+            return  # without a mark, this member never sent the entry's results to a client
         if self._kept_bytes is None:
             self._kept_bytes = quota.head.machine_bytes
         quota.head.set_machine_size(self.expected.machine_bytes)
@@ -132,13 +136,13 @@ class ResultMarks:
     def begin_entry(self, index: int, failed_places: Iterable[int]) -> None:
         """Start an entry. `failed_places` lists the steps that a quorum has reported as failed."""
         mark = self.expected = self._marks.pop(index, None)
-        # If the mark covers one of those steps, that step had succeeded on this member. It must
-        # fail in the replay, so this mark and all later marks are now wrong.
+        # Suppose that a step succeeded on this member, but failed on a quorum. The replay follows
+        # the quorum and makes the step fail. So all marks from that step onwards are now wrong.
         if mark is not None and any(place <= mark.place for place in failed_places):
             self.clear()
 
     def reached(self, mark: ResultMark, *, is_certain: bool) -> None:
-        """Check the mark after a step, or store it if this is not a replay. Raises MachineError.
+        """After a step, store the new mark. In a replay, check it instead. Raises MachineError.
 
         `is_certain` is False if a step has failed here and no quorum has confirmed the failure yet.
         The results may then still change, and no client sees them, so we store no mark.
@@ -185,7 +189,7 @@ class _StoredRecords(public.Records):
         if value is None:
             self._records.remove(_DATA + key)
         else:
-            check_record(_DATA + key, value)  # a later check would fail the whole request
+            check_record(_DATA + key, value)  # check the size now, so that only this command fails
             self._records.set(_DATA + key, value)
 
     def scan(
@@ -203,7 +207,7 @@ class _StoredRecords(public.Records):
 
 
 class MachineRunner:
-    """Connects the machine to the replicated state. Its code is imported at the first command."""
+    """Connects the machine to the replicated state. The first command imports the machine."""
 
     def __init__(self, records: BulkRecords, answer_bytes_max: int) -> None:
         self.records = UndoRecords(records)
@@ -230,9 +234,9 @@ class MachineRunner:
 
         The machine shares the quota of `keys`. After an exception, nothing has changed.
 
-        Each answer carries a checksum that is derived from the running hash. Other clients could
-        use their checksums to test guesses about this command. To prevent that, the hash includes
-        `salt`, which they do not know.
+        Each answer carries a checksum that is derived from the running hash. Another client could
+        guess this command's results, and test the guess against the checksum in its own next
+        answer. To prevent that, the hash includes `salt`, which other clients do not know.
         """
         if self.importable is not None and setting.name not in self.importable:
             raise UnnamedMachineError(setting.name)
@@ -252,10 +256,10 @@ class MachineRunner:
             records.set(_LATEST, encode((setting, results[:RESULTS_HASH_BYTES])))
         except BaseException as error:
             records.undo()
-            # These exceptions normally indicate a local problem, and stop the member. But a command
-            # could trigger them on all members at once, for example inside json, gzip or argparse.
-            # So we treat them as a bug in the command. That is safe even if the problem is local,
-            # because a member tells the client of a failure only after a quorum has confirmed it.
+            # Elsewhere, these exceptions indicate a local problem, and stop the member. But a
+            # command could raise them on every member, and so stop the whole cluster. We therefore
+            # turn them into an ordinary failure of the command. If the problem really is local, no
+            # client sees a false failure, because a quorum must confirm each failure first.
             if isinstance(error, RecursionError | OSError | SystemExit):
                 raise RuntimeError(f"{setting.name} raised {error!r}") from error  # noqa: TRY004
             raise

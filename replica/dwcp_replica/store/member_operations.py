@@ -1,13 +1,13 @@
 """Operations that members themselves put into the log: reports and votes.
 
-Members send reports about their network, their disks, and operations that raised an exception. They
-also vote on when leases expire and when shared documents are compacted. Reports and votes go
+Members report on their network, their disks, and exceptions that occur while they execute the log.
+They also vote on when leases expire and when shared documents are compacted. Reports and votes go
 through the log, so that all members reach the same decisions from them. This module checks each
 operation, and passes it to the responsible part of the store.
 
 A member wraps each operation in its own signed request (*envelope*). Unlike a client, the member
-needs no session. But the consensus protocol treats the envelope like any client request, so a
-leader that ignores it is soon replaced.
+needs no session. But the consensus protocol treats the envelope like any client request. So if the
+leader ignores the envelope, the members soon replace that leader.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class MemberOperations:
     def take(self, member: bytes, operation: Operation, record: EpochRecord, now_ms: int) -> Result:
         """Execute an operation.
 
-        Raises OverruledError if a quorum reports a failure that did not happen on this member.
+        Raises OverruledError if a quorum reports an exception that did not occur on this replica.
         """
         if isinstance(operation, LeaseVote):
             return self._keys.leases.vote(member, operation)

@@ -92,9 +92,8 @@ class RecentWork:
 
     A *payer* is a client. If several organizations run the cluster, each organization is one payer.
 
-    The count carries over from one log entry to the next. A fresh budget for each entry would not
-    be enough: many entries can be waiting for execution, and one payer could use its full budget in
-    each of them.
+    The count carries over from one log entry to the next. If it were reset for each entry, a payer
+    could queue expensive requests in many entries, and keep the members busy for a long time.
     """
 
     def __init__(self, saved: Iterable[tuple[bytes, int]] = ()) -> None:

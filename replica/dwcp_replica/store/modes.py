@@ -134,8 +134,8 @@ class ModeTable:
         """
         if not record.settings.modes.detect or applied_index < record.start_index:
             return None
-        # Find the mode at the start of `record`'s epoch. If the store has not entered that epoch
-        # yet, no entry of the epoch has been executed, so this is simply the current mode.
+        # Find the mode at the start of `record`'s epoch. `enter` saves that mode in `_at_start`. If
+        # `enter` has not been called for the epoch yet, the epoch will start in the current mode.
         at_start = self._at_start if self._record.epoch == record.epoch else self.mode
         preference = Preference(protocol_of(self.mode), protocol_of(at_start))
         return None if preference.protocol == record.protocol else preference
@@ -158,8 +158,8 @@ class ModeTable:
     def save(self) -> None:
         """Write `state` to storage. The initial state is represented by storing nothing.
 
-        Members call this after different log entries (comparison.py), but must end up with the same
-        stored bytes. So those bytes must depend only on the current state, not on earlier saves.
+        Members may call this at different times (comparison.py), but equal states must give equal
+        stored bytes. So if the state returns to its initial value, the stored record is removed.
         """
         data = None if self.state == self._first else encode(self.state)
         if data == self._saved:

@@ -32,8 +32,8 @@ def has_changed(before: NetworkReport, now: NetworkReport, rtt_low_us: int) -> b
     That is the case if the round-trip time or the transfer rate has changed by more than
     CHANGE_SHARE. It is also the case if any measurement has become available or unavailable.
 
-    Short round-trip times fluctuate a lot. So a change in the round-trip time must also be larger
-    than CHANGE_SHARE * `rtt_low_us`.
+    Short round-trip times fluctuate a lot, so changes up to CHANGE_SHARE * `rtt_low_us` are always
+    ignored. For example, if `rtt_low_us` is 10 ms, the round-trip time must change by over 1 ms.
     """
     floors = {"rtt_us": rtt_low_us, "rate_bps": 0}
     for name in ("rtt_us", "jitter_us", "loss_ppm", "rate_bps"):
@@ -74,7 +74,7 @@ class NetworkReporter:
         sent = self._sent
         fresh_ms = modes.fresh_ms
         if sent is not None and (stored is None or stored.stamp_ms < sent.stamp_ms):
-            # Our last report has not been executed yet. Replace it only after a long wait.
+            # Our last report has not reached the store yet. Send another only after a long wait.
             return report.stamp_ms - sent.stamp_ms > fresh_ms
         if stored is None:
             return report.rtt_us is not None or report.rate_bps is not None

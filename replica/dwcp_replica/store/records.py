@@ -13,8 +13,8 @@ reading and writing:
 - *State transfer*, in which a replica catches up by copying the differing records from others.
 
 `seal` marks a checkpoint in memory. `commit` and `write` save the state to disk. A member saves
-only stable checkpoints, so even right after a restart it has a state that a quorum has signed, and
-can serve that state to others.
+only stable checkpoints. So the state that it loads after a restart is signed by a quorum, and other
+replicas can copy that state at once.
 
 If the disk is too full to save a checkpoint, nothing is lost. After a restart, the member loads the
 last saved checkpoint, and executes the later log entries again.
@@ -122,8 +122,9 @@ class StateRecords(BulkRecords, Protocol):
     def seal(self, index: int) -> bytes:
         """Mark the current state as the checkpoint at `index`, and return its digest.
 
-        The digest is computed over key ranges, and this method may split or merge those ranges. So
-        all members must call it at the same indexes, or their digests would differ.
+        All members must call this method at the same indexes, or their digests would differ. The
+        digest depends on how the keys are divided into ranges, and each call may split or merge
+        those ranges.
         """
         ...
 

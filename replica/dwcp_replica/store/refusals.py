@@ -63,7 +63,7 @@ def too_large(reason: Reason, *values: int) -> Refusal:
 
 
 def answer_dropped(index: int, revision: int) -> EnvelopeFailure:
-    """The result for a request that was already executed, if its answer is no longer stored."""
+    """The result for a repeated request whose original answer is no longer stored."""
     return EnvelopeFailure(ANSWER_DROPPED, Reason.ANSWER_DROPPED, (index, revision))
 
 

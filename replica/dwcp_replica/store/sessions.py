@@ -22,9 +22,9 @@ that were executed.
 
 *Memory.* Each session has a size limit for its stored answers. Above the limit, we delete answers.
 We begin with the oldest answers to read-only requests, because the client can safely repeat a read
-under a new sequence number. If a request wrote something, we first delete only the large results
-within its answer. One request can combine the operations of unrelated callers, and this way the
-callers with small results still get them.
+under a new sequence number. If a request wrote something, we try to keep a part of its answer. The
+answer has one result for each operation in the request, and at first we delete only the large
+results. The small results are still useful, since the operations may come from unrelated callers.
 
 A deleted answer leaves a marker behind, so the request is still not executed twice. If the client
 repeats the request, it gets ANSWER_DROPPED with the original log index and revision. This tells the
@@ -35,17 +35,18 @@ which is an eighth as large as the store's quota.
 
 - Half of the budget is for stored answers. When this half is used up, we delete answers of the
   client that uses the most space.
-- The other half determines the maximum number of sessions. A quarter of that number is divided
-  equally among the clients as their reserves.
+- The other half determines the maximum number of sessions. Three quarters of these sessions are
+  available to any client. The last quarter is split evenly, to give each client its own *reserve*.
 
 If the cluster has sites, each site gets an equal share of both halves. A session counts towards its
-site even after its client is removed. So a site cannot exceed its share by replacing its clients.
+site's share even after its client is removed. Otherwise a site could get more and more sessions by
+replacing its clients.
 
 *Eviction.* A program that is killed never closes its session. So if a client already has many
 sessions, opening another one evicts the client's least recently used session. If the budget is used
-up, we may instead evict a session of another client. That client must belong to the same site, and
-must have at least as many sessions. In addition, any session expires after `idle_ms` without a new
-request. Refused and repeated requests do not count as new.
+up, the evicted session may belong to another client of the same site. That client must have at
+least as many sessions as the requesting client. In addition, any session expires after `idle_ms`
+without a new request. Refused and repeated requests do not count as new.
 
 *Forgotten sessions.* If a request arrives for an evicted or expired session, the client needs to
 know whether that request was executed earlier. Two facts help us to answer:
@@ -106,10 +107,10 @@ _REPLY: Final = b"\x02"
 class SessionLimits:
     """Limits of sessions. All replicas must use the same values.
 
-    - `protected_ms`: after each request, a session is protected from eviction for this long. Its
-      client may still be waiting for the answer. Without this protection, clients could keep
-      evicting each other's sessions, and none would complete a request. The protection also keeps
-      `known_from_ms` in the past, so that new requests have later timestamps.
+    - `protected_ms`: after each request, a session is protected from eviction for this long,
+      because its client may still be waiting for the answer. Without this protection, clients could
+      keep evicting each other's sessions, and none would complete a request. Evictions could also
+      move `known_from_ms` up to the present, so that even new requests would look too old.
     - `per_client`: if a client has this many sessions, a new session evicts an unprotected old one.
     """
 
@@ -204,8 +205,8 @@ class Sessions:
         self.site_of: dict[bytes, bytes] = {}
         """Maps each client to its site. The site is identified by its public key.
 
-        So a site gets a fresh share of the budget when it replaces its key. This is intended,
-        because a thief who stole the old key may have used up the old share.
+        When a site replaces its key, its old sessions no longer count towards its share. This is
+        intended: the old key may have been stolen, and the thief may have used up the share.
         """
         self._sites = 1
         self._replace_all(())
@@ -285,8 +286,8 @@ class Sessions:
             return _collected(body)
         if session.is_closed:
             return self._judge_gone(body)
-        # A request must not run before the time in its timestamp. Otherwise, after an eviction,
-        # `_judge_gone` could wrongly say that it was never executed.
+        # Never execute a request before its timestamp. `_judge_gone` relies on this rule: see
+        # "Forgotten sessions" in the module docstring.
         if body.time_ms > stamp_ms:
             return _wrong_time(body.time_ms, stamp_ms)
         # The window limits how many answers we store for a client that sends no acknowledgements.
@@ -310,9 +311,10 @@ class Sessions:
         return count[_ALL] < shared or count[client] * self._clients < reserved
 
     def _evictable(self, client: bytes, stamp_ms: int) -> OrderedDict[int, Session] | None:
-        """Choose a client whose least recently used session will be evicted for a new session.
+        """Choose which client must give up a session when `client` opens a new one.
 
-        Returns all sessions of the chosen client, or None if no session is to be evicted.
+        Returns the chosen client's sessions, of which the first is to be evicted. Returns None if
+        no eviction is needed or possible.
         """
         own_site = self.site_of.get(client, b"")
         own = (own_site, client)
@@ -416,8 +418,8 @@ class Sessions:
     def _limit_all_replies(self) -> None:
         """Delete stored answers until they fit into their half of the budget.
 
-        In each round, we pick the site that uses the most space, and then that site's largest
-        client. The client's largest sessions lose half of their stored bytes.
+        Each round picks the site that uses the most space, and within that site the client that
+        uses the most. It then halves the stored answers in that client's largest sessions.
         """
         # Going through all sessions of a client is slow. So we free more space than we need right
         # now, to avoid doing this for every request.
@@ -441,7 +443,7 @@ class Sessions:
                 self._will_change(session)
                 if session.kept_bytes:
                     self._limit_reply_bytes(session, session.kept_bytes // REPLIES_KEPT_PART)
-                else:  # only markers remain, so drop them too; repeats will then be refused
+                else:  # only markers of deleted answers remain: treat them as acknowledged
                     self._raise_low(session, max(session.replies))
 
     def _limit_reply_bytes(self, session: Session, bytes_max: int) -> None:

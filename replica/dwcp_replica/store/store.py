@@ -19,10 +19,11 @@ Results must depend only on the log, even if members run different versions of P
 program. Two rules ensure this:
 
 - A result never contains the text of a library's exception.
-- An envelope is valid only in its canonical encoding, which has no unknown fields. A decoder could
-  skip unknown fields, but skipping fails at a nesting depth that depends on the Python version. If
-  you add a field to an operation, it must be optional in this encoding, so that older envelopes
-  stay valid.
+- An envelope with unknown fields is invalid. Ignoring such fields would be unsafe: if a field is
+  deeply nested, the decoder might skip it on one Python version and fail on another.
+
+An envelope is valid only in its canonical encoding. If you add a field to an operation, make the
+field optional in that encoding, so that older envelopes stay valid.
 
 The whole state is stored as key-value pairs, called *records*. The first byte of a record's key
 tells what the record holds:
@@ -133,7 +134,7 @@ class Outcome(Struct, frozen=True):
 
 
 class Root(Struct, frozen=True, array_like=True):
-    """General values of the state: which cluster it belongs to, its log position, and counters."""
+    """The record at the key `ROOT`: the cluster's identity, the log index, times and counters."""
 
     genesis: bytes
     applied_index: int
@@ -248,9 +249,11 @@ class Store:
             del self._refused[former]
 
     def look_ahead(self, entry: Entry, record: EpochRecord) -> None:
-        """Look for failure reports in an entry that is not executed yet, see failed_steps.py.
+        """Look for reports of failed steps in an entry that has not been executed yet.
 
-        `record` describes the entry's epoch.
+        Members report failed steps through the log. A member that replays the log must know these
+        steps in advance, so that it can skip them (failed_steps.py). `record` describes the entry's
+        epoch.
         """
         if (index := entry.header.index) > self.applied_index + 1:
             self.failed.look_ahead(index, decode_batch(entry.body), record, self.applied_index)
@@ -288,15 +291,17 @@ class Store:
         if self._results.expected is None:
             yield from outcomes
         else:
-            # We are replaying the log. The results must be checked against the first execution
-            # (machine.py) before anybody sees them. So execute all envelopes before yielding.
+            # This entry was executed before, and is now being replayed. Nobody may see the new
+            # results until they have been compared with the original results (machine.py). So
+            # execute all envelopes before yielding.
             yield from list(outcomes)
         is_behind = self.modes.state.mode is not self.modes.mode
         self._housekeep("modes", self.modes.end_entry, is_due=is_behind)
         if isinstance(batch.switch, AdminSwitch | SitesSwitch):
             self._audited(b"", self.trail.note_switch)
-        # Compute this flag now, while all members are in the same epoch. It depends on the epoch's
-        # quota, and after this entry some members may enter the next epoch earlier than others.
+        # This flag depends on the epoch's storage quota, so compute it while still in the entry.
+        # Between entries, members could get different values: one member may already have entered
+        # the next epoch, while another has not.
         self._has_garbage = keys.compactor.has_work
         self.in_entry = False
 
@@ -304,8 +309,8 @@ class Store:
         """Look up the answer to a request without executing it.
 
         Returns an Outcome if the request was executed, and a Refusal if it can never be executed.
-        Returns None if the answer is still open. This replica may be behind the others, so it gives
-        an answer only if no later entry can change that answer.
+        Returns None if neither is known yet. This replica may be behind the others, so it gives an
+        answer only if no later entry can change that answer.
         """
         if self.is_fetching_state or self._results.expected is not None:
             return None
@@ -339,7 +344,7 @@ class Store:
             return work()
         except FATAL:
             raise
-        except Exception as error:  # noqa: BLE001 - the same bug would stop every member
+        except Exception as error:  # noqa: BLE001 - an uncaught bug would crash all members
             self._on_error(error)
             return None
 
@@ -634,14 +639,14 @@ class Store:
         self.trail.users = body.users
         results = self._run_all(body.operations, client, is_small=is_small, failing=failing)
         self._keys.compactor.make_room()
-        # A client that has recently caused much work gets only a small budget. We do not add such a
-        # request to the client's recent work. Otherwise a client that keeps resending its deferred
-        # operations might never get its full budget back.
+        # `is_small` means that the client has recently caused much work, so this request got only a
+        # small budget. Such a request does not count as recent work. If it did, a client that keeps
+        # resending its deferred operations might never get its full budget back.
         cost = 0 if is_small else meter.used - used_before
         if failing := _first_failed(results):
             self.failed.add((self.applied_index, self._step.place, failing), revision)
-            # All members must record the same cost. A member that knows of the failure in advance
-            # skips the operation and measures less work, so we use a fixed cost.
+            # Use a fixed cost, because all members must record the same cost. The measured work can
+            # differ: a member that replays the log skips an operation that is known to have failed.
             cost = limits.entry_budget + 1
         outcome = self._outcome(client, body, request, encode(results))
         read_only = all(map(reads_only, body.operations))
@@ -658,14 +663,16 @@ class Store:
         is_small: bool = False,
         failing: int = 0,
     ) -> tuple[Result, ...]:
-        """Execute the operations of one request. When its budget is used up, defer the rest.
+        """Execute the operations of one request, and defer those that exceed the request's budget.
 
-        A client may combine operations from unrelated callers in one request. An operation must not
-        fail just because earlier operations were expensive. So each operation either runs with a
-        full budget of its own, or is deferred.
+        The request's budget is checked only between operations. An operation that has started gets
+        a full, separate budget. So it cannot fail just because earlier operations were expensive.
+        This matters because a client may combine operations from unrelated callers in one request.
 
-        If `is_small` is set, only cheap operations are executed. `failing` is the number of an
-        operation that must fail without being executed, or 0.
+        If `is_small` is set, all operations share one small budget instead.
+
+        `failing` is the number of an operation that is known to have failed, counted from 1. That
+        operation gets an error without being executed. 0 means that there is no such operation.
         """
         limits = self._limits
         meter = self._keys.meter
@@ -691,7 +698,7 @@ class Store:
                     size_bytes += used_bytes
             except FATAL:
                 raise
-            except Exception as error:  # noqa: BLE001 - the same bug would stop every member
+            except Exception as error:  # noqa: BLE001 - an uncaught bug would crash all members
                 self._on_error(error)
             if type(result) is not Failure:
                 has_stopped = type(result) is Deferred
@@ -727,7 +734,8 @@ class Store:
             return failures.PERMISSION_DENIED, 0
         if self._results.skips_commands(self.applied_index):
             self._results.skip_command(self._keys.quota)
-            return CommandResult(b"", b""), 0  # this happens in a restore, where no client listens
+            # Commands are skipped only during a restore, so no client gets this empty result.
+            return CommandResult(b"", b""), 0
         moment = Moment(self.applied_index, self._clock.stamp_ms, self._keys.access.of(client).name)
         answer = self.machine.apply(
             self._machine_setting, payload, moment, self._keys, self._signature

@@ -65,8 +65,8 @@ class Trail:
         self._shares: dict[int, Share] = {}
         """The writer for each kind of row.
 
-        Writers are created on first use, because they read the state. At an earlier time, this
-        replica might still be copying the state from others.
+        Writers are created on first use, because creating one reads the replicated state. At
+        startup, that state may be incomplete: this replica may still be fetching it from others.
         """
         self.users: Sequence[bytes] = ()
         """For each operation of the current request, the user on whose behalf it was sent."""
@@ -160,7 +160,7 @@ class Trail:
     def _of_refused_transaction(
         self, txn: wire.TxnRequest, failure: wire.Failure
     ) -> list[TrailChange]:
-        """Make a row for each write in both branches. Any write may have caused the refusal."""
+        """Make a row for each write in both branches, since we don't know which one was refused."""
         writes = _writes(txn)
         rows = []
         for write in writes[:AUDITED_KEYS_MAX]:
@@ -179,8 +179,8 @@ class Trail:
             )
         for change in rows:
             change.detail = (Detail.TXN_REFUSED, "")
-        # Count the rows as work done for this client. Otherwise even a client without any rights
-        # could keep the members busy at no cost to its work budget.
+        # Charge the client for the work of writing these rows. Otherwise a client could keep the
+        # members busy for free, by sending large transactions that get refused.
         self._keys.meter.charge(TRAIL_ROW_UNITS * len(rows))
         return rows
 

@@ -17,10 +17,10 @@ of a site together count as one client. Otherwise they would crowd out the curre
 `Extent`). From those offsets, a reader can tell that it has missed rows. But clients come and go,
 so we must eventually forget the logs of former clients completely.
 
-Readers must still notice such a loss. So each site has a placeholder log named FORGOTTEN, which has
-no rows. Whenever we forget a log, we add that log's length to the placeholder's offsets. A new log
-starts at the placeholder's end offset. So if a former client is added again, its old offsets are
-never reused.
+Readers must also notice the loss of a forgotten log. So each site has a placeholder log named
+FORGOTTEN, which has no rows. Suppose that we forget a log that had the offsets 0 to 500. The
+placeholder's offsets then advance by 500, so a reader sees that 500 bytes were dropped. New logs
+start at the placeholder's end, here at 500. So a client that returns never reuses its old offsets.
 
 *Cost.* Most requests write only one block. The sizes of the logs are cached in memory. We compare
 the logs only when we drop a block or start a new log.
@@ -149,7 +149,9 @@ def _rooms_bytes(sizes: list[int], total_bytes: int) -> list[int]:
 
 
 class Share:
-    """Writes the logs of one kind. Create a new Share when the clients change, and after an undo.
+    """Writes the logs of one kind.
+
+    A Share caches data. Create a new one when the clients change, or when `records` is rolled back.
 
     `current` contains (site, client) for each current client. Other logs belong to former clients.
     """

@@ -1,13 +1,13 @@
 """Reads the audit trail page by page, in the order in which the requests were executed.
 
-The audit trail is a list of rows that tell who changed what. Each client's rows are stored in
-separate *logs* (trail_logs.py). This module merges the logs for auditors, who read or archive the
-trail. A log consists of blocks, and a block consists of *records*. All rows in a record come from
-the same request.
+The audit trail is a list of rows that tell who changed what. Each client has its own *logs* of rows
+(trail_logs.py). This module merges the logs for auditors, who read or archive the trail. A log
+consists of blocks, and a block consists of *records*. All rows in a record come from the same
+request.
 
 A reader has a *cursor* in each log: the byte offset up to which it has read. When the trail is
 full, old rows are dropped. If the reader had not read those rows yet, the page reports a *gap*.
-Offsets are never reused, so the page reports a gap exactly when the reader has missed rows.
+Offsets are never reused, so a cursor always shows whether its reader has missed rows.
 """
 
 from __future__ import annotations
@@ -69,9 +69,10 @@ def cursors_in(logs: Mapping[Log, Extent], position: TrailPosition) -> dict[Log,
             cursors[cursor.log] = cursor
         else:
             forgotten.append(cursor)
-    # The log of a former client is eventually deleted. Its bytes then count as dropped from a
-    # placeholder log named FORGOTTEN. This reader may already have read some of those bytes.
-    # Advance its cursor in the placeholder by that amount, so that we do not report a false gap.
+    # The log of a former client is eventually deleted. Suppose that it held 100 bytes. The trail
+    # then notes 100 dropped bytes in a placeholder log named FORGOTTEN, so that readers see a gap.
+    # But a reader that had already read those bytes has missed nothing. So advance the reader's
+    # cursor in FORGOTTEN by the number of bytes that it had read from the deleted log.
     for cursor in forgotten:
         kind, site, _ = cursor.log
         if (heir := cursors.get((kind, site, FORGOTTEN))) is not None:
@@ -100,8 +101,8 @@ class TrailPages:
             times_ms = [record.request.wall_ms for record in taken]
             spans.append(Span(min(revisions), max(revisions), min(times_ms), max(times_ms)))
         span = Span.around(spans) if spans else None
-        # Find the revision up to which the reader now has all rows. The store's current revision
-        # could be too high, because the rows of the running request are not stored yet.
+        # Find the revision up to which the reader now has all rows. We cannot use the store's
+        # current revision: the running request may have made writes whose rows are not stored yet.
         revision = span.revision_max if span else 0
         if following is not None:
             revision = following.changes[0].revision - 1
@@ -174,8 +175,8 @@ class TrailPages:
         offset = cursor.block
         while block := self._block(cursor.log, offset):
             block_end = offset + len(block)
-            # The cursor comes from a client, so its offset may lie far beyond the block that it
-            # names. Give up in that case, instead of scanning the whole log.
+            # A valid cursor's offset lies within `cursor.block`. But a client can send any offset.
+            # If the offset is beyond the block, give up instead of scanning the whole log.
             if block_end < cursor.offset:
                 return
             records = _split_block(block) if block_end > cursor.offset else []

@@ -21,7 +21,7 @@ from dwcp_replica.store.layout import HISTORY, LIVE, record_bytes
 from dwcp_replica.store.records import BulkRecords
 
 Join = Callable[[bytes, int, Sequence[bytes]], bytes]
-"""`join(value, number, parts)` appends numbered parts to a value. Numbering starts at `number`."""
+"""`join(value, number, parts)` appends `parts` to `value`. `number` is the first part's number."""
 _Growing = tuple[bytes, int, bytes, Join]
 """The record that `extend` is appending to.
 
@@ -45,8 +45,8 @@ class UndoRecords:
         self.replaced_bytes = 0
         """The number of bytes added to the history since this object was created.
 
-        Members start at different times, so their values differ. But each operation increases the
-        value by the same amount on all members.
+        The total differs between the cluster's members, because they started at different times.
+        But a given operation adds the same amount on every member.
         """
         self._before: list[tuple[bytes, bytes | None]] = []
         """The undo log: each written key with its previous value, oldest first."""
@@ -126,8 +126,8 @@ class UndoRecords:
     def move_to_history(self, data: Mapping[bytes, bytes], history: Mapping[bytes, bytes]) -> None:
         """Remove the records in `data`, and add the new records in `history`.
 
-        `data` must contain the current values. That makes this method faster than `set`, which has
-        to read each old value.
+        `data` must map each key to its current value. This method then need not read the old
+        values, which makes it faster than `set`.
         """
         self.flush()
         if self._marks:

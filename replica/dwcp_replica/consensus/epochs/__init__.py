@@ -6,8 +6,7 @@ some members lie. There are four steps:
 
 - A *trigger* ends the epoch. It can be a committed log entry that orders the change, failure
   reports from enough members, or a proof that a leader lied (rules/triggers.py).
-- Each member stops voting, and signs a statement of its log. This statement is the member's *SEAL*
-  (seals.py).
+- Each member stops voting, and signs a *SEAL*: a statement of what its log contains (seals.py).
 - The next epoch's *record* is computed from a quorum of SEALs. The record names the members, the
   protocol, and the log entry after which the epoch begins (records.py).
 - Different quorums of SEALs can give different records. The members choose one record in a single

@@ -3,9 +3,9 @@
 Each switch between Raft and PBFT pauses the cluster briefly, so switches must be rare. The normal
 wait is 30 s.
 
-A *fail-over* is a switch to PBFT because Raft has failed. After the first fail-over, the wait is 60
-s. It doubles with each further fail-over, up to a day. After 24 healthy hours, past failures are
-forgotten. There is no wait when an administrator orders a switch.
+A *fail-over* is a switch to PBFT because Raft has failed. After the first fail-over, the wait is
+60 s. The wait doubles with each further fail-over, up to a day. After 24 healthy hours, past
+failures are forgotten. There is no wait when an administrator orders a switch.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ class Cooldown:
     def _without_old_failures(self, now_ms: int) -> Cooldown:
         """Reset the number of failures if a day has passed since the last wait ended.
 
-        The day is counted from the end of the wait, not from the switch. The longest wait is itself
-        a day, and would otherwise always reset the number.
+        The wait itself does not count as healthy time. If it did, sitting out the longest wait
+        (also a day) would be enough to erase all failures.
         """
         if self.switched_ms is None or not self.failures:
             return self

@@ -21,8 +21,9 @@ OUTSIDERS: Final = 1024
 ORDERED_MAX: Final = 1024
 """The maximum number of places that orders can add in one epoch.
 
-A limit is needed because an order adds places even if it never takes effect. Someone with a stolen
-admin key could use up the limit. But replacing that key starts a new epoch, which resets the count.
+A limit is needed because an order adds places even if it never takes effect. Suppose that a thief
+steals the admin key, which signs orders, and uses up the limit. The owner can recover by replacing
+the key: that starts a new epoch, which resets the count.
 """
 
 
@@ -39,7 +40,7 @@ class Directory:
         """Switch to the positions of a new record. Each of its members gets a place."""
         self._add(record.members, 2**31)
         self.learners: dict[bytes, int] = {}
-        """The time until which each future member may fetch data, by public key."""
+        """Maps each future member's public key to the time until which it may fetch data."""
         self._places_max = len(self.members) + ORDERED_MAX
         self._places = [self._numbers[member.identity] for member in record.members]
         self._positions = {place: position for position, place in enumerate(self._places)}
@@ -51,7 +52,7 @@ class Directory:
         The replica's address is updated too.
         """
         self._add((member,), self._places_max)
-        # The replay of an older order must not shorten the time.
+        # Keep the later deadline, so that replaying an old order cannot end the permission early.
         if (key := member.identity) in self._numbers:
             self.learners[key] = max(until_ms, self.learners.get(key, 0))
 

@@ -8,7 +8,8 @@ An *epoch* is a period with fixed members and one protocol. The proof that it mu
 - The PANICs of d+1 members. A *PANIC* is a signed report that the protocol is failing.
 - Proof of *equivocation*, which means that a leader has signed two conflicting entries.
 
-Here d is the number of members that may be down. Any d+1 members include an honest member.
+Here d is the maximum number of members that are down or lying. So any d+1 members include an
+honest member.
 
 A member that sees a trigger *seals* the epoch: it stops voting, and sends a signed statement of its
 log, called a *SEAL*. Each SEAL contains its trigger. So if one honest member seals the epoch, all
@@ -16,8 +17,8 @@ honest members do. They then agree on the next epoch in slot.py.
 
 Words used here:
 
-- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
-  the entry after which that term starts.
+- An *election certificate* proves that a quorum has chosen the leader of a term. These certificates
+  are needed to verify the log that a SEAL describes.
 - A *mute* replica must not vote, for example because it has lost the end of its log.
 - The *cool-down* is the time that a member waits after a switch before it requests another.
 """
@@ -38,8 +39,8 @@ def consider(core: Core, sender: int, trigger: Trigger) -> None:
     """Check a trigger that another replica sent, and end the epoch if it is valid."""
     if core.phase.sealed:
         return
-    # A SEAL cannot be taken back, and spreads to everybody. Without a proof, one liar could end
-    # every epoch as soon as it begins (epochs.md, Switching, step 1).
+    # Sealing cannot be undone, and makes all other members seal too. If we did not verify the
+    # trigger, one liar could end every epoch as soon as it begins (epochs.md, Switching, step 1).
     if triggers.is_valid(core.membership, trigger):
         if isinstance(trigger, Equivocation | Fork):
             evidence.convict(core, trigger)
@@ -55,8 +56,9 @@ def end_if_triggered(core: Core) -> None:
     if not core.evidence.convicted and not core.log.switches:
         return
     for _, conviction in sorted(core.evidence.convicted.items()):
-        # Only a leader's lie ends the epoch, because two logs in one term can block all elections.
-        # A member that votes twice causes no such harm (epochs.md, Liveness).
+        # Only a leader's lie ends the epoch. Such a lie leaves the members with conflicting logs
+        # for one term, which can block all elections. A member that merely votes twice causes no
+        # such harm (epochs.md, Liveness).
         if isinstance(conviction.evidence, Equivocation | Fork):
             seals.seal_epoch(core, conviction.evidence)
             return
@@ -75,9 +77,9 @@ def committed_switch(core: Core) -> SwitchProof | None:
         # back former members (epochs.md, Switching, step 1).
         if triggers.switch_fault(core.membership, logged.switch) is not None:
             continue
-        # An entry that only the leader has signed may still be overwritten. A certificate contains
-        # the votes of a quorum, so it proves that the entry is committed. Any member can check that
-        # proof, even without having the entry in its own log.
+        # The SWITCH must also be committed, or it could still be overwritten. So look for a
+        # certificate (the votes of a quorum) for this entry or a later one. Any member can check
+        # such a proof, even without having the entry in its own log.
         for certificate in (
             core.certificates.highest_prepared,
             core.certificates.latest_final,
@@ -136,10 +138,10 @@ def on_seal(core: Core, sender: int, message: Seal) -> None:
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
     took = seals.take(core, sender, message)
-    # The SEAL's author will never vote in this epoch again, so the other members must end the epoch
-    # too. They may have missed the trigger, and therefore take it from the SEAL. This works even if
-    # the rest of the SEAL cannot be verified yet because election certificates are missing
-    # (epochs.md, Switching, step 2).
+    # The SEAL's author will never vote in this epoch again, so we must end the epoch too. We may
+    # have missed the trigger, so we use the copy in the SEAL. We do this even for a *postponed*
+    # SEAL, whose log we cannot verify until some missing election certificates arrive (epochs.md,
+    # Switching, step 2).
     if not core.phase.sealed and (took or core.ending.postponed.get(message.member) is message):
         consider(core, sender, message.trigger)
     if took:
@@ -184,8 +186,8 @@ def refresh(core: Core, epoch: int) -> None:
 
 def on_request(core: Core, sender: int, message: SwitchRequest) -> None:
     """Keep a member's latest request."""
-    # An old request must not count again: it says nothing about the member's cool-down in this
-    # epoch.
+    # Refuse requests from other epochs. A liar could otherwise replay an honest member's old
+    # request, and so bypass that member's current cool-down.
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
     signed = message.signing_bytes(core.membership.scope)
@@ -207,10 +209,10 @@ def on_order(core: Core, sender: int, message: AdminOrder) -> None:
         core.out.refuse(sender, message, reason)
         return
     is_added = core.ending.add_order(message)
-    # Only a few orders are stored, so a new order may displace an old one. The displaced order
-    # would look new when another member sends it back, and orders could circulate forever. If an
-    # order from another member has displaced one, it is therefore not forwarded until the next
-    # heartbeat.
+    # Only a few orders are stored. `is_added` is False if this order has displaced another one. In
+    # that case, an order from another member is not forwarded until the next heartbeat. The reason
+    # is that a displaced order looks new when we receive it again. If we forwarded at once, the
+    # members could pass the same orders around in an endless, fast loop.
     if sender == core.me or is_added:
         core.out.broadcast(message)
 
@@ -222,8 +224,9 @@ def requested(core: Core) -> RequestedSwitch | None:
     needed = triggers.needed_to_end(core.membership)
     for protocol in sorted({r.protocol for r in core.ending.requests.values()}):
         asking = [r for _, r in sorted(core.ending.requests.items()) if r.protocol == protocol]
-        # One of d+1 members is honest and has waited for its cool-down. Liars alone therefore
-        # cannot return to Raft right after they made it fail (epochs.md, Liveness).
+        # At least one of d+1 requests is from an honest member, which has waited for its cool-down.
+        # So if liars make Raft fail, and the cluster switches to PBFT, the liars cannot force an
+        # immediate return to Raft (epochs.md, Liveness).
         if len(asking) >= needed:
             return RequestedSwitch(asking[0].protocol, tuple(asking[:needed]))
     return None

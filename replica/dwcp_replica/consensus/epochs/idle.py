@@ -30,14 +30,14 @@ def on_tick(core: Core) -> None:
         return
     core.out.broadcast(peers.status(core))
     if core.phase.waiting:
-        # Fetch only a copy of the store, if one is needed. Missing entries belong to earlier
-        # epochs, and manager.py fetches those.
+        # The new epoch has begun, but we lack older data. Fetch a snapshot of the store, if one is
+        # needed. Fetching the log entries of earlier epochs is left to manager.py.
         catchup.fetch_missing_state(core)
     else:
         catchup.fetch_missing(core)
-    # Agreeing on the next epoch takes a quorum of SEALs, so one lost SEAL could block the cluster
-    # forever (epochs.md, Liveness). The SEAL is resent unchanged, because a member must never make
-    # two different statements of its log.
+    # Resend our SEAL. Agreeing on the next epoch takes a quorum of SEALs, so one lost message could
+    # otherwise block the cluster forever (epochs.md, Liveness). It is always the same SEAL, because
+    # a member must never make two different statements of its log.
     if core.ending.seal is not None and core.mute is None:
         core.out.broadcast(core.ending.seal)
     epoch_switch.retry(core)

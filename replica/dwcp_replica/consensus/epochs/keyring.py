@@ -6,7 +6,7 @@ replica can therefore have two private keys at a time.
 
 Old private keys are erased to prevent long-range attacks. Each record is signed by a quorum of the
 previous epoch, so a thief with enough old keys could forge a different history (epochs.md, Changing
-members). The old public keys are kept. When a replica replays its log, it needs them to find itself
+members). The old public keys are kept, so that a replica that replays its log can recognize itself
 in earlier records.
 """
 

@@ -66,9 +66,9 @@ from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, SitesSwitch, Switc
 
 FETCH_AGAIN_MS: Final = 500
 READY_AGAIN_BEATS: Final = 10
-"""The minimum time between repetitions of READY to a member, in heartbeats.
+"""A member answers a peer's READY with its own READY, at most once in this many heartbeats.
 
-Otherwise, two members that are both ready would answer each other forever.
+Without this limit, two members would answer each other forever.
 """
 RECORD_BYTES: Final = 4096
 """An estimate of the size of a record with its certificate, for the peer's allowance."""
@@ -141,9 +141,9 @@ class EpochManager:
 
     def end(self, core: Core) -> None:
         """Note which entries the ending epoch has handed over, so that none is executed twice."""
-        # A replica that is still waiting for earlier entries has handed over nothing in this epoch.
-        # But `core.execution.emitted` is initialized to the epoch's start. Copying that value would
-        # skip the missing entries.
+        # `core.execution.emitted` begins at the epoch's start, even if this replica is still
+        # waiting for entries of earlier epochs. In that case, do not copy the value, or those
+        # entries would never be executed.
         if not core.phase.waiting:
             self.emitted = max(self.emitted, core.execution.emitted)
 
@@ -233,7 +233,7 @@ class EpochManager:
         core.peers.note_outsider(sender, message)
         answered_ms = self._answered_ms.get(sender, -FETCH_AGAIN_MS)
         if core.now_ms - answered_ms < core.timers.heartbeat_every_ms:
-            return False  # Two replicas that see each other as outsiders must not answer forever.
+            return False  # Answer once per heartbeat, or two replicas could trade statuses nonstop.
         self._answered_ms[sender] = core.now_ms
         core.out.send(sender, peers.status(core))
         if self.my_ready is not None:
@@ -245,7 +245,7 @@ class EpochManager:
     def fetch_missing(self, core: Core) -> None:
         """Fetch the missing entries of earlier epochs, asking one peer at a time."""
         if not core.phase.waiting or self.past.is_complete:
-            return  # only the state can still be missing, see catchup.py
+            return  # no entries are missing; if the state is missing, catchup.py fetches it
         if self._fetch_ms is not None and core.awaits(
             self._fetch_from, self._fetch_ms, FETCH_AGAIN_MS
         ):
@@ -322,8 +322,9 @@ class EpochManager:
         base = Point(header.index, header.hash(), header.term)
         is_in_history = self._holds(base)
         useful = is_in_history or header.index > self.past.final
-        # The state is unusable while a new copy is fetched. A liar must not be able to cause that,
-        # or to roll this replica back, by replaying an old checkpoint.
+        # Accept a checkpoint only if this replica needs one. Otherwise a liar could replay an old
+        # checkpoint. That would roll this replica back, and make its state unusable during the
+        # download.
         if not useful or not self._needs_checkpoint(core, sender, header.index):
             return core.out.refuse(sender, message, "not-asked")
         if self.past.chain.record(header.epoch) is None:
@@ -334,8 +335,8 @@ class EpochManager:
         is_valid = self.past.membership(header.epoch).is_valid_certificate(certificate)
         if certificate.kind != "checkpoint" or not is_valid:
             return core.out.refuse(sender, message, "certificate")
-        # A checkpoint of an ended epoch cannot lie after the current epoch's start. The body must
-        # match its signed digest, because the replica takes the entry's timestamp from it.
+        # A checkpoint of an ended epoch must be at or before the current epoch's start. The entry's
+        # body must match the signed digest, because we read the timestamp from the body.
         if header.index > core.record.start_index or batch_digest(message.body) != header.batch:
             return core.out.refuse(sender, message, "digest")
         try:
@@ -456,10 +457,10 @@ class EpochManager:
     def on_fetch_epoch(self, core: Core, sender: int, message: FetchEpoch) -> None:
         """Tell a mute replica the highest epoch that may have begun, with proof."""
         following = first_page(self.past.chain.after(message.epoch, RECORDS_MAX))
-        # The members agree on the next record by PBFT (slot.py). If a record is already prepared
-        # there, the next epoch may have begun without this member knowing. The mute replica may
-        # even have voted in that epoch, so the answer includes the prepared certificate (epochs.md,
-        # Damaged tail).
+        # The members agree on the next epoch's record by PBFT (slot.py). If this member has a
+        # prepared certificate for such a record, other members may already have begun that epoch.
+        # The mute replica may even have voted in it. So the answer includes the certificate
+        # (epochs.md, Damaged tail).
         prepared = core.ending.slot.prepared
         bound = EpochBound(message.nonce, following, core.record.epoch, prepared)
         # A member that is mute itself may have forgotten an epoch, so its answer could be too low.
@@ -488,9 +489,9 @@ class EpochManager:
         mine = core.ending.requests.get(core.me)
         if not refresh or mine is not None or core.mute is not None or core.phase.sealed:
             return
-        # Members also request a new epoch when their stored evidence against liars takes too much
-        # space. Each member decides that for itself. If others simply joined, one liar could have
-        # the evidence deleted.
+        # Do not join a request whose purpose is to free disk space. Members keep an epoch's signed
+        # messages as evidence, and may delete them when the epoch ends. If we joined, one liar
+        # could end the epoch and get the evidence of its lies deleted.
         if request.frees_evidence:
             return
         # Nobody can check that the sender is really mute. Each refresh therefore doubles the wait
@@ -539,8 +540,9 @@ class EpochManager:
                 is_due = is_due or any(
                     site_orders.is_valid_for_all(core, site_order) for site_order in orders
                 )
-        # A SWITCH that raises the cluster version never counts as due. It needs an offer from every
-        # member, and a liar could send its offer to everyone except the leader.
+        # A SWITCH can also raise the cluster version, once every member has offered a newer version
+        # (version.py). Such a SWITCH never counts as due. Otherwise a liar could send its offer to
+        # everyone except the leader, and the followers would replace an honest leader.
         if switch is None and core.ending.offers and not core.log.switches:
             switch = version.offered(core)
         leads = switch is not None and core.leads
@@ -586,13 +588,13 @@ class EpochManager:
     def start(self, core: Core, draw: Draw | None) -> None:
         """Initialize the clock and the timers after a process start.
 
-        A mute replica also chooses a new nonce for its questions. The nonce includes random bytes,
-        because the clocks may show the same values again after a power cut.
+        A mute replica also chooses a new nonce for its `FetchEpoch` requests. The nonce is made
+        from the time and from random bytes, because the time alone can repeat after a power cut.
         """
-        # The cluster's clock resumes from the timestamps in the log, but at most `AHEAD_MS` after
-        # the last final entry. A lying leader can date its entries slightly ahead. Without the cap,
-        # it could push this clock further with each restart, until the other members rejected this
-        # replica's log as too far in the future.
+        # The clock resumes from the newest timestamp in the log. That value is capped at the last
+        # final entry's timestamp plus `AHEAD_MS`. Without the cap, a lying leader could send an
+        # entry dated slightly ahead of our clock, and a restart would move our clock to that time.
+        # After many such restarts, the other members would reject our log as too far in the future.
         logs = ((core.log, core.certificates.final), (self.past.history, self.past.final))
         core.clock.start(max(min(log.stamp_ms, log.stamp_at(at) + AHEAD_MS) for log, at in logs))
         self.protocol_choice.resume(self.past.chain.records, core.now_ms)

@@ -8,15 +8,15 @@ An *epoch* is a period with fixed members and one protocol. The members agree on
 running PBFT on its description, the epoch's *record*. A mute replica may vote again in an epoch
 that began after the loss. It gets there in three steps:
 
-- It asks the other members for the highest epoch that may have begun. They prove their answers with
-  a decided record, or with a prepared certificate for the next record.
+- It asks the other members for the highest epoch that may have begun. Each answer must prove its
+  epoch, by showing that the epoch's record was decided, or at least prepared, in PBFT.
 - It waits for a quorum of answers. The highest epoch among them is the *bound*, called E in
   epochs.md.
 - It requests a *refresh*: a new epoch with the same members and protocol. It votes again as soon as
   it enters an epoch above the bound.
 
-Simply waiting for the next checkpoint or the next epoch would be unsafe. The replica may already
-have voted beyond that point, and forgotten it.
+Simply waiting for the next checkpoint or the next epoch would be unsafe. For example, the damaged
+log may end in epoch 4, although the replica had already voted in epoch 5.
 """
 
 from __future__ import annotations
@@ -71,11 +71,12 @@ class MuteState:
         # keep this replica mute forever.
         proven = core.record.epoch
         if message.epoch > proven:
-            # There are more records than fit into one answer. The replica will ask for the rest.
+            # The answer had no room for all records up to `message.epoch`. Do not count it yet: the
+            # replica will ask for the remaining records.
             return
         prepared = message.prepared
-        # If the next record is prepared, it may have been decided without the sender knowing. This
-        # replica may then have voted in the next epoch before it lost its log.
+        # Count the next epoch too if its record is prepared. That epoch may have begun without the
+        # sender knowing, and this replica may have voted in it before the loss.
         if (
             message.epoch == proven
             and prepared is not None
@@ -85,17 +86,17 @@ class MuteState:
         self.answers[key] = proven
         members = {member.identity for member in core.record.members}
         counted = [epoch for identity, epoch in self.answers.items() if identity in members]
-        # An epoch can begin only after a quorum has prepared its record. Any two quorums share an
-        # honest member, so at least one answer comes from an honest member that knows of the epoch.
-        # The highest answer is therefore a safe bound (epochs.md, Damaged tail).
+        # The highest answer is a safe bound (epochs.md, Damaged tail). Suppose that epoch 5 has
+        # begun. Then a quorum has prepared its record. That quorum shares an honest member with the
+        # quorum that answered, so at least one answer is 5 or higher.
         if len(counted) >= core.q:
             self.bound = max(counted)
 
     def may_sign_in(self, epoch: int) -> bool:
         """True if `epoch` is above the bound, so that the replica may vote in it."""
-        # The replica may have cast a forgotten vote in the epoch `bound` itself. With a conflicting
-        # vote, it would act like a liar. Together with f real liars, that could undo an executed
-        # entry.
+        # The epoch `bound` itself is not safe, because the replica may have lost a vote from that
+        # epoch. If it contradicted that vote, the cluster could have f+1 liars, which are enough to
+        # undo an executed entry.
         return self.bound is not None and epoch > self.bound
 
     def end(self) -> None:

@@ -81,16 +81,15 @@ class PastEpochs:
         """End the epoch of `core`, and copy its entries up to the new start into the history."""
         record = certified.record
         base = core.log.base
-        if (
-            not core.phase.waiting
-        ):  # a replica that waits for the epoch's start knows no final entries
+        # If `core` was still waiting for its epoch to begin, it has no entries to copy.
+        if not core.phase.waiting:
             if base.index > self.history.last:
                 self.rebase(base, core.log.stamp_at(base.index), core.log.body_at(base.index))
             for logged in core.log.after(self.history.last, record.start_index):
                 self.history.append(logged)
-            # The copied entries do not all become final yet. The last ones may differ from the log
-            # that the members have agreed on. They must not be executed until `note_start` has
-            # compared the hash with the new record.
+            # For now, mark only those entries as final that were final in `core`. Later entries may
+            # differ from the log that the members have agreed on. `note_start` makes them final
+            # too, if they lead to the start hash in the new record.
             self.final = max(self.final, min(core.certificates.final, record.start_index))
             self.checkpoints.update(core.checkpoints.by_index)
         self.chain.add(certified)
@@ -158,12 +157,12 @@ class PastEpochs:
     # --- fetching --------------------------------------------------------------------------------
 
     def fault(self, message: History) -> str | None:
-        """Check an answer. Returns None if all hashes, digests and signatures are valid.
+        """Check fetched entries. Returns None to accept them, or the reason to refuse them.
 
-        Otherwise returns the reason to refuse the answer. The reason `DIVERGED` means that the
-        answer is valid but contradicts final entries, so too many members have broken the protocol.
+        The reason `DIVERGED` means that the entries are valid, but contradict this replica's final
+        entries. That can happen only if more members are faulty than the protocol tolerates.
         """
-        # The limits bound the hashing that one answer of a liar can cause.
+        # Limit the size, so that a liar cannot keep this replica busy with hashing.
         if not message.entries or len(message.entries) > ENTRIES_MAX:
             return "size"
         following = self.chain.record(message.epoch + 1)
@@ -192,8 +191,8 @@ class PastEpochs:
             return "digest"
         if (reason := self._end_fault(message, following, prev, index - 1)) is not None:
             return reason
-        # The expensive signature checks come after the hash checks, because a liar can send
-        # thousands of signed but uncertified headers.
+        # Verify the headers' signatures last, because that is expensive. A liar can sign thousands
+        # of invented headers, and the checks above reject those cheaply.
         if not all(map(self.membership(message.epoch).is_valid_header, headers)):
             return "header-signature"
         return self._divergence(message)
@@ -213,9 +212,9 @@ class PastEpochs:
         if certificate is None:
             is_start = (index, top) == (following.start_index, following.start_hash)
             return None if is_start else "start"
-        # A certificate from the first round of votes is not enough. If the leader lied, the next
-        # epoch may have started without the entry (epochs.md, Clients, "What a lying leader can
-        # do").
+        # A "prepare" certificate comes from the first of two rounds of votes, and does not prove
+        # that its entry is final. The next epoch may have started without that entry (epochs.md,
+        # Clients, "What a lying leader can do").
         if certificate.kind == "prepare" or certificate.header.hash() != top:
             return "certificate-entry"
         holds = self.membership(message.epoch).is_valid_certificate(certificate)

@@ -4,9 +4,10 @@ The cluster's *mode* determines the protocol. The user can set a fixed mode in `
 `mode: Auto`, the members choose the mode from network measurements (modes/decide.py). That choice
 is made in the replicated store, and reaches this module as a `Preference`.
 
-A *fail-over* is a switch to PBFT although the mode calls for Raft. Afterwards, each member waits
-for some time, its *cool-down*, before it asks for Raft again. Lying members cannot skip the
-cool-down, because a switch needs a request from at least one honest member.
+If Raft fails, the cluster switches to PBFT even though the mode calls for Raft. This is a
+*fail-over*. Afterwards, each member waits for some time, its *cool-down*, before it asks for Raft
+again. Lying members cannot force an earlier return, because a switch needs a request from at least
+one honest member.
 
 Each switch starts a new *epoch*, a period with fixed members and one protocol. The epoch's *record*
 contains the protocol and the settings.
@@ -79,8 +80,8 @@ class ProtocolChoice:
         """Start the epoch that follows `before`."""
         self._count_change(failover=False)
         # If the mode settings have changed, clear the cool-down, because a user's decision should
-        # take effect at once. This matters when several organizations share the cluster (sites.md).
-        # There, a change of settings keeps the old protocol until the members ask for the new one.
+        # take effect at once. Otherwise the cool-down would delay the new mode in clusters that
+        # switch protocols only at the members' request (see sites.md).
         if core.record.settings.modes != before.settings.modes:
             self.cooldown = Cooldown()
         runs = core.record.protocol
@@ -105,8 +106,9 @@ class ProtocolChoice:
 
     def on_preference(self, core: Core, preference: Preference) -> None:
         """Ask for the protocol that fits the network, or repeat that request."""
-        # Use `at_start` to decide whether the last switch was a fail-over. This member's own last
-        # request would be unreliable, because the member may have lagged behind the others.
+        # The last switch was a fail-over if this epoch runs PBFT, although the mode called for Raft
+        # when the epoch began (`at_start`). We cannot tell this from our own last request, because
+        # the other members may have switched while we lagged behind.
         self._count_change(failover=_is_failover(core.record.protocol, preference.at_start))
         if core.phase.sealed or core.phase.waiting or core.phase.halted is not None:
             return
@@ -115,10 +117,10 @@ class ProtocolChoice:
         if not core.record.settings.modes.detect or wanted == core.record.protocol:
             return
         mine = core.ending.requests.get(core.me)
-        # The cool-down applies here only after a fail-over. In the normal case, the store has
-        # already waited for its own `cooldown_ms` before changing the mode.
         if mine is not None and mine.protocol == wanted:
             core.out.broadcast(mine)
+        # Wait for the cool-down only if there was a fail-over. Ordinary switches need no wait here,
+        # because the store already keeps a minimum time between changes of mode.
         elif not self.cooldown.failures or self.cooldown.allows(core.now_ms):
             epoch_switch.request(core, wanted)
 

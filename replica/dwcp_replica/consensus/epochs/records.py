@@ -2,8 +2,9 @@
 
 An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
 protocol, and the log entry after which the epoch begins. When an epoch ends, each member signs a
-statement of its log, called a *SEAL*. The members then agree on one quorum of SEALs (slot.py). The
-computation here is deterministic, so every member can check a proposed record against its SEALs.
+*SEAL*, a statement of what its log contains. The members then agree on which SEALs to use
+(slot.py). The computation here is deterministic, so every member can check a proposed record by
+computing it again from the same SEALs.
 
 Words used here:
 
@@ -49,15 +50,15 @@ def next_record(
 ) -> EpochRecord:
     """Compute the next epoch's record from these SEALs.
 
-    `statements` holds the verified content of the SEALs. `start` is the log that the function
-    `recover` has chosen from them. `switch` is the first valid SWITCH in that log.
+    `statements` holds the verified content of the SEALs. `start` is the log that the next epoch
+    continues, chosen from those statements. `switch` is the first valid SWITCH in that log.
     """
     record = membership.record
     proven = proven_liars(membership, seals, statements)
     protocol = FALLBACK if switch is None else switch.protocol
-    # After a failure, PBFT runs even if a SWITCH in the log asks for Raft. Otherwise a lying leader
-    # could keep such a SWITCH ready, and prevent every fallback to PBFT (epochs.md, Switching, step
-    # 4).
+    # After a lie or PANICs, use PBFT even if a SWITCH in the log asks for Raft. Otherwise a lying
+    # leader could prevent every fallback to PBFT by adding such a SWITCH to its log
+    # (epochs.md, Switching, step 4).
     if proven or any(isinstance(seal.trigger, Panics) for seal in seals):
         protocol = FALLBACK
     changed = changed_by(record, switch)
@@ -86,7 +87,8 @@ def changed_by(record: EpochRecord, switch: Switch | None) -> EpochRecord:
         sites = site_rules.after(sites_of(record), switch.order, switch.stamp_ms)
         change = switch.order.admin_change or record.admin_change
         return successor(record, admin_change=change, **sites.record_fields())
-    # A SWITCH that members have requested changes only the protocol, which the caller sets.
+    # The only other kind of SWITCH that changes the configuration is the admin's. The protocol is
+    # not handled here: the caller sets it.
     if not isinstance(switch, AdminSwitch):
         return successor(record)
     order = switch.order
@@ -152,8 +154,9 @@ def proven_liars(
             liar = evidence.proven_liar(membership, seal.trigger)
             assert liar is not None, "a valid SEAL's trigger holds"
             liars.add(liar)
-    # An honest leader signs only one log in its term. It is not enough to compare entries at the
-    # same index, because a lying PBFT primary can start its term twice at different indexes
+    # An honest leader signs only one log in its term. So if two logs diverge, and both contain
+    # entries of term T after that point, the leader of T has lied. These entries need not have the
+    # same index: the liar may have started T at a different index in each log
     # (epochs.md, Equivocation proof).
     chains = [s.log for s in statements] + [s.certified for s in statements if s.certified]
     for branch, other in combinations(chains, 2):
@@ -163,10 +166,10 @@ def proven_liars(
 
 
 def diverged_terms(branch: LogBranch, other: LogBranch) -> set[int]:
-    """Find the point where two logs diverge, and return the terms that occur in both after it.
+    """Return the terms that occur in both logs after the point where the logs diverge.
 
-    Each log begins after an entry called its base. The logs must agree up to the higher of the two
-    bases. This always holds if a quorum has signed each base.
+    Each log begins after an entry called its base. This function assumes that the logs agree up to
+    the higher of the two bases. They always do if a quorum has signed each base.
     """
     low = max(branch.base.index, other.base.index)
     common = low

@@ -79,8 +79,8 @@ def replay_epoch(
 ) -> None:
     """Restore one epoch from the records in `segment`.
 
-    The segment can also contain entries of earlier epochs, which the replica fetched late. Those
-    entries are restored first. There may be a gap between them and `own`, the state on disk.
+    The segment can also contain entries of earlier epochs, which the replica fetched during this
+    epoch. Those entries are added to the history first. `own` is the state that was found on disk.
     """
     mine: list[Record] = []
     for record in segment:
@@ -181,7 +181,7 @@ def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
         records.append(SlotVoteRecord(view, slot_state.values[digest], slot_state.proposal))
     if slot_state.prepared is not None:
         records.append(SlotPreparedRecord(slot_state.prepared))
-    # The VIEW-CHANGE must come last. Replaying a vote for the same view would clear it.
+    # The VIEW-CHANGE must come last. On replay, a vote clears a pending VIEW-CHANGE for its view.
     return records + view_change
 
 

@@ -50,10 +50,9 @@ def seal_epoch(core: Core, trigger: Trigger) -> None:
 
     A mute replica stops taking part in the epoch, but signs no SEAL.
 
-    The call does nothing if this replica's stable checkpoint is too old. Its SEAL would list too
-    many entries, so other members would refuse it, and a SEAL cannot be corrected. The other
-    members keep repeating the trigger, so this replica seals after it has fetched a newer
-    checkpoint.
+    The call does nothing if this replica's stable checkpoint is too old. The SEAL would list too
+    many entries, and the other members would refuse it. A member gets no second try, so the replica
+    waits for a newer checkpoint. It then seals when the other members repeat the trigger.
     """
     # A member seals an epoch only once, because a second SEAL could contradict the first.
     if core.phase.sealed or core.phase.halted is not None or lacks_checkpoint(core):
@@ -136,8 +135,8 @@ def statement_of(membership: Membership, seal: Seal, starts: Starts) -> Statemen
     Raises `InvalidError` if the SEAL is invalid. Raises `MissingElectionsError` if election
     certificates have to be fetched first.
     """
-    # Honest members seal the epoch when they see a valid SEAL. If the trigger were not checked, a
-    # single liar could therefore end the epoch. The trigger also decides whether PBFT runs next.
+    # Check the trigger. Honest members seal the epoch when they see a valid SEAL, so without this
+    # check a single liar could end the epoch.
     if not triggers.is_valid(membership, seal.trigger):
         raise InvalidError("trigger")
     # Verify the log too. Otherwise a liar could make `recover` choose an invented log, by claiming

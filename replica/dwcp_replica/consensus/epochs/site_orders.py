@@ -7,11 +7,14 @@ two changes:
 - A site changes its own members or clients. Only that site signs.
 - The policy changes, for example to evict a hostile site. Enough sites must sign an *approval*.
 
-Followers replace a leader that ignores a valid order. Members therefore forward only complete
-orders, never single approvals. Otherwise a hostile site could send its approval to the followers
-but withdraw it from the leader, and so get every honest leader replaced. A complete order cannot be
-withdrawn, only replaced by another valid order. So if an honest follower has a valid order, the
-leader soon has one too.
+Followers replace a leader that ignores a valid order. A hostile site must not be able to use this
+rule against an honest leader. Suppose that each member collected approvals one by one. The site
+could send its approval to the followers, and a withdrawal to the leader. The followers would then
+blame the leader for ignoring an order that the leader never had.
+
+So members forward only complete orders, with all required approvals. A complete order cannot be
+withdrawn, only replaced by another valid order. If an honest follower has a valid order, the leader
+therefore soon has one too.
 
 Words used here:
 
@@ -32,7 +35,7 @@ from dwcp_replica.consensus.epochs.directory import Directory
 from dwcp_runtime.wire import site_rules
 
 LEARNERS_PER_MEMBER: Final = 2
-"""How many learners a site may add per member and epoch: one replacement, and one spare."""
+"""In one epoch, a site may add two learners for each of its members: a replacement and a spare."""
 _POLICY: Final = ""
 """The key in `SiteOrders.orders` for a change of the policy. It sorts before all site names."""
 
@@ -79,10 +82,10 @@ class SiteOrders:
         """
         for listed in order.lists:
             admitted = self._learners.setdefault((listed.policy, listed.site), set())
-            # An order from a single site must not change a learner that was admitted for another
-            # site or policy. Suppose that a site's signing key is stolen, and a new policy replaces
-            # the site's member. The thief could otherwise list the replacement with a false
-            # address, and so make it unreachable.
+            # An order without approvals must not change a learner that belongs to another site or
+            # policy. Suppose that a site's key is stolen, and a new policy adds learner L to
+            # replace that site's member. Without this rule, the thief could sign an order that
+            # gives L a false address, and nobody could reach L.
             others = (some for some in self._learners.values() if some is not admitted)
             taken = set() if order.approvals else {key for some in others for key in some}
             for member in (m.member for m in listed.members if m.member.identity not in taken):
@@ -111,10 +114,10 @@ class SiteOrders:
     def gives_way(self, core: Core, order: SitesOrder) -> bool:
         """True if a site's own change should wait a moment for a change of the policy.
 
-        A leader proposes an order only after a quorum of the resulting members has reported being
-        up to date. A new leader has no such reports yet. An eviction may need reports from all
-        remaining members, while the hostile site's own change needs fewer. Without this wait, that
-        site could nearly always get ahead of its eviction.
+        Suppose that a new policy evicts a hostile site, and that site orders a change of its own.
+        The leader can propose an order only when a quorum of the order's members have reported that
+        they are up to date. The hostile order may need fewer reports than the eviction, and would
+        then nearly always go first. So a new leader waits two heartbeats for the reports to arrive.
         """
         is_early = core.now_ms - core.timers.view_since_ms < 2 * core.timers.heartbeat_every_ms
         return is_early and not order.approvals and _POLICY in self.orders

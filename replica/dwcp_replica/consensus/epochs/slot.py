@@ -17,11 +17,11 @@ record's digest, and take part only after they have sealed the epoch:
 - The next primary collects a quorum of VIEW-CHANGEs. It must propose the value of the highest
   prepared certificate among them. If there is no certificate, it may propose any valid value.
 
-A view's timer starts with the proposal, or when a quorum has asked for at least that view. If f+1
-members ask for a later view, the other members join them.
+The timer of view v starts when a member accepts the proposal, or when a quorum has asked for view v
+or higher. If f+1 members ask for a later view, the other members join them.
 
 This is Castro and Liskov 1999, sections 4.2 to 4.4, with a single sequence number. The rules are
-model-checked in tests/packages/dwcp_model.
+model-checked (epochs.md, The model).
 """
 
 from __future__ import annotations
@@ -63,8 +63,9 @@ def primary(core: Core, view: int) -> int:
 def timeout_ms(core: Core) -> int:
     """The timeout of the current view. It doubles with each view.
 
-    The timeout is much shorter if the primary is probably down. One sign is that its SEAL has not
-    arrived. During the first n views, missing heartbeats are another sign, as in pbft/timers.py.
+    The timeout is much shorter if the primary seems to be down. That is the case if its SEAL has
+    not arrived, or if its heartbeats are missing. As in pbft/timers.py, heartbeats are considered
+    only in the first n views.
     """
     view = core.ending.slot.view
     if view < core.n and core.is_silent(primary(core, view)):
@@ -79,8 +80,8 @@ def timeout_ms(core: Core) -> int:
 def may_sign(core: Core) -> bool:
     """True if this member takes part in the slot: its SEAL is on disk, and it can sign."""
     # A member must seal first, so that it cannot extend the log while it votes on where the log
-    # ends. A *mute* member has lost data, and may have forgotten a vote in the slot (epochs.md,
-    # Switching, step 3; Damaged tail).
+    # ends. A member that has lost data is *mute*. It must not sign, because it could contradict a
+    # vote that it has forgotten (epochs.md, Switching, step 3; Damaged tail).
     return core.ending.seal is not None and core.mute is None and core.phase.halted is None
 
 
@@ -103,8 +104,8 @@ def lead(core: Core) -> None:
     changes: tuple[SlotChange, ...] = ()
     if slot.view > 0:
         asking = [c for m, c in sorted(core.ending.slot.changes.items()) if c.view == slot.view]
-        # An earlier view may have decided a value without this member knowing. Only a quorum of
-        # VIEW-CHANGEs is sure to include an honest member that prepared it (Castro and Liskov 1999,
+        # Wait for a quorum of VIEW-CHANGEs. If an earlier view has decided a value, every quorum
+        # includes an honest member that reports this value as prepared (Castro and Liskov 1999,
         # section 4.4).
         if slot.change is None or len(asking) < core.q:
             return
@@ -151,7 +152,7 @@ def _own_value(core: Core) -> SlotValue | None:
                 > (timeout_ms(core) + core.timers.transfer_ms) // 2
             ):
                 slot.stop_waiting_for_bodies()
-                # an honest member that showed this entry would have sent its body by now
+                # If an honest member had listed this entry, it would have sent the body by now.
                 _exclude_seals_showing(core, headers[0])
     return None
 
@@ -189,9 +190,9 @@ def highest_prepared(changes: Sequence[SlotChange]) -> SlotCertificate | None:
 def on_proposal(core: Core, sender: int, message: SlotProposal) -> None:
     """Check a proposal, and keep it until the data needed to verify its value has arrived."""
     slot = core.ending.slot
-    # Ignore proposals for lower views. This member has listed its prepared value in a VIEW-CHANGE,
-    # and a vote in a lower view would make that message outdated. Two records could then be decided
-    # (Castro and Liskov 1999, section 4.4).
+    # Ignore proposals for views that this member has left. Its VIEW-CHANGE told the next primary
+    # what it had prepared. If it now helped to decide a value in an old view, that primary would
+    # not know, and could get a second value decided (Castro and Liskov 1999, section 4.4).
     if message.view < slot.view or message.view > slot.view + SLOT_VIEWS_MAX:
         return
     reason = proposal_fault(core, message)
@@ -249,8 +250,8 @@ def take_waiting(core: Core) -> None:
         if message.view < slot.view or (slot.voted is not None and slot.voted[0] >= message.view):
             slot.drop_proposal(member)
             continue
-        # The record is computed again from the SEALs. A lying primary can choose which SEALs count,
-        # but not the start, the members or the protocol (epochs.md, Switching, step 3).
+        # Compute the record again from the SEALs. A lying primary can thus pick the SEALs, but
+        # cannot invent a start, members or a protocol (epochs.md, Switching, step 3).
         outcome = values.value_of(core, message.value.seals, sender)
         if isinstance(outcome, values.Waiting):
             continue
@@ -320,9 +321,9 @@ def decide_if_committed(core: Core, view: int, digest: bytes) -> None:
 def settle(core: Core) -> None:
     """If a quorum has prepared the accepted value, store the certificate and vote COMMIT."""
     slot = core.ending.slot
-    # Never vote COMMIT in a view that this member has left. Its VIEW-CHANGE did not include this
-    # certificate, so the next view may decide a different record (Castro and Liskov 1999, section
-    # 4.4).
+    # Never vote COMMIT in a view that this member has left. Its VIEW-CHANGE did not report the
+    # value as prepared, so the next view may decide a different value (Castro and Liskov 1999,
+    # section 4.4).
     if slot.voted is None or slot.voted[0] != slot.view or not may_sign(core):
         return
     view, digest = slot.voted
@@ -476,9 +477,9 @@ def resend(core: Core) -> None:
         return
     lead(core)
     take_waiting(core)
-    # The last VIEW-CHANGE is repeated even after its view has begun here. A lying primary may have
-    # shown its proposal to this member only, and the others still need a quorum of VIEW-CHANGEs to
-    # start their timers (epochs.md, Liveness).
+    # Repeat the last VIEW-CHANGE even if this member has already accepted the new view's proposal.
+    # A lying primary may have sent the proposal to nobody else. The other members then still need a
+    # quorum of VIEW-CHANGEs to start their timers (epochs.md, Liveness).
     if slot.change is not None:
         core.out.broadcast(slot.change)
     elif core.me in slot.changes:
@@ -497,7 +498,7 @@ def resend(core: Core) -> None:
 
 
 def ask_value(core: Core, digest: bytes) -> None:
-    """Ask all members for the value with this digest, because a quorum has accepted it."""
+    """Ask all members for a value of which this member knows only the digest."""
     core.ending.slot.want_value(digest)
     core.out.broadcast(FetchValue(core.record.epoch, digest))
 
@@ -515,10 +516,9 @@ def on_value(core: Core, sender: int, message: SlotValue) -> None:
     """Store a fetched value, if it matches a requested digest."""
     slot = core.ending.slot
     digest = message.record.hash()
-    # The requested digest comes from a certificate, so the sender need not be trusted. But the
-    # digest covers only the record, so the SEALs must be checked against `record.seals`. Otherwise
-    # a liar could attach different SEALs, and honest members would refuse the value when this
-    # member proposes it.
+    # The requested digest comes from a certificate, so a matching record is genuine. The attached
+    # SEALs need their own check, against the hash in `record.seals`. Otherwise a liar could attach
+    # different SEALs. If this member then proposed the value, honest members would refuse it.
     if digest not in slot.wanted or message.record.seals != seals_digest(message.seals):
         core.out.refuse(sender, message, "not-asked")
         return

@@ -1,8 +1,8 @@
 """Moves a replica into the next epoch, after the members have agreed on that epoch.
 
 An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
-protocol, and the *start*: the log entry after which the epoch begins. A replica has a separate
-`Core`, which holds its consensus data, for each epoch. The move takes three steps:
+protocol, and the *start*: the log entry after which the epoch begins. For each epoch, a replica
+keeps its consensus data in a separate `Core`. The move takes three steps:
 
 - `adopt_start` makes the old log end at the new epoch's start.
 - `succeed` creates the new core. It carries over the records and entries of ended epochs, the
@@ -96,7 +96,7 @@ def adopt_start(core: Core, certified: CertifiedRecord) -> None:
         ):
             keep = entries[0].header.index - 1
             # These entries were collected while the members were agreeing on the record. Catch-up
-            # may have changed the log in the meantime, so check that they still connect to it.
+            # may have changed the log since then, so check that the entries still fit onto the log.
             if core.log.hash_at(keep) != entries[0].header.prev:
                 continue
             # catch-up may have made some of these entries final in the meantime
@@ -106,8 +106,8 @@ def adopt_start(core: Core, certified: CertifiedRecord) -> None:
                 core.replace_above(keep, missing)
     start_hash = core.log.hash_at(record.start_index)
     final = core.certificates.final
-    # This member may have executed its final entries and answered clients. If the new epoch drops
-    # any of those entries, more than f members have lied (epochs.md, Execution).
+    # Halt if the new epoch drops a final entry, because clients may have seen that entry's result.
+    # This can happen only if more than f members have lied (epochs.md, Execution).
     if record.start_index < final or (
         record.start_index == final and start_hash != record.start_hash
     ):
@@ -137,9 +137,9 @@ def succeed(
         past.end(core, certified)
     signer, me = keys.of(record)
     mute = OUTSIDER if me is None else _mute(signer, mute_state)
-    # A replica that has lost the end of its log is *mute*: it must not vote. A new epoch does not
-    # always end that, because the replica may have voted in this epoch before the loss.
-    # `may_sign_in` rules out that case (epochs.md, Damaged tail).
+    # A replica that has lost the end of its log is *mute*: it must not vote, because it could
+    # contradict a vote that it has forgotten. It may vote again in an epoch that is too new for any
+    # forgotten vote. `may_sign_in` checks that (epochs.md, Damaged tail).
     unmuted = mute is not None and me is not None and mute_state.may_sign_in(record.epoch)
     if unmuted:
         mute_state.end()
@@ -168,9 +168,9 @@ def succeed(
 def _carry_over(old: Core, new: Core) -> None:
     """Copy the lasting data to the new core, and requeue the requests of dropped entries."""
     new.set_time(old.now_ms, old.clock.wall_ms)
-    # A replica adjusts its clock to the reports of the members. If it is far behind, those are
-    # former members, and more than f of them may lie by now. So limit how far the clock may be
-    # ahead of the log.
+    # Limit how far the clock may be ahead of the log's last timestamp, because the old clock may be
+    # wrong. That clock followed the times that the old epoch's members reported. If the old epoch
+    # ended long ago, more than f of its members may be compromised by now.
     new.clock.start(min(old.clock.ms, old.log.stamp_ms + INHERITED_MS))
     new.execution.inherit(old.execution)
     new.evidence.inherit(old.evidence, lambda member: _number_in(new, old, member))
@@ -187,7 +187,7 @@ def _carry_over(old: Core, new: Core) -> None:
 
 
 def _expect_leader(old: Core, new: Core) -> None:
-    """Shorten the wait for the new epoch's first leader if it has not sealed the old epoch.
+    """Time out sooner on the new epoch's first leader, if that leader has sent no SEAL.
 
     Such a leader is probably down. If it is up after all, its next status will arrive in time.
     """

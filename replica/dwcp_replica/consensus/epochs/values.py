@@ -33,7 +33,7 @@ from dwcp_runtime.wire.switch import Switch
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """The result while data is still being fetched. `headers` lists the entries without a body."""
+    """The result while data is being fetched. `headers` lists the entries whose bodies we lack."""
 
     headers: tuple[EntryHeader, ...] = ()
 
@@ -52,9 +52,9 @@ def value_of(core: Core, shown: tuple[Seal, ...], ask: int) -> SlotValue | Waiti
     If data is missing, it is requested from the member with the number `ask`.
     """
     members = [seal.member for seal in shown]
-    # The SEALs must come from a full quorum. A quorum has voted for each final entry, and any two
-    # quorums share an honest member. So at least one of the SEALs includes that entry. With fewer
-    # SEALs, the entry could be lost (epochs.md, Recover).
+    # The SEALs must come from a full quorum, or a final entry could be lost. An entry becomes final
+    # by the votes of a quorum, and any two quorums share an honest member. So one of the SEALs is
+    # from an honest member that voted for the entry and reports it (epochs.md, Recover).
     if len(members) != core.q or members != sorted(set(members)):
         return Invalid("quorum")
     statements = _statements(core, shown, ask)

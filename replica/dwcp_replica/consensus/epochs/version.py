@@ -18,12 +18,12 @@ from dwcp_replica.consensus.rules import triggers
 from dwcp_runtime.wire.switch import VersionOffer, VersionSwitch
 
 TRIAL_MS: Final = 60_000
-"""New code runs this long before it offers its version, so a failed update can be rolled back."""
+"""New code runs this long before its first offer. That leaves time to roll back a failed update."""
 OFFER_MS: Final = 30_000
 """How long an offer is valid.
 
-If offers never expired, a lying leader could save them until a member is rolled back to old code.
-It could then raise the version, which would stop that member.
+Suppose that a member makes an offer, and is then rolled back to old code. If the offer never
+expired, a lying leader could still use it to raise the version, which would stop that member.
 """
 
 

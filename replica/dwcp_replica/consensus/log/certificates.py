@@ -41,10 +41,10 @@ class Membership:
     @property
     def quorum(self) -> int:
         """The number of votes that make a certificate."""
-        # Any two quorums share f+1 members, so they share an honest member. That member never votes
-        # for two entries at one index. Smaller quorums might have only liars in common. A quorum is
-        # also small enough to be reached while f members are silent (Castro and Liskov 1999,
-        # §4.5.1; epochs.md, Terms).
+        # Up to f members may lie. Any two quorums share at least f+1 members, so they share an
+        # honest member. That member never votes for two conflicting entries, so at most one of the
+        # entries gets a certificate. A quorum is also small enough to be reached while f members
+        # are silent (Castro and Liskov 1999, §4.5.1; epochs.md, Terms).
         return quorum(self.n, self.record.trust)
 
     def decides(self, kind: VoteKind) -> bool:
@@ -53,10 +53,11 @@ class Membership:
         A certificate of COMMITs or of checkpoint votes is always enough. A certificate of PREPAREs
         is enough only if members are assumed never to lie (Crash trust).
         """
-        # One round is not enough if leaders can lie. Suppose that a leader has three followers. It
-        # sends entry A to two of them and entry B to the third, so A gets a quorum of PREPAREs. The
-        # next leader may see one log with A, one log with B, and no certificate. It could then
-        # choose B (epochs.md, What breaks without each rule).
+        # One round is not enough if leaders can lie. Suppose that a leader sends entry A to two
+        # followers, and entry B to the third. With the leader's own vote, A has a quorum, and one
+        # follower executes A. The next leader may see only the logs of the other two followers: one
+        # with A and one with B. It could choose B, although A was already executed
+        # (epochs.md, What breaks without each rule).
         return kind != "prepare" or self.record.trust == "Crash"
 
     def key(self, member: int) -> bytes | None:
@@ -130,9 +131,8 @@ class VerifiedVote(Struct, frozen=True):
 class VoteSet:
     """Verified votes of one kind and term: index -> member -> vote.
 
-    The set cannot grow without limit. Callers add only indexes between PBFT's low and high water
-    marks, and each member has one vote per index. A second, different vote proves that the member
-    lied.
+    The set's size is bounded. Callers add only indexes between PBFT's low and high water marks, and
+    we keep only one vote per member and index.
     """
 
     kind: VoteKind

@@ -119,11 +119,13 @@ class Log:
         return Point(index, logged.hash, logged.header.term)
 
     def not_above(self, index: int, term: int) -> int:
-        """Go back from `index`, and return the first index whose term is at most `term`.
+        """Search backwards from `index` for an entry whose term is at most `term`.
 
-        The search also stops if it leaves the log. Raft uses this to find the last entry that two
-        logs share. Skipping the higher terms takes one message per term instead of one per entry
-        (Ongaro 2014, section 3.5).
+        Returns that entry's index. If the search reaches an index outside the log, it returns that
+        index instead.
+
+        Raft uses this to find the last entry that the leader and a follower share. They can skip a
+        whole term with each message, instead of a single entry (Ongaro 2014, section 3.5).
         """
         at = index
         while self.base.index <= at <= self.last and self.point(at).term > term:
@@ -148,9 +150,8 @@ class Log:
     def append(self, logged: LogEntry) -> None:
         """Append the next entry."""
         header = logged.header
-        # Callers must already have checked an entry from a peer. With a gap or a wrong hash in the
-        # chain, a vote for the last entry would no longer be a vote for this log
-        # (epochs.md, Chain).
+        # If the entry came from a peer, the caller must already have checked it. A vote for an
+        # entry covers all earlier entries only if the chain is unbroken (epochs.md, Chain).
         assert header.index == self.last + 1, f"gap: {header.index} after {self.last}"
         assert header.prev == self.tip.hash, f"entry {header.index} does not extend the log"
         # View changes and elections rank logs by the term of their last entry. That works only if
@@ -264,9 +265,9 @@ class LogBranch:
     def contains(self, point: Point) -> bool:
         """True if the chain includes `point`.
 
-        The base is a stable checkpoint or the start of the epoch, so all members agree on the
-        entries before it. A point below the base therefore always counts as included
-        (epochs.md, Checkpoints).
+        A point below the base cannot be checked, and always counts as included. This is safe
+        because the base is a stable checkpoint or the start of the epoch, so all members agree on
+        the entries before it (epochs.md, Checkpoints).
         """
         if point.index < self.base.index:
             return True

@@ -1,10 +1,10 @@
 """Verifies election certificates, and the logs that members report when the leader changes.
 
 A liar must not be able to win an election with an invented log. So each term in a reported log
-needs an *election certificate*. This certificate proves that a quorum let the term start after a
-certain entry (epochs.md, EC). *Term* and *view* mean the same here.
+needs an *election certificate*. The certificate proves that a quorum agreed on where the term
+starts, that is, after which log entry (epochs.md, EC). *Term* and *view* mean the same here.
 
-- In Raft, the certificate is a quorum of identical votes. The votes name the entry.
+- In Raft, the certificate is a quorum of identical votes. They name the candidate's last entry.
 - In PBFT, the certificate is a quorum of VIEW-CHANGEs. The function `recover` chooses one of their
   logs, and the view starts at the end of that log.
 
@@ -106,16 +106,16 @@ def shown_statement(
     # of this epoch in `recover` (epochs.md, Chain).
     if shown.epoch != membership.record.epoch:
         raise InvalidError("epoch")
-    # A primary passes the statements of other members on, for example in a NEW-VIEW. Without
-    # signatures, a lying primary could forge all these statements, and omit a final entry (Castro
-    # and Liskov 1999, §4.4).
+    # A primary forwards other members' statements, for example in a NEW-VIEW. Without signatures,
+    # a lying primary could forge all these statements, and omit a final entry (Castro and Liskov
+    # 1999, §4.4).
     if not membership.signed(shown.member, shown.signing_bytes(membership.scope), shown.sig):
         raise InvalidError("signature")
     headers = (*shown.log, *shown.branch)
     terms = {header.term for header in headers}
     # Limit the work: each header costs a signature check, and each reference to a certificate may
-    # cause a fetch. A term needs at most two references, one for `shown.log` and one for
-    # `shown.branch`.
+    # cause a fetch. A statement has at most two chains, `shown.log` and `shown.branch`, so it needs
+    # at most two references per term.
     if len(headers) > VIEW_CHANGE_HEADERS_MAX or len(shown.elections) > 2 * len(terms):
         raise InvalidError("size")
     base = _base(membership, shown.checkpoint)
@@ -178,10 +178,10 @@ def start_of(membership: Membership, election: AnyElection, starts: Starts) -> L
     members = [change.member for change in election.changes]
     if election.epoch != membership.record.epoch:
         raise InvalidError("epoch")
-    # For each final entry, a quorum of different members includes an honest member that can prove
-    # the entry was prepared. A smaller group might not (Castro and Liskov 1999, §4.4). Requiring
-    # exactly a quorum also limits the size. The fixed order ensures that the same VIEW-CHANGEs
-    # always give the same digest.
+    # Require a quorum of different members, so that no final entry is lost. Any quorum includes an
+    # honest member that can prove that the entry was prepared (Castro and Liskov 1999, §4.4).
+    # Refuse more than a quorum, to limit the certificate's size. Require sorted members, so that
+    # the same VIEW-CHANGEs always give the same digest.
     if len(members) != membership.quorum or members != sorted(set(members)):
         raise InvalidError("quorum")
     # A VIEW-CHANGE for an earlier view does not show its sender's later votes. A lying primary
@@ -198,9 +198,9 @@ def _voted_start(membership: Membership, election: VoteCertificate) -> Point:
         raise InvalidError("epoch")
     if record.protocol != "raft":
         raise InvalidError("protocol")
-    # For each final entry, a quorum of different voters includes an honest member that has
-    # confirmed the entry. That member votes only for a log that contains the entry (Ongaro 2014,
-    # §3.6.1; epochs.md, VOTE).
+    # Require a quorum of different voters, so that no final entry is lost. Any quorum includes an
+    # honest member that has confirmed the entry. That member votes only for a log that contains
+    # the entry (Ongaro 2014, §3.6.1; epochs.md, VOTE).
     if len(members) != membership.quorum or members != sorted(set(members)):
         raise InvalidError("quorum")
     # The candidate's last entry must be from an earlier term. It also must not lie before the start
@@ -218,9 +218,9 @@ def _voted_start(membership: Membership, election: VoteCertificate) -> Point:
 def _base(membership: Membership, checkpoint: Certificate | None) -> Point:
     if checkpoint is None:
         return Point(membership.record.start_index, membership.record.start_hash, 0)
-    # A chain is assumed to contain all final entries below its base. So the base must be a verified
-    # stable checkpoint, and a prepared certificate is not enough. Without this check, a liar could
-    # claim that any log contains the final entries (epochs.md, Checkpoints).
+    # A statement does not show the entries before its base, so we must be sure that they are final.
+    # A stable checkpoint proves that, but a prepared certificate does not. Without this check, a
+    # liar could build its chain on a base that lacks final entries (epochs.md, Checkpoints).
     if checkpoint.kind != "checkpoint" or not membership.is_valid_certificate(checkpoint):
         raise InvalidError("checkpoint")
     header = checkpoint.header
@@ -249,10 +249,10 @@ def _branch(
         # committed entries of an honest leader (epochs.md, What breaks without each rule).
         if not membership.is_valid_header(header):
             raise InvalidError("header-signature")
-        # Each term number is assigned to one member in advance. A liar can sign entries for its own
-        # terms without ever being elected. The highest term wins in `recover`, so such a log would
-        # replace final entries. The certificate proves that a quorum let the term start exactly
-        # here (epochs.md, EC).
+        # A new term needs a certificate which says that the term starts exactly here. The leader's
+        # signature is not enough: members take turns to lead, so a liar can sign entries for one of
+        # its future terms without being elected. The highest term wins in `recover`, so those
+        # entries would replace final entries (epochs.md, EC).
         if header.term > at.term:
             first = at
             # The first term has no election certificate.
@@ -260,8 +260,8 @@ def _branch(
                 _check_first_term(membership, at)
             else:
                 known.check(header.term, at)
-        # A lying leader can sign any number of entries in its own term, and the longest log wins.
-        # Honest members stop at PBFT's high water mark, so a term with more entries is refused.
+        # Limit the number of entries per term. Otherwise a lying leader could sign a huge log, and
+        # `recover` would choose it as the longest. Honest members stop at PBFT's high water mark.
         if header.index > first.index + entries_max(membership.record):
             raise InvalidError("window")
         at = Point(header.index, hash_, header.term)
@@ -307,8 +307,8 @@ def _certified(
     known: _TermStarts,
 ) -> LogBranch | None:
     if shown.prepared is None:
-        # `shown.branch` holds the headers that lead to the prepared certificate, if they differ
-        # from the log. An honest member therefore never sends a branch without a certificate.
+        # `shown.branch` is a second chain of headers. It leads to the prepared entry, in case that
+        # entry is not in `shown.log`. So a branch makes no sense without a prepared certificate.
         if shown.branch:
             raise InvalidError("branch-without-prepared")
         return None
@@ -323,8 +323,8 @@ def _certified(
     chain = log
     if shown.branch:
         chain = _branch(membership, base, shown.branch, below_view, known)
-    # `recover` may choose this chain as the start, so the chain must be shown and must really end
-    # at the certified entry.
+    # `recover` may start the new view from the prepared entry, and then needs the headers that lead
+    # to that entry. So the chain must contain the prepared entry.
     if header.index < base.index or chain.hash_at(header.index) != header.hash():
         raise InvalidError("prepared-chain")
     return chain.prefix(header.index)

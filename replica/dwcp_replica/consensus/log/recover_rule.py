@@ -67,16 +67,16 @@ def recover(statements: Sequence[Statement]) -> LogBranch:
     candidates = [chain for chain in chains if chain.tip.term == top_term]
     # Rule 2: the certificate. A lying leader can sign several chains in its term, but only one
     # chain can get certificates. If an entry of this term is final, a quorum holds its certificate.
-    # At least one of these statements comes from an honest member of that quorum (Castro and Liskov
-    # 1999, §4.5.1).
+    # At least one statement comes from an honest member of that quorum. So the chain with the
+    # highest certificate contains every final entry (Castro and Liskov 1999, §4.5.1).
     of_term = [chain for chain in certified if chain.tip.term == top_term]
     if of_term:
         bound = max(of_term, key=_length).tip
         if any(not chain.contains(bound) for chain in candidates):
             sometimes("a certificate decided between chains of the same term")
         candidates = [chain for chain in candidates if chain.contains(bound)]
-    # Rule 3: the length. Entries after the certified entry are kept. A quorum may have acknowledged
-    # them, even if none of these members has seen a certificate for them.
+    # Rule 3: the length. Keep the entries after the certified entry too. They may be committed,
+    # because a quorum can acknowledge an entry before any of these members sees its certificate.
     best = max(candidates, key=_length)
     # A quorum has executed the entries up to a stable checkpoint, and execution cannot be undone.
     # With at most f liars, the rules above always keep those entries.

@@ -94,8 +94,8 @@ class RequestPool:
 
     Invariants:
 
-    - A request stays in the pool until it is executed. Being in the log is not enough, because a
-      view change may drop the entry.
+    - A request stays in the pool when it enters the log, because a view change may still drop the
+      log entry. The request is removed when it is executed.
     - `take` never returns a request that is already in the log.
     - The number and size of the requests are limited, for each owner and in total.
 
@@ -131,8 +131,8 @@ class RequestPool:
     def is_waiting(self, digest: bytes) -> bool:
         """True if this request is in the pool and is not settled.
 
-        A settled request can stay in the pool for a long time. It is dropped only when it becomes
-        its owner's oldest request, and the owner can delay that.
+        Both checks are needed, because a settled request can stay in the pool for a long time.
+        `drop_settled` removes it only after all older requests of its owner are gone.
         """
         request = self._waiting.get(digest)
         return request is not None and not self.is_settled(request.envelope)
@@ -144,9 +144,9 @@ class RequestPool:
         self.signers |= clients | members
         self.members = (self.members | members) - clients
         self._owners |= {key: shares_of(record).owner(key) for key in clients}
-        # A site can reuse a client's key for a member. The waiting requests of that key may then
-        # break the stricter limits for members, so drop them. If an honest leader proposed them,
-        # the backups would refuse the entry and replace the leader.
+        # If a client's key has become a member's key, drop the waiting requests that it signed.
+        # They may break the stricter limits for members. If an honest leader proposed them, the
+        # backups would refuse the entry and replace the leader.
         for request in list(self._waiting.values()):
             if request.envelope.client in self.members and request.owner.kind != "member":
                 self._remove(request, self._shares[request.owner].since_ms)
@@ -192,9 +192,9 @@ class RequestPool:
         if owner.kind == "member" and len(envelope.body) > MEMBER_REQUEST_BYTES_MAX:
             return False
         request = PendingRequest(envelope, digest, _size(envelope), owner)
-        # If a full pool simply refused new requests, one client could lock out all others. The
-        # leader must also make room for an overdue request, because the backup that waits for it
-        # would blame the leader (engine.md, Useless leaders and lying backups).
+        # Make room by evicting requests. If a full pool simply refused new requests, the clients
+        # that filled it could lock out all others. And if the leader refused an overdue request,
+        # the waiting backup would blame the leader (engine.md, Useless leaders and lying backups).
         while (loser := self._owner_to_evict(owner, request.size)) is not None:
             # Requests that are already in the log are not evicted.
             if loser not in self._queue.lines or (loser == owner and not is_overdue):
@@ -291,15 +291,15 @@ class RequestPool:
                 self._remove(share.head, now_ms)
 
     def drop_other_members(self, me: bytes, now_ms: int) -> None:
-        """Drop other members' requests. Only the signer and the leader keep such a request."""
+        """Drop the requests that other members have signed. A backup does not need to keep them."""
         for owner in sorted(self._shares.keys() & map(self._owner, self.members - {me})):
             for request in list(self._shares[owner].waiting.values()):
                 self._remove(request, now_ms)
 
     def clear(self) -> None:
-        """Drop all requests: they may have been executed without this replica noticing.
+        """Drop all requests. Clients send the unanswered requests again.
 
-        Clients send them again.
+        This is needed when the replica skips log entries, which may have contained these requests.
         """
         self._waiting.clear()
         self._shares.clear()
@@ -319,16 +319,17 @@ class RequestPool:
         return any(owner.kind != "member" for owner in self._queue.lines)
 
     def stale(self, digest: bytes, term: Term) -> bool:
-        """True if the leader of `term` must know that this request is a duplicate.
+        """True if this request is a duplicate that an honest leader of `term` would not propose.
 
-        Backups refuse an entry with such a request. A request is stale if it is already in the log
-        or was executed recently. Two exceptions protect an honest leader:
+        Backups refuse an entry with such a *stale* request. A request is stale if it is already in
+        the log or was executed recently. There are two exceptions, because an honest leader can
+        forget executed requests:
 
-        - The older half of the remembered requests is ignored. The leader may just have forgotten
-          those requests.
-        - Requests from earlier terms are ignored. The leader may have restarted since then. A
-          request that the store refused leaves no trace in the store's data, so it looks new after
-          a restart.
+        - The requests in the older half of a full `_executed` cache are not stale. The leader may
+          already have dropped them from its own cache.
+        - Requests from earlier terms are not stale. The leader may have restarted since then, and
+          lost its cache. It cannot find all of them in the store either, because the store keeps no
+          record of requests that it refused.
         """
         known = max(self._executed_before_term, self._executed_count - EXECUTED_REMEMBERED_MAX // 2)
         is_recent = term == self._term and self._executed.get(digest, 0) > known

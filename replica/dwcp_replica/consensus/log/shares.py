@@ -18,7 +18,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 
 SHARES_MIN: Final = 4
-"""An owner may fill a quarter of a queue. With more than four sites, each gets an equal part."""
+"""An owner may fill 1/4 of a queue. In a cluster with n > 4 sites, the limit is 1/n."""
 RECORDS_REMEMBERED_MAX: Final = 64
 
 

@@ -10,8 +10,9 @@ also runs Raft.
 - `consider` adds two waits. The new mode must have been better for a while (the *dwell time*), and
   enough time must have passed since the last switch (the *cool-down*).
 
-If too little has been measured, the present mode stays. For example, a short round trip is not
-enough for Datacenter mode if the policy requires a minimum bandwidth and the bandwidth is unknown.
+If a needed measurement is missing, the present mode stays. For example, suppose that Datacenter
+mode requires a minimum bandwidth. While the bandwidth is unknown, the cluster does not switch to
+that mode, however short the round trips are.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ class Mode(StrEnum):
 
 
 def mode_in_force(decided: Mode, protocol: Protocol) -> Mode:
-    """The mode that is really running. It differs from `decided` after a fallback to PBFT."""
+    """The mode that is really running.
+
+    It can differ from `decided`. For example, the cluster falls back to PBFT when Raft fails.
+    """
     if protocol_of(decided) == protocol:
         return decided
     return Mode.INTERNET if protocol == "pbft" else Mode.DATACENTER
@@ -62,8 +66,8 @@ def classify(network: Reach, rules: ModePolicy) -> Mode | None:
 def settle(present: Mode, network: Reach, rules: ModePolicy) -> Mode:
     """Return the mode for this network, with a preference for the `present` mode.
 
-    Each measurement is varied up and down by the hysteresis. If any variation fits the present
-    mode, that mode stays.
+    With a hysteresis of 10%, for example, we also try each measurement 10% lower and 10% higher. If
+    any of these combinations fits the present mode, that mode stays.
     """
     # Each switch interrupts the service. Without the margin, a network right at a threshold would
     # change the mode with every small variation.
@@ -87,10 +91,10 @@ def _scaled(network: Reach, rtt_factor: float, rate_factor: float) -> Reach:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The decision so far. It is the same on all replicas, and its times come from the log.
+    """The present mode, and the progress towards the next switch.
 
-    `asked` is the candidate for the next mode. It has fitted the network without interruption since
-    `asked_since_ms`.
+    `asked` is the candidate for the next mode. It has been the best mode ever since
+    `asked_since_ms`. All times come from the replicated log, so they are the same on all replicas.
     """
 
     mode: Mode

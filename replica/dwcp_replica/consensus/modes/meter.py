@@ -4,15 +4,14 @@ The cluster chooses its protocol and its leader from these values. The input com
 round has a few pings and one sample of the kernel's TCP statistics. Occasionally there is also a
 *probe*, a large ping that measures the bandwidth.
 
-Round trip: only the shortest of the latest pings is used, because a busy process delays some pings.
-A lying peer can answer late. It cannot answer early, because it must sign a nonce from the ping.
-The kernel's round trip is used only until the first answer arrives. If there is a proxy between the
-members, the kernel's round trip and loss describe only the path to the proxy.
+Round trip: a busy process delays some pings, so we take the minimum of the last ten pings. On a
+link with jitter, even this minimum varies enough to make a cluster switch protocols every few
+minutes. So we keep a history of the minimum, and report the median of that history. If a change is
+too large to be jitter, we clear the history, so that the change is reported at once.
 
-On a link with jitter, even the shortest of a few pings varies a lot. A cluster near a threshold
-would switch protocols every few minutes. So the reported round trip is the median of the shortest
-pings over a longer time. If a change is too large to be jitter, that history is cleared, so that
-the change is reported at once.
+A lying peer could answer a ping late, but not early, because it must sign a nonce from the ping.
+Until the first answer arrives, we use the kernel's estimate of the round trip. If there is a proxy
+between the members, the kernel's statistics describe only the path to the proxy.
 
 Bandwidth: a transfer can be slow because the sender had nothing to send, or because the receiver
 did not read. The kernel's rate is used only if neither was the case. A probe can also be slowed by
@@ -28,8 +27,9 @@ retransmission are caused by load, and are ignored:
 
 - After a late acknowledgment, TCP resends a segment that was never lost. The receiver reports such
   duplicates (RFC 2883), and they are subtracted.
-- A bulk transfer speeds up until a queue overflows. So rounds with mostly full segments are
-  skipped. The peer can still measure the link, because it sends small votes in the other direction.
+- A bulk transfer speeds up until a queue overflows and drops packets. So rounds with a bulk
+  transfer are skipped. The receiver of the transfer sends only small messages, so it can still
+  measure the loss from its end.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from dwcp_replica.consensus.modes.reach import Link
 
 SAMPLES_MAX: Final = 16
 PINGS_MAX: Final = 10
-"""Two rounds of pings. A longer round trip is noticed only after all shorter pings are gone."""
+"""Two rounds of pings. If a link slows down, the minimum rises only after this many pings."""
 HISTORY_PINGS_MAX: Final = 150
 """Thirty rounds of pings. A small change moves the median after about fifteen rounds."""
 NOISE_JITTERS_MAX: Final = 3
@@ -56,7 +56,7 @@ SEGMENTS_MIN: Final = 100
 BULK_SEGMENT_BYTES: Final = 1000
 """If a round's average segment is larger than this, the round has carried a bulk transfer."""
 LOSSY_PERCENT: Final = 2
-"""A link is reported as lossy at this percentage, and until the loss falls below half of it."""
+"""A link becomes lossy at 2% loss. It then counts as lossy until the loss falls below 1%."""
 LOSSY_ROUNDS_MIN: Final = 3
 """Loss is reported only if it occurs in this many rounds. This filters out short outages."""
 CLEAN_SEGMENTS: Final = 150
@@ -113,7 +113,7 @@ class LinkSamples:
 
     _pings_us: deque[int] = field(default_factory=lambda: deque(maxlen=PINGS_MAX))
     _shortest_us: deque[int] = field(default_factory=lambda: deque(maxlen=HISTORY_PINGS_MAX))
-    """The history of `min(_pings_us)`, with one value per ping. A real change clears it."""
+    """The history of `min(_pings_us)`, one value per ping. Cleared if a change is not noise."""
     _tcp: deque[TcpSample] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
     _rates_bps: deque[int] = field(default_factory=lambda: deque(maxlen=RATES_MAX))
     _probed_bps: deque[int] = field(default_factory=lambda: deque(maxlen=RATES_MAX))
@@ -127,6 +127,7 @@ class LinkSamples:
         assert rtt_us >= 0, f"a round trip of {rtt_us} us"
         known_us = min(self._pings_us, default=rtt_us)
         load_us = self._blocked_us + (WAITS_PER_PING * late_us if late_us > BUSY_US else 0)
+        # If load explains why this ping was slower, record the previous minimum instead.
         self._pings_us.append(min(rtt_us, known_us) if rtt_us <= known_us + load_us else rtt_us)
         shortest_us = min(self._pings_us)
         if not self._is_noise(shortest_us):
@@ -178,8 +179,8 @@ class LinkSamples:
 
         The rate of a probe counts only if it is at least `enough_bps`.
         """
-        # A slow probe may only show that a process was busy. If it counted, load alone could move a
-        # cluster on a fast network to PBFT.
+        # Ignore slow probes, because the cause could be a busy process. Otherwise load alone could
+        # make a fast network look slow, and the cluster would switch protocols.
         fast = [rate for rate in self._probed_bps if rate >= enough_bps]
         kernel_us = [sample.rtt_us for sample in self._tcp if sample.rtt_us > 0]
         round_trips_us = self._shortest_us or kernel_us[-1:]

@@ -9,8 +9,8 @@ these rules apply to a link between two other members:
   and B are at least 40 ms apart.
 - If a report is missing, the link is assumed to be very slow.
 
-Answers to pings are signed, so a liar cannot pretend to be close to an honest member. Liars can
-only pretend to be close to each other.
+An honest member measures its links with pings. The answers must be signed, so a nearby accomplice
+cannot answer in place of a distant liar. Liars can therefore only pretend to be near each other.
 
 Usually nobody knows where the clients are, so leaders are compared by the time to commit an entry.
 But some clusters consist of *sites*: independently operated hosts with their own members and
@@ -18,14 +18,14 @@ clients. There, the write latency is predicted for a client next to each member,
 compared by the median. The mean would not work, because the huge latency of one unreachable member
 would dominate it.
 
-A change of leader interrupts the service briefly, so the gain must exceed both `SHARE` and
-`LEAST_MS`. Between continents, the gain rarely reaches `SHARE`, and sites have no common
-administrator who could move the leader by hand. So with sites, a gain of `SITES_MS` is enough,
-provided that all links are up.
+A change of leader interrupts the service briefly. So the new leader must save more than 20% of the
+latency (`SHARE`), and more than 2 ms (`LEAST_MS`). In a cluster of sites, saving more than 20 ms
+(`SITES_MS`) is also enough, provided that all links are up. The reason is that sites on different
+continents can rarely save 20%, and have no common administrator who could move the leader by hand.
 
 A Raft leader hands over directly to the better member. In PBFT, the leadership can only move to the
-next member in a fixed order. Each member on the way comes to the same conclusion, and hands over
-again. `HandOverTimer` limits how often a member hands over.
+next member in a fixed order. So each member passes the leadership on, until it reaches the better
+member. `HandOverTimer` limits how often a member hands over.
 
 An administrator can also ask for a certain leader. The leadership then moves in the same way, and
 `RequestedHandOver` limits the number of hand-overs for one request.
@@ -87,7 +87,7 @@ def better_leader(
             predict(protocol, leader, delay_ms, trust=trust).commit_ms for leader in members
         ]
     here_ms = times_ms[me]
-    # This member has not measured its links to a quorum, so it knows too little to choose a leader.
+    # Give up if too many links are unknown. (Dividing by 2000 gives the one-way delay in ms.)
     if here_ms >= FAR_US / 2000:
         return None
     # Barred members are proven liars and never lead. If one were chosen, the other members would
@@ -138,8 +138,10 @@ class HandOverTimer:
     """Decides when this member may hand the leadership over to a faster member.
 
     The member waits for `wait_ms` after its start, and after each hand-over. In Raft, it also waits
-    that long after becoming the leader. If the leadership comes back before the wait is over, the
-    successor has failed to keep it. The wait then doubles, up to a day.
+    that long after becoming the leader.
+
+    If the leadership comes back during the wait after a hand-over, the successor has failed as a
+    leader. The wait then doubles, up to a day.
 
     The caller may use any clock for the times.
     """
@@ -158,8 +160,8 @@ class HandOverTimer:
     def note_role(self, now_ms: int, *, leads: bool, rotates: bool) -> bool:
         """Note whether this member leads. Returns True if it may hand over now.
 
-        `rotates` is True for PBFT, where the leadership may only be passing through this member.
-        Becoming the leader then does not restart the wait.
+        `rotates` is True for PBFT. In PBFT, becoming the leader does not restart the wait, because
+        this member may have to pass the leadership on at once.
         """
         if leads and not self.led:
             self._take(now_ms)
@@ -194,9 +196,9 @@ class HandOverTimer:
 class RequestedHandOver:
     """Tracks what this member has done about one request for a certain leader.
 
-    For each request, this member hands over in at most one term. It also stops as soon as the
-    requested member has had its turn. If that member stalls and is replaced, the leadership is
-    therefore not sent back to it.
+    This member acts on the request in at most one term. It also treats the request as done once the
+    requested member has become the leader. So if that leader stalls and is replaced, this member
+    does not hand the leadership back.
     """
 
     is_over: bool = False
@@ -208,9 +210,9 @@ class RequestedHandOver:
         `term` identifies the current term, as (epoch, view). `arrived` is True if the requested
         member is the leader of that term.
 
-        `rotates` is True for PBFT. A PBFT primary may try repeatedly, because an attempt does
-        nothing until the next leaders are ready. A Raft leader tries only once, because it proposes
-        no entries during an attempt.
+        `rotates` is True for PBFT. A PBFT primary may try to hand over repeatedly: if the next
+        leaders are not ready, the attempt simply has no effect. A Raft leader tries only once,
+        because each attempt pauses writes.
         """
         self.is_over |= arrived or self.led not in (None, term)
         if self.is_over or not leads:

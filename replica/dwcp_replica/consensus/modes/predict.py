@@ -7,8 +7,9 @@ processing in each round.
 
 The number of rounds depends on the cluster's `trust` setting. Under *Byzantine trust*, up to f
 members may lie. Under *Crash trust*, members are assumed never to lie. With Byzantine trust, Raft
-needs a second round of votes. The leader sends out a quorum of acks as a *prepared certificate*,
-and the followers confirm it with *cert-acks*. A quorum of cert-acks is the *final certificate*.
+needs a second round of votes. The leader bundles a quorum of acks into a *prepared certificate*,
+and sends it to the followers. They answer with *cert-acks*. A quorum of cert-acks forms the *final
+certificate*.
 
     PBFT              5 delays: client > primary > backups > prepares > commits > replies
     Raft, Byzantine   7 delays: client > leader > followers > acks > prepared certificate
@@ -174,10 +175,12 @@ def fitted_costs(
 def work_per_round(protocol: Protocol, n: int) -> float:
     """Return how many messages and signatures an average member handles per round.
 
-    If members share processors, the duration of a round is proportional to this number. Byzantine
-    trust is assumed. Under both protocols, a member checks two quorums of signatures for each
-    entry. Under PBFT, it also receives two votes from every other member, and an entry takes three
-    rounds. Under Raft, it receives about four messages, and an entry takes four rounds.
+    When processor time is the bottleneck, a round's duration is proportional to this number.
+    Byzantine trust is assumed. For each entry, a member checks two quorums of signatures, and
+    receives these messages:
+
+    - PBFT: two votes from every other member. An entry takes three rounds.
+    - Raft: about four messages. An entry takes four rounds.
     """
     messages, rounds = (2 * (n - 1), 3) if protocol == "pbft" else (4, 4)
     return (messages + 2 * quorum(n, "Byzantine")) / rounds

@@ -4,9 +4,9 @@ The cluster chooses its protocol from this description, so lying replicas must n
 control it. A statistic over all links would be unsafe, because a liar can distort every link to or
 from itself. So the links are combined in two steps:
 
-1. Each replica reports its *reach*: the worst link that it needs in order to reach a quorum. For
-   example, with a quorum of three, a replica needs two peers. It then reports its second-best round
-   trip, its second-best bandwidth, and so on.
+1. Each replica picks its best links, just enough for a quorum. The worst of those links is its
+   *reach*. For example, with a quorum of three, a replica needs two peers. So it reports its
+   second-best round trip, its second-best bandwidth, and so on.
 
 2. The cluster uses the median of these reports. At least a quorum must report, and liars make up
    less than half of a quorum. So the median always lies between the reports of two honest replicas.
@@ -58,8 +58,8 @@ def reach(links: Sequence[Link], n: int, trust: str = "Byzantine") -> Reach:
         known = [value for link in links if (value := getattr(link, field.name)) is not None]
         known.sort(reverse=field.name in HIGHER_IS_BETTER)
         enough = 0 < others <= len(known)
-        # The protocols wait only for a quorum, so slower links do not matter. A liar that delays
-        # its answers just becomes one of those slower links.
+        # The protocols wait only for a quorum, so only the best links matter. If a liar delays its
+        # answers, its link just moves to the end of `known`.
         values[field.name] = known[others - 1] if enough else None
     return Reach(**values)  # type: ignore[arg-type]  # names and types are those of Link
 

@@ -59,9 +59,10 @@ def driver() -> ProtocolDriver[PbftCore]:
 
 
 def restored(core: PbftCore) -> None:
-    """Resume a view change after this replica has fetched a copy of the store.
+    """Resume a view change after this replica has caught up by state transfer.
 
-    A replica cannot lead without that copy, so other members may be waiting for its NEW-VIEW.
+    This replica may be the next primary. It could not lead during the transfer, so the other
+    members may still be waiting for its NEW-VIEW.
     """
     view_change.act_on_view_changes(core)
 
@@ -75,9 +76,9 @@ def read(core: PbftCore, token: bytes) -> None:
 def hand_over(core: PbftCore, to: int | None = None) -> None:
     """Give up the lead, because this primary is stopping or another member would be faster.
 
-    `to` is the preferred successor, if there is one. Members become primary in a fixed order, and
-    each call advances the lead by only one member. If any member on the way to `to` is unable to
-    lead, this primary keeps the lead, because the hand-over would delay clients.
+    `to` is the preferred successor, if there is one. Members become primary in a fixed order. For
+    example, to get from member 0 to member 2, the lead must first pass to member 1. If member 1 or
+    member 2 is unable to lead, member 0 keeps the lead, because a hand-over would delay clients.
     """
     view = view_change.next_view(core)
     if core.leads and (to is None or _can_pass_lead_to(core, view, to)):
@@ -116,9 +117,9 @@ def follow_up(core: PbftCore) -> None:
         replay_early(core)
     if core.mute is None and core.phase.active and core.view.primary in core.evidence.convicted:
         replace_liar(core)
-    # This replica has voted for entries in this view, but different entries have become final and
-    # will replace them. If the replica stayed in the view, it could vote twice at one index and be
-    # convicted (engine.md, Proofs that a member lied).
+    # A view is *contradicted* if this replica voted for an entry in it, but a different entry
+    # became final at that index. The replica must then leave the view. Otherwise it could vote
+    # twice at one index and be convicted (engine.md, Proofs that a member lied).
     if core.view.is_contradicted:
         core.view.resolve_contradiction()
         if core.phase.active and core.mute is None:
@@ -131,7 +132,8 @@ def replace_liar(core: PbftCore) -> None:
 
     No agreement is needed, because an honest member can never be convicted.
     """
-    # If nearly all members are convicted, each view change could immediately cause the next one.
+    # Stay in the view if nearly all members are convicted. The next primary would probably be
+    # convicted too, and the view changes might never end.
     if core.n - len(core.evidence.convicted) > core.f:
         view_change.start(core, view_change.next_view(core), ViewChangeReason.EQUIVOCATION)
 

@@ -31,8 +31,9 @@ from dwcp_runtime.wire.peer import Commit, PeerMessage, Prepare, PrePrepare
 def propose(core: PbftCore) -> None:
     """As the primary, propose entries for waiting requests, a SWITCH or a compaction."""
     # Backups refuse entries above the high water mark, so the primary waits for the next stable
-    # checkpoint (Castro and Liskov 1999, §4.2). Requests that arrive while the pipeline is full
-    # share a later entry, and with it one round of signatures.
+    # checkpoint (Castro and Liskov 1999, §4.2). The primary also waits while `IN_FLIGHT_MAX`
+    # entries are not yet final. Requests that arrive in the meantime are batched into one entry,
+    # which saves signatures.
     while (
         proposals.may_have_batch(core)
         and core.leads
@@ -59,9 +60,9 @@ def on_pre_prepare(core: PbftCore, sender: int, message: PrePrepare) -> None:
     # (epochs.md, Chain).
     if header.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
-    # With a VIEW-CHANGE, this replica promises not to vote in lower views. Such a vote could
-    # certify an entry that is missing from the new view (Castro and Liskov 1999, §4.4). A proposal
-    # for a higher view is kept until the NEW-VIEW shows where that view starts.
+    # Vote only in the current view. This replica's VIEW-CHANGE was a promise not to vote in lower
+    # views. Breaking that promise could certify an entry that the new view lacks (Castro and Liskov
+    # 1999, §4.4). A proposal for a higher view is kept until that view's NEW-VIEW arrives.
     if header.term != core.view.number or not core.phase.active:
         return keep_early(core, sender, message, header.term)
     if sender == core.view.primary:
@@ -84,9 +85,9 @@ def on_pre_prepare(core: PbftCore, sender: int, message: PrePrepare) -> None:
     # have arrived out of order. A larger gap is closed by catch-up, or when the primary repeats its
     # proposals.
     if header.index > core.log.last + 1:
-        # Only the first copy of a proposal is kept, so its body must be checked now. A lying backup
-        # could forward the signed header with a false body. That copy would block the genuine
-        # proposal, and use up the memory reserved for the primary.
+        # Check the body now, because only the first copy of a proposal is kept. Suppose that a
+        # lying backup forwards the signed header with a false body. If we kept that copy, we would
+        # drop the genuine proposal. The copy would also take memory reserved for the primary.
         if batch_digest(entry.body) != header.batch:
             return core.out.refuse(sender, message, "digest")
         if header.index <= core.log.last + 2 * IN_FLIGHT_MAX:
@@ -181,8 +182,9 @@ def check_prepared(core: PbftCore) -> None:
 
 def commit_upto(core: PbftCore, index: int) -> None:
     """Vote COMMIT for this view's newly prepared entries, up to `index`."""
-    # Entries of earlier views get no COMMIT of their own. They become final with this view's first
-    # entry, because votes of different views must not be added up (epochs.md, CERT-ACK).
+    # Send no COMMIT for entries of earlier views, because a certificate must not mix votes from
+    # different views (epochs.md, CERT-ACK). Those entries become final when this view's first entry
+    # does.
     first = max(core.certificates.prepared + 1, core.view.start)
     core.certificates.mark_prepared(index)
     if core.certificates.highest_prepared is not None and core.membership.decides("prepare"):

@@ -30,9 +30,10 @@ def resume(core: PbftCore, entered: int) -> None:
         elif core.view.first is None and core.log.base.index < core.view.start:
             # The replica crashed while entering the view, before it had stored the view's first
             # entry. It has not voted in the view yet, so it can safely wait for the NEW-VIEW again.
-            # The check of `log.base` excludes a different case, in which a checkpoint has replaced
-            # the first entry. In that case the replica may already have voted, and entering the
-            # view again could lead to a conflicting vote.
+            #
+            # The first entry can also be missing because a checkpoint has replaced it. The check of
+            # `log.base` rules that out. Such a replica may already have voted in the view, and
+            # could contradict its vote if it entered the view again.
             core.leave_view()
     core.leave_view_behind_log()
 
@@ -40,18 +41,19 @@ def resume(core: PbftCore, entered: int) -> None:
 def begin(core: PbftCore) -> None:
     """At the first timer tick, ask for the next view if this replica was leading the current one.
 
-    A primary that had not proposed anything in its view may keep the lead. The log shows whether
-    this is the case, because each proposal is stored before it is sent.
+    A primary that has proposed nothing in its view keeps the lead. We can rely on the log for this
+    test, because each proposal is stored before it is sent.
     """
     # Before the restart, this replica may have told other members that it suspects the primary of
     # having failed. Those members would then expect it to join their view change. Suspicions are
-    # not stored on disk, so assume that one was sent if the replica has been active before.
+    # not stored on disk. So assume that the replica sent one, unless it is still in view 1 and has
+    # added nothing to its log.
     if core.view.number > 1 or core.log.last > core.record.start_index:
         core.pbft.doubts.note_suspicion(core.view.number)
     led_before = core.view.primary == core.me and core.log.tip.term == core.view.number
-    # A leader that has forgotten an entry could sign a different entry at the same index. Only a
-    # Raft leader can forget an entry that it has sent, but both protocols use the same rule
-    # (epochs.md, Restart). The view change is quick: when the primary itself sends a VIEW-CHANGE,
-    # the backups join without waiting for a timeout.
+    # A restarted leader steps down in both Raft and PBFT (epochs.md, Restart). Raft needs this
+    # rule: its leader may send an entry, lose it in a crash, and then sign another entry at the
+    # same index. PBFT simply shares the rule, which costs little. When the primary itself sends a
+    # VIEW-CHANGE, the backups join without waiting for a timeout.
     if led_before and core.phase.active and core.mute is None:
         view_change.start(core, core.view.number + 1, ViewChangeReason.RESTARTED)

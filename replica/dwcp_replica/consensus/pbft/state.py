@@ -32,8 +32,8 @@ class ViewChanges:
     Invariants:
 
     - `mine` is this replica's own VIEW-CHANGE. It is signed once per view, and written to disk
-      before it is sent. After a restart, the replica repeats the same message and still signs
-      nothing in lower views.
+      before it is sent. So even after a restart, the replica repeats the same message, and never
+      votes in a lower view.
     - `by_member` holds at most one verified VIEW-CHANGE per member. A liar is therefore counted
       only once, even if it asks for many views.
     - `election` and `excluded` are reset whenever this replica asks for a view or enters one.
@@ -43,11 +43,11 @@ class ViewChanges:
         self.mine: ViewChange | None = None
         self.by_member: dict[int, ViewChange] = {}
         self.postponed: dict[int, ViewChange] = {}
-        """The VIEW-CHANGEs whose election certificates are still being fetched."""
+        """VIEW-CHANGEs that cannot be verified until we fetch earlier election certificates."""
         self.timer_ms: int | None = None
         """When this replica began to wait for the NEW-VIEW, or None if the timer is off."""
         self.election: ViewCertificate | None = None
-        """The VIEW-CHANGEs that this replica has chosen as the next primary.
+        """If this replica is the next primary: the VIEW-CHANGEs from which its view will start.
 
         They are kept here while the replica fetches the entries listed in them.
         """
@@ -101,8 +101,8 @@ class ViewChanges:
 
     def enter_view(self, view: int) -> None:
         """End the view change. Only VIEW-CHANGEs for later views are kept."""
-        # A member that has asked for a later view cannot vote in this one, so its request stays
-        # open. If f+1 members ask for later views, this replica joins them.
+        # A VIEW-CHANGE for a later view still counts, because its sender can never return to
+        # `view`. If f+1 members ask for later views, this replica joins them.
         self.by_member = {m: change for m, change in self.by_member.items() if change.view > view}
         self._reset()
 
@@ -181,14 +181,20 @@ class Doubts:
         self.late_view = 0
         """The last view in which this replica suspected the primary because of a timeout."""
         self.suspected_view = 0
-        """The last view in which this replica may have announced a suspicion."""
+        """The last view in which this replica suspected the primary.
+
+        Suspicions are not stored on disk. After a restart, the replica assumes that it had one.
+        """
 
     def set_reason(self, reason: ViewChangeReason | None) -> None:
         """Set or clear the reason to replace the primary."""
         self.reason = reason
 
     def note_suspicion(self, view: int) -> None:
-        """Note a suspicion. Other members may now expect this replica to join their view change."""
+        """Note that this replica suspects the primary of `view`.
+
+        Other members may now start a view change, and rely on this replica to join it.
+        """
         self.suspected_view = view
         if self.reason is ViewChangeReason.TIMEOUT:
             self.late_view = view
@@ -238,8 +244,8 @@ class PbftCore(Core):
         if status is None or status.view != view:
             return view > self.view.number
         if view > self.view.number:
-            # If the member is in a later view that works, this replica will soon receive that
-            # view's NEW-VIEW. It then has no need to send a VIEW-CHANGE.
+            # Don't count a member that is active in a later view and suspects nobody. This replica
+            # will soon receive that view's NEW-VIEW, and can then follow without a VIEW-CHANGE.
             return not status.active or status.suspect is not None
         return view == self.view.number and super().opposes(member, leader, with_echo=with_echo)
 
@@ -264,12 +270,12 @@ class PbftCore(Core):
         self.pbft.backlog.forget_proposals()
 
     def set_stable(self, certificate: Certificate) -> None:
-        """Move to a stable checkpoint, and drop the waiting proposals for final indexes."""
+        """Move to a stable checkpoint. Drop waiting proposals whose index is already final."""
         super().set_stable(certificate)
         self.pbft.backlog.forget_proposals(self.certificates.final)
 
     def protocol_records(self) -> list[Record]:
-        """Return the records that a new log file must repeat: this replica's last VIEW-CHANGE.
+        """Return this replica's last VIEW-CHANGE, as a record to copy into each new log file.
 
         Without that record, the replica could vote in an earlier view after a restart.
         """

@@ -32,7 +32,7 @@ from dwcp_replica.consensus.transfer import catchup
 from dwcp_runtime.wire.peer import PrePrepare, Status
 
 NEW_VIEW_COST_BYTES = 512 * 1024
-"""Checking a NEW-VIEW costs its receiver as much as receiving this many bytes."""
+"""An extra charge to a peer's allowance for each resent NEW-VIEW, which is expensive to verify."""
 
 
 def on_tick(core: PbftCore) -> None:
@@ -43,9 +43,9 @@ def on_tick(core: PbftCore) -> None:
     if core.mute is not None:
         return
     doubts = core.pbft.doubts
-    # During an outage, this replica cannot hear a quorum, so it starts no new suspicion. But it
-    # keeps an existing suspicion. Otherwise members with flapping links might never suspect a dead
-    # primary at the same time.
+    # An *outage* means that this replica cannot hear a quorum. An outage prevents a new suspicion,
+    # but does not clear an existing one. If outages cleared suspicions, members with flapping links
+    # might never suspect a dead primary at the same time, and so never replace it.
     if doubts.reason is not None or not core.outage.is_on:
         doubts.set_reason(overdue(core) if core.phase.active else new_view_overdue(core))
     # Ticks are frequent, so skip this work while this replica suspects nobody. The suspicions of
@@ -70,8 +70,8 @@ def skips_primary(core: PbftCore) -> bool:
 
     This happens when a whole zone fails, for example. Such a primary gets a shorter timeout.
     """
-    # If every member has already failed once as primary, the real cause may be a slow network. From
-    # then on each view gets the full timeout, which keeps doubling.
+    # Use the shorter timeout for at most n views in a row. If all n members have failed as primary,
+    # the network may just be slow. Later views therefore get the full timeout.
     is_first_turn = core.view.number - core.log.tip.term <= core.n
     return not core.phase.active and is_first_turn and core.is_silent(core.view.primary)
 
@@ -103,8 +103,8 @@ def overdue(core: PbftCore) -> ViewChangeReason | None:
         return None  # this primary has not had enough time since its view began
     is_stalled = core.log.last > core.certificates.final and core.timers.progress_ms < too_old_ms
     if primary == core.me:
-        # A primary suspects itself if its entries do not become final. Backups that have refused an
-        # entry are not waiting for it, so too few of them might time out.
+        # A primary suspects itself if its entries do not become final. It cannot rely on the
+        # backups to notice the stall: a backup that has refused an entry runs no timer for it.
         return ViewChangeReason.TIMEOUT if is_stalled else None
     if core.peers.heard_ms.get(primary, 0) > core.now_ms:
         return None  # this replica has just started, and the primary has not connected to it yet
@@ -149,8 +149,8 @@ def heartbeat(core: PbftCore) -> None:
     """Send the status, and repeat messages that may have been lost if there is no progress."""
     core.save_final()
     core.out.broadcast(peers.status(core))
-    # Heartbeats are more frequent than timeouts. A replica that has only lost messages thus catches
-    # up before it blames the primary (engine.md, PBFT).
+    # Fetch missing entries at each heartbeat. If this replica has merely lost some messages, it
+    # then catches up before its timeout makes it suspect the primary (engine.md, PBFT).
     catchup.fetch_missing(core)
     if core.mute is not None:
         return
@@ -168,8 +168,8 @@ def heartbeat(core: PbftCore) -> None:
     is_stalled = core.pbft.stalls.observe(core.certificates.final)
     if is_stalled and core.log.last > core.certificates.final:
         resend_votes(core)
-    # If lost votes kept the checkpoint from becoming stable, the log would stop at the high water
-    # mark (Castro and Liskov 1999, §4.3).
+    # Repeat our vote for a checkpoint that is not stable yet. Without new stable checkpoints, the
+    # log would stop at the high water mark (Castro and Liskov 1999, §4.3).
     if (vote := core.checkpoints.my_open_vote) is not None:
         core.out.broadcast(vote)
     peers.forward_overdue(core)
@@ -200,7 +200,7 @@ def resend_votes(core: PbftCore) -> None:
 def resend_proposal(core: PbftCore, proposal: PrePrepare) -> None:
     """Resend a proposal to the backups that lack it.
 
-    A backup is skipped while a large message to it is in transit, since that may be the proposal.
+    Skip a backup if we are still sending it a large message. That message may be this proposal.
     """
     index = proposal.entry.header.index
     voters = core.certificates.prepares.votes.get(index, {})

@@ -12,7 +12,7 @@ entries become final too.
 After a timeout, a replica only tells the others that it *suspects* the primary. It gives up the
 view in these cases:
 
-- A quorum suspects the primary. This includes a new primary whose NEW-VIEW does not arrive.
+- A quorum suspects the primary. A new primary is suspected if its NEW-VIEW does not arrive in time.
 - The primary is convicted, or sends a VIEW-CHANGE itself.
 - f+1 members ask for later views.
 
@@ -84,9 +84,9 @@ def start(core: PbftCore, view: int, reason: ViewChangeReason) -> None:
         return
     if not core.phase.active:
         sometimes("a view was given up before it had begun")
-    # Only a timeout suggests that the network is slower than expected, so only then does the next
-    # primary get more time (Castro and Liskov 1999, §4.5.2). The timeout stays the same after a
-    # hand-over, a proven lie or a skipped view.
+    # A timeout suggests that the network is slower than expected. So does a primary that falls
+    # silent during its view. In both cases, give the next primary more time (Castro and Liskov
+    # 1999, §4.5.2). Other reasons, such as a proven lie, leave the timeout unchanged.
     has_fallen_silent = reason is ViewChangeReason.SILENT and core.phase.active
     if reason is ViewChangeReason.TIMEOUT or has_fallen_silent:
         core.timers.count_attempt()
@@ -147,7 +147,7 @@ def my_change(core: PbftCore) -> ViewChange:
 def on_view_change(core: PbftCore, sender: int, message: ViewChange) -> None:
     """Check a VIEW-CHANGE and act on it. Only the latest one from each member is kept."""
     if message.view < core.view.number or (message.view == core.view.number and core.phase.active):
-        return  # the sender gets the NEW-VIEW after its next status message
+        return  # the sender lags. We send it the NEW-VIEW when it next reports its status
     # Anybody can replay a member's old VIEW-CHANGE. If that replaced the newer one, a liar could
     # keep a quorum from forming.
     previous = core.pbft.changes.by_member.get(message.member)
@@ -162,8 +162,9 @@ def on_view_change(core: PbftCore, sender: int, message: ViewChange) -> None:
         core.out.refuse(sender, message, str(invalid))
         return
     except MissingElectionsError as missing:
-        # The message cannot be counted until the missing certificates arrive. Its log may contain
-        # entries of a view that never had a quorum (epochs.md, EC).
+        # The message lists entries of earlier views, and we lack the election certificates of those
+        # views. Fetch the certificates before counting the message. Only they prove that a quorum
+        # started those views (epochs.md, EC).
         core.pbft.changes.postpone(message)
         election_store.ask(core, sender, missing)
         return
@@ -191,17 +192,19 @@ def act_on_suspicions(core: PbftCore) -> None:
         return
     core.pbft.doubts.note_suspicion(core.view.number)
     if suspicion.is_given_up(core, core.view.primary):
-        # f+1 members report `views[core.f]` or a higher view, and at least one of them is honest.
+        # Skip ahead to the highest view that f+1 members have reached, if it is beyond the next
+        # view. At least one of those members is honest.
         views = sorted(map(core.view_of, range(core.n)), reverse=True)
         start(core, max(next_view(core), views[core.f]), own_reason(core))
 
 
 def owes_support(core: PbftCore) -> bool:
-    """True if another member may have left this view because of this replica's earlier suspicion.
+    """True if this replica must suspect the primary again, to support a member that left the view.
 
-    That member cannot return to the view, and must not be left alone. It had seen a quorum of
-    suspicions, of which at least f+1 came from honest members. Those members now renew their
-    suspicions, which is enough to make all other members leave the view too.
+    Suppose that member M saw a quorum of suspicions and left the view. Then the other members
+    withdrew their suspicions. M cannot return to the view, so it would be stranded. Therefore
+    everybody who once suspected this primary renews that suspicion. At least f+1 honest members do
+    so, which is enough to make all members follow M.
     """
     if core.pbft.doubts.suspected_view != core.view.number:
         return False
@@ -215,9 +218,9 @@ def own_reason(core: PbftCore) -> ViewChangeReason:
     doubts = core.pbft.doubts
     if doubts.reason is not None:
         return doubts.reason
-    # An overdue message may arrive after this replica has announced its suspicion. The timeout was
-    # too short nonetheless, and returning `TIMEOUT` doubles it. Otherwise every further view could
-    # fail in the same way.
+    # Suppose that this replica timed out, but the overdue message arrived later and cleared
+    # `doubts.reason`. If the view has finalized no entry, still return `TIMEOUT`, so that `start`
+    # doubles the timeout. Otherwise the same short timeout could end every later view too.
     has_worked = core.phase.active and core.certificates.final >= core.view.start
     if doubts.late_view == core.view.number and not has_worked:
         return ViewChangeReason.TIMEOUT
@@ -226,10 +229,10 @@ def own_reason(core: PbftCore) -> ViewChangeReason:
 
 def await_new_view(core: PbftCore) -> None:
     """Start the timer for the NEW-VIEW once a quorum has reached this view or a later one."""
-    # The primary cannot start its view without a quorum, so an earlier timer would be unfair
-    # (Castro and Liskov 1999, §4.5.2). The count includes members that have already entered or
-    # passed the view. Those members will never ask for the view again, so waiting for their
-    # VIEW-CHANGEs could take forever (epochs.md, Liveness).
+    # The primary cannot send a NEW-VIEW without a quorum, so the timer must not start earlier
+    # (Castro and Liskov 1999, §4.5.2). Also count the members that are already in this view or a
+    # later one. They will never ask for this view again, so waiting for their VIEW-CHANGEs could
+    # take forever (epochs.md, Liveness).
     reached = sum(core.view_of(member) >= core.view.number for member in range(core.n))
     if reached >= core.q:
         core.pbft.changes.start_timer(core.now_ms)
@@ -245,10 +248,9 @@ def act_on_view_changes(core: PbftCore) -> None:
         ),
         reverse=True,
     )
-    # Any f+1 members include an honest member, so liars alone cannot force a view change. This
-    # replica joins them without waiting for a timeout, so that it does not fall behind (Castro and
-    # Liskov 1999, §4.5.2). It chooses the highest view that f+1 members have reached, because any
-    # higher view may be a liar's invention.
+    # If f+1 members ask for later views, join them without waiting for a timeout (Castro and Liskov
+    # 1999, §4.5.2). At least one of them is honest, so liars alone cannot force a view change.
+    # Ignore the f highest views, which could all come from liars, and take the next highest.
     if len(wanted) > core.f:
         start(core, wanted[core.f], own_reason(core))
         return
@@ -266,9 +268,9 @@ def act_on_view_changes(core: PbftCore) -> None:
 
 def elect(core: PbftCore, changes: list[ViewChange]) -> None:
     """As the new primary, form the election certificate and start to lead."""
-    # Any quorum is safe. For each final entry, at least one honest member of the quorum holds a
-    # certificate (Castro and Liskov 1999, §4.5.1). The primary always includes its own VIEW-CHANGE,
-    # because it does not have to fetch those entries.
+    # Any quorum is safe. For each final entry, at least one honest member of the quorum can prove
+    # that the entry was prepared (Castro and Liskov 1999, §4.5.1). The primary always includes its
+    # own VIEW-CHANGE, because it already has the entries listed there.
     usable = sorted(
         (c for c in changes if c.member not in core.pbft.changes.excluded),
         key=lambda c: c.member != core.me,
@@ -276,8 +278,9 @@ def elect(core: PbftCore, changes: list[ViewChange]) -> None:
     if len(usable) < core.q or usable[0].member != core.me or core.mute is not None:
         return
     if not core.execution.has_state:
-        # This replica is still fetching a copy of the store, so it cannot recognize repeated
-        # requests. If that takes too long, the view times out and the next member leads.
+        # This replica is still fetching a copy of the store. A primary needs the store to recognize
+        # repeated requests. If the fetch takes too long, the view times out and the next member
+        # leads.
         return
     chosen = sorted(usable[: core.q], key=lambda c: c.member)
     core.pbft.changes.elect(
@@ -313,14 +316,14 @@ def lead(core: PbftCore) -> None:
                 exclude_changes_with(core, headers[0])
         case adoption.Adopted() as adopted:
             core.pbft.changes.drop_election()
-            # The first entry must extend the new log, so the log is replaced here instead of in
-            # `enter`. This is safe in a crash: the VIEW-CHANGE on disk already shows that this
-            # replica has left the old view.
+            # Replace the log now, because the view's first entry must be built on the new log.
+            # `enter` stores the view number only afterwards. A crash in between is harmless: the
+            # VIEW-CHANGE on disk already shows that this replica has left the old view.
             save_election(core, election, branch.tip)
             adopted.apply(core)
-            # Only entries of the current view get certificates. Without this empty entry, the
-            # entries of earlier views could not become final until a client writes (epochs.md,
-            # Prepared certificate).
+            # Begin the view with an empty entry. Entries of earlier views become final only
+            # together with an entry of the current view. Without the empty entry, they would have
+            # to wait for a client's write (epochs.md, Prepared certificate).
             first = proposals.sign_entry(core, proposals.batch_of(core))
             enter(
                 core, NewView(election, first), LogEntry.of(first), branch.tip, adoption.Adopted()
@@ -380,9 +383,9 @@ def on_new_view(core: PbftCore, sender: int, message: NewView) -> None:
     if view == core.view.number and core.phase.active:
         evidence.check_header(core, header)
         return
-    # The primary's signature covers only the first entry, so a lying backup can forward that entry
-    # with a false certificate. NEW-VIEWs are therefore stored per sender. If they were stored per
-    # primary, the false message would replace the genuine one.
+    # Keep one NEW-VIEW per sender, so that a forged copy cannot replace the genuine message. Such a
+    # forgery is possible because the primary signs only the first entry. A lying backup could
+    # forward that entry with a false election certificate.
     if core.pbft.changes.new_views.put(sender, (message, sender), sender, size_of(message)):
         take_new_view(core)
     else:
@@ -473,7 +476,7 @@ def enter(
 ) -> None:
     """Enter a view: adopt the view's start as this replica's log, and append the first entry.
 
-    The first entry is not appended if the log begins at a checkpoint that already covers it.
+    If this replica already has a checkpoint at or after the first entry, nothing is appended.
     """
     view = message.election.view
     core.enter_view(message.election, first.header.index, message.first)
@@ -483,15 +486,16 @@ def enter(
     save_election(core, message.election, start)
     lies_below = first.header.index <= core.log.base.index
     shown = message.first if lies_below else None
-    # Store the new view number before replacing any entry, because a crash can interrupt the write
-    # halfway. If this replica has sent no VIEW-CHANGE, nothing else on disk shows that it has left
-    # the old view. It would restart in the old view with the new entries, vote a second time at the
-    # same indexes, and be convicted (epochs.md, On disk first).
+    # Store the new view number before replacing any entry (epochs.md, On disk first). A replica can
+    # enter a view without having stored a VIEW-CHANGE. Suppose that such a replica replaced its
+    # entries first, and then crashed. It would restart in the old view and vote for the new
+    # entries. Those votes would contradict its earlier votes, and it would be convicted.
     core.out.persist(EnteredRecord(view, message.election.digest(), shown))
     adopted.apply(core)
     if not lies_below and core.log.hash_at(core.view.start) != first.hash:
         core.append(first.entry, first)
-    # The NEW-VIEW may have come from another member. The primary still gets a full timeout.
+    # Count this as hearing from the primary, even if another member forwarded the NEW-VIEW. The new
+    # primary thus starts with a full timeout.
     core.peers.hear(core.view.primary, core.now_ms)
     core.out.emit(ViewEntered(view, core.view.primary))
     if core.view.primary == core.me:

@@ -13,9 +13,10 @@ votes are never split between candidates. Roles change as follows:
 - A member becomes a follower again when it moves to a higher term or restarts. A leader also steps
   down if no quorum answers it.
 
-Each vote identifies the candidate's last entry. The new leader appends an empty entry directly
-after that entry, and sends it with the election certificate. A follower collects all entries up to
-the empty one, and then replaces the end of its log in one step.
+Each vote names the last entry of the candidate's log. The new leader appends an empty entry to that
+log, and sends the empty entry together with the election certificate. A follower whose log differs
+first collects the leader's entries, up to and including the empty entry. Only then does the
+follower change its own log, in one step.
 
 Followers send their signed acks only to the leader. A quorum of acks forms a *prepared
 certificate*. If the cluster is configured to tolerate only crashes, the entry can now be executed.

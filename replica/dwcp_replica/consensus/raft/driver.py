@@ -62,11 +62,11 @@ def driver() -> ProtocolDriver[RaftCore]:
 
 
 def resume(core: RaftCore, entered: int) -> None:
-    """Restore the current term after a restart, and decide whether this member may ack in it.
+    """Restore the term after a restart, and decide whether this member may ack entries in it.
 
-    `entered` is the last term that the member had joined. A former leader or candidate never
-    resumes that role in the same term, because it may have forgotten what it sent (epochs.md,
-    Restart).
+    `entered` is the last term in which the member was a follower or the leader. A former leader or
+    candidate never resumes that role in the same term, because it may have forgotten what it sent
+    (epochs.md, Restart).
     """
     record = core.raft.terms.record
     # The term must never decrease. Suppose that a member voted in term 5 and restarted in term 4.
@@ -77,10 +77,12 @@ def resume(core: RaftCore, entered: int) -> None:
     began = core.log.tip.term == core.view.number
     led_first = record is not None and record.term == core.view.number == 1
     led = core.view.primary == core.me and (began or led_first)
-    # A restarted leader may have sent entries that never reached its disk. If it went on leading,
-    # it would sign different entries for the same indexes and be convicted (epochs.md, Restart).
-    # A follower continues only if it had joined this term and has stored the empty entry that opens
-    # the term. Term 1 has no opening entry, so joining is enough there.
+    # A restarted leader leaves its term, because it may have sent entries that never reached its
+    # disk. If it went on leading, it would sign different entries for the same indexes and be
+    # convicted (epochs.md, Restart).
+    #
+    # A follower stays in the term only if it had entered the term and has stored the term's first
+    # entry, the new leader's no-op. Term 1 has no such entry, so having entered term 1 is enough.
     if core.view.number != entered or led or not (began or entered == 1):
         core.leave_view()
 
@@ -91,12 +93,12 @@ def begin(core: RaftCore) -> None:
     role.rearm(core)
     first_is_mine = core.view.number == 1 and core.view.primary == core.me and core.phase.active
     if first_is_mine and core.mute is None:
-        # Nothing on disk shows yet that this member leads term 1, so store the term now. The member
-        # must not lead the term again after a restart, because it could mistake answers to old
-        # heartbeats for new answers.
+        # Record on disk that this member has begun to lead term 1. After a restart, `resume` sees
+        # the record and makes the member leave the term. If the member led the term again, it could
+        # mistake answers to old heartbeats for new answers.
         core.out.persist(core.raft.terms.promise(1, None))
         leader_role.begin(core)
-        # It takes a while to connect to new processes, so don't count them as silent yet.
+        # The followers may still be starting, so give them extra time for their first answer.
         patience_ms = STARTING_TIMEOUTS * core.record.settings.request_timeout_ms
         core.raft.leader.expect_answers(core.n, core.now_ms + patience_ms)
 
@@ -114,16 +116,16 @@ def read(core: RaftCore, token: bytes) -> None:
 
 def follow_up(core: RaftCore) -> None:
     """After each event: leave the term if necessary. As the leader, propose and send entries."""
-    # Catch-up or a checkpoint is about to replace entries that this member has acked. Acking their
-    # replacements in the same term would be a double vote, so it leaves the term first (engine.md,
-    # Proofs that a member lied).
+    # `is_contradicted` means that catch-up or a checkpoint replaces entries that this member has
+    # acked. The member must then stop acking in this term. Acking the replacements too would be a
+    # double vote (engine.md, Proofs that a member lied).
     if core.view.is_contradicted:
         core.view.resolve_contradiction()
         if core.phase.active and core.mute is None:
             role.abstain(core)
             role.rearm(core)
     if core.phase.active and core.log.tip.term != core.view.number and core.view.number > 1:
-        core.leave_view()  # the log now starts at a checkpoint of an earlier term
+        core.leave_view()  # a checkpoint of an earlier term has replaced this term's entries
     if not core.raft.leader.term:
         return
     if not role.leads(core):

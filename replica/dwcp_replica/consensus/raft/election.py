@@ -6,8 +6,9 @@ can be a candidate in the term.
 
 Before a member starts a new term, it asks whether the others would vote for it (pre-vote, section
 9.6). They refuse while their leader is working. The leader can override this refusal by signing a
-`Transfer`. It does so to hand over the lead (section 3.10). It also does so to get itself
-re-elected in a higher term, if a failed candidate is stuck in such a term.
+`Transfer`, which allows one named member to be elected. Usually that member is a successor
+(section 3.10). The leader can also name itself, to move to a higher term (see `readmit` in
+timers.py).
 
 Words used here:
 
@@ -83,11 +84,11 @@ def start_election(
 def next_term(core: RaftCore, above: int) -> int | None:
     """Choose the term for this member's next campaign. Returns None if the member may not lead.
 
-    The term is higher than the current term. As far as `TERM_JUMP_MAX` allows, it also exceeds the
-    argument `above` and the highest term that f+1 members have reached.
+    The term is higher than the current term, than the argument `above`, and than any term that f+1
+    members have reached. However, it is capped at `TERM_JUMP_MAX` terms past the current term.
     """
-    # A liar could report a huge term, in which nobody would vote. So ignore the f highest reports.
-    # An honest member has reached at least the highest remaining term.
+    # Members report their terms, and a liar could report a huge one. So ignore the f highest
+    # reports. The next report is safe to use: some honest member is in that term or a later one.
     others = sorted((*core.raft.terms.reported.values(), core.view.number), reverse=True)
     seen = max(above, others[min(core.f, len(others) - 1)])
     return own_term(
@@ -264,8 +265,9 @@ def objection(core: RaftCore, sender: int, message: VoteRequest) -> str | None:
         return "term"
     if message.term > core.view.number + TERM_JUMP_MAX:
         return "far-term"
-    # Refuse a candidate that is proven to have lied, or that a quorum finds too slow. A deposed
-    # leader could otherwise simply run again (engine.md, Useless leaders and lying backups).
+    # Refuse a candidate that is proven to have lied, or that a quorum finds too slow. Otherwise a
+    # leader that was deposed for these reasons could be elected again (engine.md, "Useless leaders
+    # and lying backups").
     if sender in core.evidence.convicted:
         return "convicted"
     if suspicion.is_given_up(core, sender):
@@ -306,10 +308,13 @@ def log_objection(core: RaftCore, shown: LogBranch) -> str | None:
     if certified is None:
         return None
     # The rule above is not enough if leaders lie. Suppose that a leader signs two logs in one term.
-    # Log A becomes final, but log B is longer and would win the election. Every quorum contains an
-    # honest member with the prepared certificate for A, and that member refuses B here (epochs.md,
-    # VOTE, rules 3 and 4). If the candidate's log ends in a later term than the certificate, the
-    # voters of that later term have already made this check.
+    # Log A becomes final, but log B is longer and would win the election. So the candidate's log
+    # must also contain the entry of our highest prepared certificate. Because A is final, every
+    # quorum has an honest member with a prepared certificate for A, and that member refuses B
+    # (epochs.md, VOTE, rules 3 and 4).
+    #
+    # The check is skipped if `tip.term` is later than `certified.term`. The members that elected
+    # the leader of `tip.term` have already made it.
     if certified.term > tip.term:
         return "certificate-above"
     if certified.term == tip.term and not shown.contains(certified):
@@ -321,8 +326,8 @@ def log_objection(core: RaftCore, shown: LogBranch) -> str | None:
 def highest_certified(core: RaftCore) -> Point | None:
     """The entry of the highest prepared certificate.
 
-    A stable checkpoint, which a quorum has signed, counts as a prepared certificate too. Older
-    certificates are deleted, so only the checkpoint still protects their entries (epochs.md,
+    The stable checkpoint, which a quorum has signed, counts as a prepared certificate too. It
+    stands in for the certificates of earlier entries, which have been deleted (epochs.md,
     Checkpoints).
     """
     highest = core.checkpoints.stable_point
@@ -385,8 +390,8 @@ def vote_again(core: RaftCore, sender: int, message: VoteRequest) -> bool:
     record = core.raft.terms.record
     if record is None or record.vote is None or record.term != message.term:
         return False
-    # The first vote may have been lost, and sending it again promises nothing new. A request that
-    # shows another log goes on to `objection`, which refuses a second vote in the term.
+    # Our vote may have been lost on the network, and resending it is safe. If the request shows
+    # another log, return False. The caller then refuses the request.
     if core.view.number != record.term or shown_tip(core, message).hash != record.vote.last_hash:
         return False
     core.out.send(sender, record.vote)
@@ -395,8 +400,8 @@ def vote_again(core: RaftCore, sender: int, message: VoteRequest) -> bool:
 
 def on_transfer(core: RaftCore, sender: int, message: Transfer) -> None:
     """The leader wants this member to take over. Start the election at once."""
-    # Refuse a delayed or forged `Transfer`. This member would skip the pre-vote, leave a working
-    # term, and then get no votes.
+    # Refuse a delayed or forged `Transfer`. If this member acted on it, the member would abandon a
+    # working leader for an election that it cannot win.
     if (
         message.epoch != core.record.epoch
         or message.term != core.view.number

@@ -52,9 +52,10 @@ def on_append(core: RaftCore, sender: int, message: Append) -> None:
     # send heartbeats on behalf of a dead leader, and nobody would start an election.
     if core.record.primary(message.term) != sender:
         return core.out.refuse(sender, message, "not-its-term")
-    # This member may have voted in a later term, for a log without these entries. An ack could
-    # commit them, and the new leader would then overwrite them (Ongaro 2014, section 3.3;
-    # epochs.md, ACK, rule 1). The answer tells the old leader about the later term.
+    # Reject the leader of an old term. This member may already have voted for a new leader that
+    # lacks these entries. An ack could commit the entries, and the new leader would then overwrite
+    # them (Ongaro 2014, section 3.3; epochs.md, ACK, rule 1). The rejection tells the old leader
+    # about the new term.
     if message.term < core.view.number:
         return answer(core, sender, message, core.log.last, rejected=True)
     # Heartbeats of a proven liar must not delay the election of its successor.
@@ -62,7 +63,7 @@ def on_append(core: RaftCore, sender: int, message: Append) -> None:
         return core.out.refuse(sender, message, "convicted")
     if not follow(core, sender, message):
         return None
-    if core.phase.active:  # a leader that cannot start its term does not count as working
+    if core.phase.active:  # heartbeats delay an election only after the term's first entry arrived
         core.raft.hear_leader(core.now_ms)
     if message.entries:
         core.catch_up.note_proposal(message.entries[-1].header.index)
@@ -125,8 +126,8 @@ def staged(core: RaftCore) -> StagedEntries | None:
     if core.log.hash_at(collected.above) != collected.entries[0].header.prev:
         sometimes("catch-up changed the log below the start of a term")
         return None  # catch-up has changed the log in the meantime
-    # Catch-up may have put the staged entries into the log and made them final. Installing them
-    # again would then truncate final entries.
+    # Ignore the staged entries if catch-up has already put them into the log. They may be final
+    # by now, and replacing the end of the log would cut off final entries.
     top = collected.entries[-1]
     # Compare hashes, because the log may hold a different entry at the same index.
     return None if core.log.hash_at(top.header.index) == top.hash else collected
@@ -298,8 +299,9 @@ def install(core: RaftCore, term: int, below: Point, first: LogEntry) -> str | N
     Catch-up may have made some of these entries final in the meantime.
     """
     election, start = role.start_of_term(core, term) or (None, None)
-    # The voters have checked only the log that ends at `start`, so the leader must continue from
-    # there. Otherwise it could win with a good log and then drop final entries (epochs.md, VOTE).
+    # The term must begin right after `start`, the end of the log that the voters have checked.
+    # Otherwise a liar could win the election with a complete log, and then drop final entries
+    # (epochs.md, VOTE).
     if election is None or start is None or (start.index, start.hash) != (below.index, below.hash):
         return "start"
     collected = staged(core)
@@ -333,8 +335,8 @@ def join(core: RaftCore, term: int) -> None:
     if core.phase.active:
         return
     election, start = role.start_of_term(core, term) or (None, None)
-    # The term's own leader never enters it this way. That member may have led the term before a
-    # restart, and must not lead it again (epochs.md, Restart).
+    # Do not enter the term if this member is its leader. This member may have led the term before
+    # a restart, and a restarted leader must never continue its old term (epochs.md, Restart).
     if election is None or start is None or core.view.primary == core.me:
         return
     base = core.log.base
@@ -402,8 +404,8 @@ def take_certificates(core: RaftCore, sender: int, shown: tuple[Certificate, ...
     """Process the leader's certificates, if this log contains their entries."""
     for certificate in shown:
         header = certificate.header
-        # With a cert-ack, this member promises to use the certificate and its entries in every
-        # later election and SEAL. It can keep that promise only if it holds the entries (epochs.md,
+        # Skip a certificate whose entry is not in this log. By sending a cert-ack, this member
+        # would promise to present that entry in later elections and in its SEAL (epochs.md,
         # CERT-ACK).
         if core.log.hash_at(header.index) != header.hash():
             continue  # the entry hasn't arrived yet, and the leader will repeat the certificate
@@ -422,9 +424,9 @@ def take_certificates(core: RaftCore, sender: int, shown: tuple[Certificate, ...
 def take_prepared(core: RaftCore, sender: int, certificate: Certificate) -> None:
     """Store a prepared certificate of the current term, and then confirm it with a cert-ack."""
     header = certificate.header
-    # After voting in a later term, this member must not help finalize an entry of the old term. It
-    # did not know this certificate when it voted, so the new leader may lack the entry (epochs.md,
-    # CERT-ACK).
+    # Ignore certificates of other terms. This member may already have voted for a new leader that
+    # lacks the certificate's entry. A cert-ack could make the entry final, and the new leader would
+    # then overwrite it (epochs.md, CERT-ACK).
     if not core.phase.active or header.term != core.view.number:
         return None
     # With a forged certificate, a lying leader would get cert-acks for an entry that no quorum
@@ -434,14 +436,15 @@ def take_prepared(core: RaftCore, sender: int, certificate: Certificate) -> None
     # The certificate is stored before the cert-ack is sent. If this member forgot the certificate
     # in a crash, it could elect a leader that lacks a final entry (epochs.md, On disk first).
     if core.certificates.is_higher(certificate):
-        # The check is needed because the certificate may already be stored, from before this member
-        # replaced its log with a checkpoint.
+        # The certificate is usually new. But a member that has replaced its log with a checkpoint
+        # can receive a certificate that it has already stored.
         core.set_prepared(certificate)
     core.certificates.mark_prepared(header.index)
-    # Under Crash trust, the prepared certificate makes the entry final. If members may lie,
-    # cert-acks are needed. A lying leader could show the certificate to one member, and send a
-    # different log to all others. The next term or epoch might start from that different log.
-    # Cert-acks prevent this by proving that a quorum knows the certificate (epochs.md, Execution).
+    # Under Crash trust, the prepared certificate makes the entry final. That would be unsafe if
+    # members may lie. Suppose that the leader shows the certificate to only one member, which
+    # executes the entry. The other members could then start the next term or epoch without that
+    # entry. So the entry is final only when cert-acks prove that a quorum knows the certificate
+    # (epochs.md, Execution).
     if core.membership.decides("prepare"):
         if header.index > core.certificates.final:
             core.set_final(certificate)
@@ -466,8 +469,8 @@ def cert_ack(core: RaftCore, leader: int) -> None:
 def answer(core: RaftCore, sender: int, message: Append, index: int, *, rejected: bool) -> None:
     """Report this member's log position to the leader, which uses it for flow control.
 
-    The answer echoes the heartbeat's number, `beat`, only if the heartbeat is of the current term.
-    Numbers from another term or from before a leader's restart belong to a different sequence.
+    The leader numbers its heartbeats, and the answer repeats that number in `beat`. The numbers of
+    different terms are unrelated, so a heartbeat of another term is answered with 0.
     """
     core.out.send(
         sender,

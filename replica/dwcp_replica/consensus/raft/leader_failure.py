@@ -1,8 +1,8 @@
 """Decides when to replace a Raft leader that makes no progress, and when to fall back to PBFT.
 
-A faulty leader can keep sending heartbeats while it ignores requests. Followers therefore also time
-requests and entries. If those wait too long, the followers elect another leader. If elections do
-not help, they send a PANIC.
+A faulty leader can keep sending heartbeats while it ignores requests. So followers also measure how
+long requests and log entries wait. If the wait is too long, the followers elect another leader. If
+elections do not help, the followers send a PANIC.
 
 Words used here:
 
@@ -29,9 +29,9 @@ def panic_reason(core: RaftCore) -> PanicReason | None:
     """Why Raft should be replaced by PBFT (epochs.md, Liveness), or None."""
     if core.timers.attempts > PANIC_ELECTIONS:
         return PanicReason.ELECTIONS_FAILED
-    # During an outage, this replica cannot hear a quorum, so delays may be due to its own link. It
-    # must not send a PANIC for them. PANICs stay valid for the whole epoch, so unrelated outages of
-    # several followers would eventually end the epoch.
+    # Send no PANIC for delays while this replica cannot hear a quorum (an outage), because its own
+    # link may be the cause. A PANIC stays valid for the whole epoch. So PANICs from unrelated
+    # outages would add up, until there were enough to end a healthy epoch.
     return PanicReason.STARVED if is_starved(core) and not core.outage.is_on else None
 
 
@@ -41,8 +41,8 @@ def is_starved(core: RaftCore) -> bool:
     The timeout doubles with each failed election.
     """
     # Wait longer than it takes to replace a leader, so that an election is tried first. Count only
-    # the time since this process joined the epoch. Otherwise a restarted member would send a PANIC
-    # at once (epochs.md, Liveness).
+    # the time since this process joined the epoch (`begun_ms`), so that a restarted member does not
+    # send a PANIC at once (epochs.md, Liveness).
     patience_ms = PANIC_TIMEOUTS * core.timers.timeout_ms()
     waiting = [] if (oldest := core.pool.oldest_ms()) is None else [oldest]
     if core.log.last > core.certificates.final:

@@ -4,17 +4,17 @@ Votes are signed, and take two rounds if members may lie. A quorum of acks for a
 *prepared certificate*. Followers confirm that certificate with a *cert-ack*. A quorum of cert-acks
 forms a *final certificate*. The entry is then *final*, which means safe to execute.
 
-After each event, a follower gets at most one message, with all new entries and certificates. A busy
-leader therefore sends certificates together with the next entries, and an idle one sends them at
-once (epochs.md, Clients).
+After handling an event, the leader sends each follower at most one message, with all new entries
+and certificates. A certificate does not wait for the next entry: if there are no new entries, the
+certificate is sent alone (epochs.md, Clients).
 
 The cost of a write grows with the number of messages and signatures. The leader keeps both numbers
 low (see docs/reference/latency.md for measurements):
 
 - While an entry waits for its acks, new requests are collected for the next entry.
 - Acks that are no longer needed are not verified.
-- A prepared certificate goes only to the followers whose acks it contains. They form a quorum with
-  the leader, so their cert-acks are enough. The other followers need only the final certificate.
+- A prepared certificate goes only to the followers whose acks it contains. Those followers and the
+  leader are a quorum, so their cert-acks are enough. The rest need only the final certificate.
 - A follower gets no heartbeat if it has recently exchanged other messages with the leader.
 - An idle leader sends fewer heartbeats (see `rests`).
 
@@ -52,9 +52,10 @@ ENTRIES_BYTES_MAX: Final = 1024 * 1024
 """Limits the size of a message, because a follower cannot ack until all of it has arrived."""
 BEHIND_MAX: Final = 64
 BEHIND_BYTES_MAX: Final = 256 * 1024
-"""If a follower lacks more final entries than these limits, it must fetch them by catch-up.
+"""A follower that lags by more than either limit must fetch the final entries by catch-up.
 
-The limits are low because a follower may start catch-up anyway, and then gets the entries twice.
+The limits are low, because a lagging follower may start catch-up on its own. If the leader sent the
+same entries too, they would cross the network twice.
 """
 QUORUM_ELECTIONS: Final = 2
 """A leader steps down if no quorum has answered for this many election timeouts (check-quorum)."""
@@ -83,8 +84,8 @@ def propose(core: RaftCore) -> None:
     # - An entry is waiting for acks. New requests are then batched (Ongaro 2014, section 10.2.2).
     # - It is handing over the lead. The successor could never catch up with a growing log (Ongaro
     #   2014, section 3.10).
-    # - It has *sealed* the epoch by signing a last statement of its log. A new entry would be
-    #   missing from that statement (epochs.md, Switching, step 2).
+    # - The epoch is ending, and the leader has *sealed* it by signing a description of its log. A
+    #   new entry would be missing from that description (epochs.md, Switching, step 2).
     # - The log has reached the high water mark. Followers would refuse further entries (Castro and
     #   Liskov 1999, section 4.2).
     while (
@@ -137,14 +138,15 @@ def settle(core: RaftCore) -> None:
 
 def on_ack(core: RaftCore, sender: int, message: Prepare) -> None:
     """Count a follower's ack."""
-    # The leader's signature on the header already counts as its ack. A second vote from it would
-    # let two members pass for a quorum of three.
+    # Refuse an ack in the leader's name. The leader's signature on the entry's header already
+    # counts as an ack, and no member may be counted twice.
     if message.header.term == core.view.number and message.member == core.view.primary:
         return core.out.refuse(sender, message, "primary-prepares")
     note_follower_progress(core, sender, message)
     if not leads_term_of(core, sender, message):
         return None
-    # A late ack is not needed, but its header may prove that two entries were signed for one index.
+    # This entry already has enough acks. Still, check the signed header in the ack. If it conflicts
+    # with a final entry, it may prove that its signer has lied.
     if message.header.index <= core.certificates.prepared:
         return tally.check_against_final(core, message.header)
     if tally.count(core, sender, message, core.certificates.prepares):
@@ -166,8 +168,8 @@ def leads_term_of(core: RaftCore, sender: int, message: Prepare | Commit) -> boo
         core.out.refuse(sender, message, "epoch")
         return False
     # Cert-acks of different terms must not be added up. An election between those terms may have
-    # dropped the entry, which must then not become final (epochs.md, What breaks without each
-    # rule).
+    # dropped the entry, and a dropped entry must never become final (epochs.md, "What breaks
+    # without each rule").
     if not role.leads(core) or message.header.term != core.view.number:
         core.out.refuse(sender, message, "term")
         return False
@@ -223,11 +225,13 @@ def may_send_early(core: RaftCore) -> bool:
     A crash can then lose an entry that the leader has signed. This is safe for two reasons:
 
     - A restarted leader never leads the same term again, so it cannot sign a conflicting entry. It
-      remembers the term from the term's first entry. That entry is on disk, because early sending
-      starts only after a quorum has acked it.
-    - The leader's signature counts as an ack, but no certificate relies on it before the write.
-      Only the leader receives the followers' acks, and it sends the certificate after its own
-      write. This argument fails if the leader alone is a quorum, so that case is excluded.
+      knows that it has led the term, because the term's first entry is on its disk. That first
+      entry is never sent early.
+    - The lost entry has no certificate. Only the leader collects the acks, and it sends the
+      certificate only after its own disk write.
+
+    If the leader alone is a quorum, it never sends early. Its signature on the entry counts as an
+    ack, and would already be a whole certificate.
     """
     return core.certificates.prepared >= core.view.start and core.q > 1
 
@@ -290,7 +294,10 @@ def append(
 
 
 def keep_above_base(core: RaftCore, progress: Progress) -> None:
-    """Mark a follower as behind if it needs deleted entries. It must copy the store instead."""
+    """Mark a follower as behind if it needs entries that the leader has already deleted.
+
+    Such a follower must fetch a snapshot of the store instead.
+    """
     lowest = core.log.base.index + 1
     if progress.next < lowest:
         sometimes("a follower lacked entries that its leader had cut")
@@ -353,8 +360,8 @@ def elections_for(
 def rests(core: RaftCore) -> bool:
     """True if the leader is idle and all followers are connected and up to date.
 
-    The leader then sends a heartbeat only when it sends its status. This causes no election,
-    because a connected follower waits for a whole request timeout (`role.grace_ms`).
+    A resting leader sends heartbeats only as often as its status. The longer gaps cause no
+    election, because followers wait longer for a leader that is still connected (`role.grace_ms`).
     """
     leader = core.raft.leader
     fresh_ms = core.now_ms - 3 * core.timers.heartbeat_every_ms // 2
@@ -416,17 +423,17 @@ def on_appended(core: RaftCore, sender: int, message: Appended) -> None:
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
     # In plain Raft, a leader steps down when it sees a higher term (Ongaro 2014, section 3.3). Here
-    # the leader only records the term. The report comes without proof, so one liar could otherwise
-    # depose every leader. See `readmit` in timers.py.
+    # the leader only records the term, for `readmit` in timers.py. The report comes without proof,
+    # so with Raft's rule one liar could depose every leader.
     if 0 <= sender < core.n:
         core.raft.terms.note_reported(sender, message.term)
     progress = core.raft.leader.progress.get(sender)
     # An answer from another term describes another log, and does not confirm this leadership.
     if not role.leads(core) or progress is None or message.term != core.view.number:
         return None
-    # Heartbeats are numbered, and their answers confirm the leadership for waiting reads. An answer
-    # with a future number would confirm reads that have not even arrived yet (Ongaro 2014, section
-    # 6.4).
+    # A read waits until a quorum answers a heartbeat that was sent after the read arrived (Ongaro
+    # 2014, section 6.4). Each answer repeats its heartbeat's number. Refuse a number that is too
+    # high, because that answer would also count for future reads.
     if message.beat > core.raft.leader.beat:
         return core.out.refuse(sender, message, "beat")  # this member never sent such a heartbeat
     core.raft.leader.note_answer(sender, core.now_ms)
@@ -532,8 +539,8 @@ def hand_over(core: RaftCore, to: int | None = None) -> None:
 
 def _may_lead(core: RaftCore, member: int) -> bool:
     """True if the member can be elected. A hand-over to any other member would time out."""
-    # A proven liar cannot win: it has no terms to run in (`barred`), or gets no votes
-    # (`convicted`). A mute member cannot vote for itself.
+    # A proven liar cannot win. A `barred` liar may not be a candidate, and a `convicted` liar gets
+    # no votes. A mute member (see `is_mute`) cannot even vote for itself.
     has_lied = member in core.record.barred or member in core.evidence.convicted
     return not has_lied and not is_mute(core, member)
 

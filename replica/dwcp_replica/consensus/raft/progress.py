@@ -18,7 +18,7 @@ UNANSWERED_MAX: Final = 64
 
 @dataclass(slots=True)
 class Progress:
-    """The leader's view of one follower. It rests on the follower's reports, which may be false.
+    """What the leader knows about one follower, partly from that follower's unverified reports.
 
     - `next`: the index of the next entry to send.
     - `match`: the index up to which the follower's log equals the leader's.
@@ -26,8 +26,8 @@ class Progress:
     - `behind`: True if the follower is so far behind that it must fetch entries itself.
     - `paused`: True if the follower gets no entries until the next heartbeat, for example because
       it has refused some.
-    - `prepared`: the index up to which the follower knows that a quorum holds the entries.
-    - `final`: the index up to which the follower knows that the entries are safe to execute.
+    - `prepared`: the follower knows that a quorum holds the entries up to this index.
+    - `final`: the follower knows that the entries up to this index are safe to execute.
     - `beat`: the number of the last heartbeat that the follower answered.
     - `sent_ms`: when the leader last sent entries or quorum certificates to the follower.
     - `sent_upto`: the highest index that the leader has ever sent to the follower.
@@ -103,8 +103,8 @@ class Progress:
         # Pause if the follower now claims to lack entries that it has already confirmed. It may be
         # lying to have them sent again and again.
         self.paused = self.paused or next_index <= self.match
-        # A second rejection for the same position brings no news. Answering each one with entries
-        # would keep both sides in a busy loop.
+        # If we are already probing at `next_index`, don't send another probe right away. Otherwise
+        # probes and rejections could alternate in a busy loop.
         self.due = not self.probing or self.next != next_index
         self.is_awaited &= not self.due
         self.match = min(self.match, next_index - 1)

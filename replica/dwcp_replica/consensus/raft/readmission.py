@@ -1,8 +1,10 @@
 """Limits how often a Raft leader starts a new term to bring back a failed candidate.
 
-A candidate that loses an election can end up alone in a higher term. It must not vote in the
-leader's lower term. To bring that member back, the leader gets itself re-elected in an even higher
-term. A lying member could provoke such elections again and again, so the leader waits before each.
+A candidate that loses an election can end up alone in a higher term. Suppose that it is in term 6,
+while the leader continues in term 5. The candidate can no longer take part in term 5. To bring it
+back, the leader gets itself re-elected in term 7. This is a *readmission*.
+
+A lying member could provoke readmissions again and again, so the leader waits before each one.
 """
 
 from __future__ import annotations

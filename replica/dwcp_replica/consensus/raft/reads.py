@@ -36,9 +36,8 @@ def ask(core: RaftCore, token: bytes) -> bool:
         sometimes("a member could not prove that it leads for a read")
         core.out.answer_read(token, None)
         return False
-    # The read must wait for the next heartbeat. Answers to an earlier heartbeat may be outdated:
-    # since they were sent, another leader may have been elected and committed a write (Ongaro 2014,
-    # section 6.4).
+    # The read must wait for the next heartbeat, because earlier heartbeats prove nothing. Another
+    # leader may have committed a write after the members answered them (Ongaro 2014, section 6.4).
     raft.reads.add(PendingRead(token, core.certificates.final, raft.leader.beat + 1))
     return len(raft.reads.waiting) == 1  # later reads wait until the current heartbeat is answered
 
@@ -51,9 +50,9 @@ def check(core: RaftCore) -> bool:
     raft = core.raft
     if not raft.reads.waiting:
         return False
-    # A leader that is cut off does not notice when it is replaced. But every quorum would then
-    # include a member that has voted for the new leader and rejects this leader's heartbeats. A
-    # quorum of answers thus proves that no newer leader existed when the read arrived.
+    # A quorum of answers proves that no newer leader existed when the read arrived. Suppose that a
+    # newer leader had been elected. Its voters would reject our heartbeats, and the remaining
+    # members would be too few for a quorum.
     beats = [raft.leader.beat] + [p.beat for p in raft.leader.progress.values()]
     proven = sorted(beats, reverse=True)[core.q - 1]
     confirmed = raft.reads.take_confirmed(proven)

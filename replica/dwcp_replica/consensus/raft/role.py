@@ -51,16 +51,16 @@ def grace_ms(core: RaftCore) -> int:
     """The extra time that a silent leader gets on top of the election timeout.
 
     The election timeout is short, so that a dead leader is replaced quickly. But a leader with an
-    open connection may just be busy, and a new leader would be equally busy. A connected leader
-    therefore gets a whole request timeout in total, like a PBFT primary.
+    open connection may just be busy, and a new leader would be equally busy. So for a connected
+    leader, the wait is extended to the much longer request timeout, which PBFT also uses.
     """
     timer = core.raft.timer
     if timer.has_resigned:
         return 0
     if not core.is_leader_connected:
         return rested_ms(core, core.view.primary, timer.heard_ms or core.now_ms)
-    # The long wait is only for a leader that is likely to work. It does not apply to a candidate,
-    # or to an appointed leader that has been silent since the previous epoch.
+    # Allow only a short extra time if the term has no established leader yet. Do the same if the
+    # appointed leader of term 1 has been silent since the previous epoch, and so is probably down.
     if not core.phase.active or (core.peers.is_leader_missing and timer.heard_ms is None):
         return core.timers.delay_ms
     return max(0, core.timers.timeout_ms() - election_ms(core))
@@ -69,10 +69,10 @@ def grace_ms(core: RaftCore) -> int:
 def rested_ms(core: RaftCore, member: int, heard_ms: int) -> int:
     """The extra time that a disconnected member gets because the cluster was idle.
 
-    An idle leader skips heartbeats (`leader_role.rests`), so even a healthy member may have been
-    silent since `heard_ms`. When its connection closes, the short election timeout could expire
-    before the member can reconnect. With the extra time, the timeout effectively starts one
-    heartbeat interval before the connection closed.
+    `heard_ms` is when the member was last heard. That can be a while ago even for a healthy member,
+    because an idle leader skips heartbeats (`leader_role.rests`). If the election timeout ran from
+    `heard_ms`, it could expire as soon as the connection closes, leaving no time to reconnect. So
+    we act as if the member was last heard one heartbeat interval before the connection closed.
     """
     skipped_ms = core.peers.closed_ms.get(member, 0) - beat_every_ms(core) - heard_ms
     return max(0, min(skipped_ms, core.timers.heartbeat_every_ms))
@@ -85,9 +85,9 @@ def beat_every_ms(core: RaftCore) -> int:
 
 def rearm(core: RaftCore) -> None:
     """Restart the election timer, with a random time that doubles with each failed term."""
-    # Randomness keeps members from running at the same moment and deposing each other (Ongaro 2014,
-    # section 3.4). Doubling lets an election finish on a network that is slower than the timeout
-    # (epochs.md, Liveness).
+    # Randomness keeps members from becoming candidates at the same moment (Ongaro 2014, section
+    # 3.4). Doubling gives an election enough time to finish even on a very slow network (epochs.md,
+    # Liveness).
     core.raft.timer.rearm(core.now_ms, next_election_ms(core))
 
 
@@ -108,7 +108,7 @@ def step_into(core: RaftCore, term: int) -> None:
 
 
 def stop_leading(core: RaftCore) -> None:
-    """Stop leading. Reads that wait for a proof of leadership have to go through the log."""
+    """Stop leading. Pending ReadIndex reads fail, and have to go through the log instead."""
     core.raft.leader.stop()
     core.raft.transfer.end()
     core.fail_reads()
@@ -117,9 +117,10 @@ def stop_leading(core: RaftCore) -> None:
 def abstain(core: RaftCore) -> None:
     """Sign nothing more in the current term.
 
-    This member has acked entries that are about to be replaced. If it also acked the replacements,
-    it would have signed two entries for one index, which counts as proof of lying. It therefore
-    moves to the next term, and stores that term so that a restart cannot undo the move.
+    Call this before replacing entries that this member has acked in the current term. Acks are
+    signed. If the member also acked the replacements, it would have signed two entries for one
+    index and term, which counts as proof of lying. So the member moves to the next term, and stores
+    that term so that a restart cannot undo the move.
     """
     sometimes("a member abstained from a term whose chain it had not voted for")
     step_into(core, core.view.number + 1)

@@ -53,7 +53,7 @@ class Terms:
         self._panics: set[tuple[int, PanicReason]] = set()
 
     def promise(self, term: int, vote: Vote | None) -> TermRecord:
-        """Promise to sign nothing below `term`. The caller writes the returned record to disk."""
+        """Promise to sign nothing in earlier terms. The caller writes the result to disk."""
         self.record = TermRecord(term, vote)
         return self.record
 
@@ -181,8 +181,9 @@ class StagedEntries:
 
     `above` is the index just before the first of these entries.
 
-    Invariant: the entries stay outside the log until the first entry of `term` has arrived.
-    Otherwise a leader that stops halfway could make this replica drop acknowledged entries.
+    Invariant: the entries stay outside the log until the first entry of `term` has arrived. Putting
+    them into the log may cut off entries that this follower has acknowledged. If the leader then
+    stopped sending, the follower would be left without those acknowledged entries.
     """
 
     term: int
@@ -264,8 +265,9 @@ class Leadership:
     def next_beat(self, now_ms: int, every_ms: int, *, awaits_cert_acks: bool) -> None:
         """Begin a round of heartbeats.
 
-        If cert-acks have been missing for a whole heartbeat interval, one of the chosen followers
-        is slow or lying. The leader then sends prepared certificates to all followers for a while.
+        If cert-acks have been missing for a whole heartbeat interval, a follower that was sent the
+        certificate is slow or lying. For a while, the leader then sends prepared certificates to
+        all followers.
         """
         if awaits_cert_acks and self._certified_ms <= now_ms - every_ms:
             self.cautious_until_ms = now_ms + CAUTIOUS_MS
@@ -342,7 +344,7 @@ class RaftState:
     """All state that is specific to Raft. Only `terms.record` is stored on disk.
 
     Invariant: `campaign` and `staged` are set only during a change of term. Both are dropped when
-    the replica enters a term or moves to a later one.
+    that change is complete, or when the replica moves on to an even later term.
     """
 
     def __init__(self, draw: Draw | None) -> None:
@@ -366,7 +368,8 @@ class RaftState:
     def hear_leader(self, now_ms: int) -> None:
         """Note that the leader is alive, and cancel any campaign caused by the leader's silence."""
         self.timer.hear_leader(now_ms)
-        # Otherwise the pre-votes of separate short silences would add up to a quorum.
+        # If the campaign stayed open, it could collect a few pre-votes during each short silence.
+        # It would eventually reach a quorum, and depose a working leader.
         if self.campaign is not None and self.campaign.reason is ViewChangeReason.SILENT:
             self.campaign = None
 
@@ -396,11 +399,13 @@ class RaftCore(Core):
         record = self.raft.terms.record
         entered = self.view.election
         saved = max(record.term if record else 1, entered.view if entered else 1)
-        # A follower moves to a new leader's term without writing that term to disk. If it crashed
-        # while replacing entries, it could restart in the old term with different entries. It would
-        # then ack a second entry at the same index, which counts as proof of lying (epochs.md, On
-        # disk first). The extra write is unnecessary if the first new entry has a later term than
-        # the saved one. A replica never restarts in a term below that of its last entry.
+        # A follower normally adopts a new leader's term without writing the term to disk. Here it
+        # must write the term first. Otherwise it could crash, and restart in the old term with the
+        # new entries. It would then ack a second entry for the same term and index, which counts as
+        # proof of lying (epochs.md, On disk first).
+        #
+        # The write is skipped if the first new entry's term is above `saved`. A restarted replica
+        # finds that higher term in its log, so it cannot return to the old term.
         if entries and keep < self.log.last and entries[0].header.term <= saved < self.view.number:
             self.out.persist(self.raft.terms.promise(self.view.number, None))
         super().replace_above(keep, entries)
@@ -408,7 +413,8 @@ class RaftCore(Core):
     def opposes(self, member: int, leader: int, *, with_echo: bool) -> bool:
         """True if `member` has reported that it wants to replace `leader`.
 
-        The report may be from any term. Otherwise a bad leader could stay by starting a new term.
+        Reports from all terms count. Otherwise a bad leader could cancel the reports against it
+        just by starting a new term.
         """
         # Ignore silent members. Otherwise the last report of a crashed member would count forever.
         recent_ms = self.now_ms - self.record.settings.request_timeout_ms

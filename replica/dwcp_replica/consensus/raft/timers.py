@@ -45,9 +45,9 @@ def on_tick(core: RaftCore) -> None:
             leader_role.beat(core)
         return
     if leader_failure.ignores_request(core):
-        # The leader may ignore the requests of only f+1 members, which are too few to win an
-        # election. So announce a suspicion. When f+1 members suspect the leader, all others join
-        # them (rules/suspicion.py).
+        # A malicious leader could ignore our requests while it serves most other members. Those
+        # members would see no reason to elect a new leader. So announce that we suspect the leader.
+        # If enough members announce this, all the others join in (rules/suspicion.py).
         suspicion.suspect(core, core.view.primary)
     reason = election_reason(core)
     if reason is not None:
@@ -97,7 +97,7 @@ def heartbeat(core: RaftCore) -> None:
     if core.mute is not None:
         return
     campaign = core.raft.campaign
-    # The request or the votes may have been lost. Voters repeat the same vote, so this is safe.
+    # Resend our vote request, in case it or a vote was lost. Voters just repeat their earlier vote.
     if campaign is not None and not campaign.pre and campaign.term == core.view.number:
         core.out.broadcast(election.request(core, campaign))
     if role.leads(core):
@@ -112,10 +112,10 @@ def heartbeat(core: RaftCore) -> None:
 def readmit(core: RaftCore) -> None:
     """As the leader, bring back a member that is stuck in a higher term.
 
-    A candidate that has lost an election must not vote in lower terms, so the leader gets no acks
-    from it. The leader fixes this by getting itself re-elected in an even higher term, which takes
-    one round of votes. A liar could provoke this again and again, so the leader waits twice as long
-    each time.
+    Suppose that the leader is in term 5, and a member has lost an election for term 6. That member
+    may no longer acknowledge entries of term 5. So the leader gets itself re-elected in a term
+    above 6, which takes one round of votes. A liar could provoke such elections again and again, so
+    the leader waits twice as long each time.
     """
     # Reported terms come without proof. Ignore terms that are far ahead, so that a liar cannot make
     # the cluster use up its term numbers.
@@ -141,8 +141,8 @@ def on_status(core: RaftCore, sender: int, message: Status) -> None:
     if message.suspect is not None:
         suspicion.join(core)
     if sender == core.view.primary and message.view >= core.view.number:
-        # A leader that reports itself as inactive has resigned, but only if it has led before. A
-        # candidate that is about to win also reports itself as inactive.
+        # An inactive sender is either a leader that has resigned, or a candidate that has not won
+        # yet. It has resigned only if we have already heard from it as the leader.
         has_led = core.raft.timer.heard_ms is not None
         if message.mute or (has_led and not message.active):
             core.raft.timer.note_resignation()

@@ -41,7 +41,7 @@ class Adopted:
     entries: Sequence[LogEntry] = ()
 
     def apply(self, core: Core) -> None:
-        """Change the log. The disk must already show that this replica has left its old view."""
+        """Change the log. Before this call, the replica must save to disk that it left its view."""
         if self.keep is not None:
             core.replace_above(self.keep, list(self.entries))
 
@@ -75,11 +75,11 @@ def adopt(core: Core, branch: LogBranch, view: int, first: LogEntry | None = Non
     """Check whether `branch` can replace the end of the log.
 
     This function does not change the log. If the result is `Adopted`, the caller must apply it and
-    enter the view right away. `first` is the view's first entry, if another member created that
-    entry.
+    enter the view right away. `first` is the view's first entry, from the NEW-VIEW. It is None if
+    this replica is the new primary.
 
-    If catch-up has already fetched entries of this view, the log needs no change. If the branch
-    lacks a final entry of an earlier view, this replica halts.
+    If catch-up has already fetched entries of this view, the log needs no change. The branch must
+    contain every entry that became final in an earlier view. Otherwise this replica halts.
     """
     if core.log.base.term == view and core.log.base.index > branch.tip.index:
         # The log begins at a stable checkpoint within this view, so it is already past the view's
@@ -87,20 +87,21 @@ def adopt(core: Core, branch: LogBranch, view: int, first: LogEntry | None = Non
         return Adopted()
     following = core.log.at(branch.tip.index + 1)
     final = core.log.point(core.certificates.final)
-    # If entries of this view are already in the log, they may be final. A NEW-VIEW may confirm
-    # them, but must never replace them: within one view, the log only grows (epochs.md, ACK).
+    # Catch-up may have fetched entries of this view before the NEW-VIEW arrived. We must not
+    # replace those entries, because they may be final. So accept the NEW-VIEW only if it matches
+    # them (epochs.md, ACK).
     if following is not None and following.header.term == view:
         same = first is not None and following.hash == first.hash
         if same and following.header.prev == branch.tip.hash:
             sometimes("catch-up brought a view's first entry before its NEW-VIEW")
             return Adopted()
         return InvalidEntry(following.header)  # the primary has started this view twice
-    # With at most f liars, every view starts with all entries that became final in earlier views.
-    # If such an entry is missing, too many members have lied. Execution cannot be undone, so
-    # stopping is better than serving a second history (epochs.md, Execution).
+    # With at most f liars, a new view keeps every entry that became final in an earlier view. If
+    # the branch lacks such an entry, more than f members have lied. This replica then halts,
+    # because it cannot undo the entry's execution (epochs.md, Execution).
     if not branch.contains(final):
-        # If the entry became final in this view or later, the view has already started from another
-        # branch. Then only this branch is invalid.
+        # There is no need to halt if the missing entry belongs to `view` or a later view. The
+        # cluster has then moved on without this branch, so we just refuse the branch.
         if final.term >= view:
             return InvalidEntry(branch.headers[-1] if branch.headers else own_header(core))
         core.halt(
@@ -141,7 +142,7 @@ def collect(core: Core, branch: LogBranch) -> Collected | MissingEntries | Inval
     # The branch has headers only for the entries after its base. If the local log does not reach
     # that base, appending the entries would leave a gap.
     if branch.hash_at(low) is None or core.log.hash_at(low) != branch.hash_at(low):
-        return MissingEntries(())  # catch-up fetches the entries before the checkpoint
+        return MissingEntries(())  # catch-up will fill the gap
     entries: list[LogEntry] = []
     missing: list[EntryHeader] = []
     stamp_ms = core.log.stamp_at(low)
@@ -167,8 +168,8 @@ def collect(core: Core, branch: LogBranch) -> Collected | MissingEntries | Inval
 def body_of(core: Core, header: EntryHeader) -> bytes | None:
     """Return the body for a header, or None if this replica does not have it.
 
-    The body may be in the cache, in the log, or among the entries kept with the prepared
-    certificate.
+    We look in the cache, in the log, and in `certificates.branch`. The latter holds prepared
+    entries that a view change has removed from the log.
     """
     cached = core.bodies.get(header.batch)
     if cached is not None:
@@ -185,9 +186,9 @@ def ask_bodies(core: Core, to: int, headers: tuple[EntryHeader, ...]) -> None:
         return
     batches = tuple(header.batch for header in headers)
     core.bodies.want(batches, core.now_ms)
-    # If the links are busy, ask one member at a time, so that they don't all send the same
-    # megabytes. A liar can keep the links busy on purpose, but that slows the fetch for
-    # `transfer_ms_max` at most.
+    # If the network is busy, ask one member at a time, so that we don't get the same large bodies
+    # from everyone. Do this for at most `transfer_ms_max`. Otherwise a liar could delay the fetch
+    # forever by keeping the network busy.
     if core.timers.transfer_ms and core.now_ms - core.bodies.since_ms < core.timers.transfer_ms_max:
         holders = [
             m for m, status in core.peers.statuses.items() if status.last >= headers[0].index

@@ -1,8 +1,8 @@
 """Garbage collection of the log after a stable checkpoint (Castro and Liskov 1999, section 4.3).
 
-`collect` frees memory. It deletes entries that are covered by both a stable checkpoint and the
-state on disk. It spares one checkpoint interval of those entries, for members that are slightly
-behind.
+`collect` frees memory. It may delete an entry once a stable checkpoint covers the entry and the
+entry's effects are saved on disk. It spares the newest of these entries (one checkpoint interval),
+so that members that are slightly behind can still fetch them.
 
 `durable` helps to free disk space. It returns the remaining consensus state as a list of records. A
 new log file begins with these records, so that the older files can be removed.
@@ -46,7 +46,7 @@ def is_far_behind(core: Core) -> bool:
 
 
 def state_index(core: Core) -> int:
-    """The index of the last executed entry. During a state transfer, the index being fetched."""
+    """The index of the last executed entry, or of the checkpoint that a state transfer fetches."""
     transfer = core.execution.transfer
     return core.execution.applied if transfer is None else transfer.index
 
@@ -78,8 +78,8 @@ def durable(core: Core, saved: int = 0) -> list[Record]:
 
     They are enough to restart from the saved state, whose log index is `saved`.
     """
-    # A restart does not need the entries below the saved state. To save disk space, only a limited
-    # number of bytes of those entries is copied to the new file.
+    # A restart does not need the entries up to `floor`. To save disk space, copy only the newest of
+    # them to the new file (about `interval_bytes`).
     floor = min(saved, core.checkpoints.low)
     base = core.log.point(core.log.reach_back(floor, core.checkpoints.interval_bytes))
     records: list[Record] = [
@@ -107,7 +107,7 @@ def durable(core: Core, saved: int = 0) -> list[Record]:
     if core.certificates.latest_final is not None:
         records.append(CertificateRecord(core.certificates.latest_final))
     # By sending a COMMIT, this replica promised to show the prepared certificate and its entries in
-    # later view changes. If they were deleted with the old file, a new view could lose an executed
+    # later view changes. So copy both to the new file. Otherwise a new view could lose an executed
     # entry (epochs.md, On disk first).
     if core.certificates.highest_prepared is not None:
         records.append(CertificateRecord(core.certificates.highest_prepared))

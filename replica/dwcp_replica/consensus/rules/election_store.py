@@ -1,11 +1,11 @@
 """Fetches, verifies and stores election certificates, and sends them to members that ask.
 
-An *election certificate* proves that a quorum let a term (a view, in PBFT) start after a certain
-entry. To verify another member's log, this replica needs the certificate of each term in that log.
-Messages name certificates only by digest, so missing certificates must be fetched.
+An *election certificate* proves that a quorum agreed to start a new term after a certain log entry.
+PBFT calls a term a *view*. To verify another member's log, this replica needs the certificate of
+each term in that log. Messages only refer to these certificates, so missing ones must be fetched.
 
-A PBFT certificate is a quorum of VIEW-CHANGEs, which describe logs themselves. It can therefore
-depend on the certificates of earlier views.
+A PBFT certificate is a quorum of VIEW-CHANGE messages, and each of them describes its sender's log.
+Verifying those logs can in turn require the certificates of earlier views.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ def ask(core: Core, sender: int, missing: MissingElectionsError) -> None:
 
     If `sender` is this replica, ask all members.
 
-    The request also includes any earlier certificates that are known to be needed. Two separate
-    requests would not work, because answers are rate-limited. The sender keeps repeating its
-    message, and each time the first request could use up the limit. The second request would never
-    be answered.
+    A previous answer may have shown that the missing certificates depend on older ones. We ask for
+    the older certificates in the same request, because answers are rate-limited. With two separate
+    requests, the first could use up the limit on every retry, and the second would never be
+    answered.
     """
     parts = [FetchElections(missing.digests, missing.starts)]
     parts += [part for member, part in core.elections.needed.items() if sender in (member, core.me)]
@@ -86,9 +86,8 @@ def on_elections(core: Core, sender: int, message: Elections) -> bool:
         tip = verified(core, sender, election)
         if tip is None:
             continue
-        # A liar can make many valid certificates by varying its own VIEW-CHANGE. So keep only what
-        # was requested. The liar's certificates could otherwise evict the needed ones from the
-        # cache.
+        # Keep only the certificates that we asked for. A liar can make many valid certificates by
+        # varying its own VIEW-CHANGE, and these could push the needed ones out of the cache.
         if election.digest() in wanted or tip.hash in wanted:
             remember(core, election, tip)
             has_new = True

@@ -31,10 +31,9 @@ def is_due(core: Core, stamp_ms: int) -> bool:
     # clocks. Together, these rules limit how fast a lying primary can add empty entries.
     if stamp_ms < core.log.stamp_ms + GAP_MS:
         return False
-    # The primary may execute a large delete before this backup does, and so learn first that work
-    # remains. An empty entry is therefore also allowed while the log contains requests that this
-    # backup has not executed. Refusing the entry would block all later requests until the primary
-    # resends it.
+    # Also allow an empty entry while this backup still has requests to execute. One of them may be
+    # a large delete that the primary has already executed, so only the primary knows that work
+    # remains. Refusing the entry would block all later requests until the primary resends it.
     execution = core.execution
     return execution.has_garbage or any(
         entry.requests for entry in core.log.after(execution.applied)
@@ -56,7 +55,7 @@ def is_late(core: Core) -> bool:
 def _switch_is_late(core: Core) -> bool:
     """True if a SWITCH has been due for longer than a timeout.
 
-    The primary must know that it is due, because requests for a SWITCH are resent to all members.
+    The primary cannot have missed the request for the SWITCH, which is resent to all members.
     """
     since_ms = core.ending.switch_since_ms
     return since_ms is not None and core.now_ms - since_ms > core.timers.timeout_ms()

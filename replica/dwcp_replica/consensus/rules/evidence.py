@@ -4,7 +4,7 @@ A proof consists of two contradicting messages that the same member has signed. 
 proof, so the accuser need not be trusted. There are three kinds (epochs.md, Equivocation proof):
 
 - `Equivocation`: a leader signed two conflicting entries in one term, at equal or adjacent indexes.
-- `Fork`: a leader signed entries on two different logs in one term.
+- `Fork`: the same lie, but the two entries can be far apart.
 - `DoubleVote`: a member cast two different votes at one index.
 
 Proofs contain only the *headers* of entries. A header is signed by the leader, and includes the
@@ -57,12 +57,11 @@ def proven_liar(membership: Membership, proof: Evidence) -> int | None:
 
 def _forked(membership: Membership, proof: Fork) -> int | None:
     """The leader that signed entries of one term on two different chains, or None."""
-    # A lying leader can start its term twice, at different indexes. Its conflicting entries may
-    # then be too far apart for `contradicts`. So the proof includes `other`, a chain of headers
-    # that ends with `last`. This chain begins at the index of `first`, but with a different entry.
-    # That shows that `first` and `last` are on different logs. Only these two signatures need
-    # checking, because the hash in `last` covers the rest of the chain
-    # (epochs.md, Equivocation proof).
+    # A lying leader can start its term twice, on two different logs. Suppose that it signs entry 5
+    # of log A (`first`) and entry 9 of log B (`last`). These are too far apart for `contradicts`.
+    # So the proof includes headers 5 to 9 of log B (`other`), which show that the logs differ at
+    # index 5. We check only the signatures of `first` and `last`, because the hash in `last`
+    # covers the earlier headers (epochs.md, Equivocation proof).
     first = proof.first
     other = proof.other
     last = other[-1]
@@ -124,8 +123,8 @@ def check_header(core: Core, header: EntryHeader) -> bool:
 
 def on_evidence(core: Core, sender: int, proof: Evidence) -> None:
     """Check a proof that another replica sent, and store it."""
-    # Convicting a leader ends the epoch, and that member never leads again. So the sender's word is
-    # not enough (engine.md, Proofs that a member lied).
+    # Never trust the sender, because a false accusation would do real harm. Convicting a leader
+    # ends the epoch, and that leader never leads again (engine.md, Proofs that a member lied).
     if proven_liar(core.membership, proof) is None:
         return core.out.refuse(sender, proof, "proves-nothing")
     return convict(core, proof)
@@ -134,8 +133,8 @@ def on_evidence(core: Core, sender: int, proof: Evidence) -> None:
 def share(core: Core, sender: int, proven: int) -> None:
     """Send all proofs to a member that has missed some, for example because it was down.
 
-    `proven` is the number of proofs that the member claims to have. A member that always claims too
-    few only uses up its own rate limit.
+    `proven` is the number of proofs that the member claims to have. A liar could claim 0 again and
+    again, so the answers are rate-limited for each member.
     """
     convicted = core.evidence.convicted
     if proven < len(convicted) and core.afford(sender, PROOF_BYTES * len(convicted)):

@@ -26,7 +26,7 @@ FORWARD_BYTES_MAX: Final = 4 * 1024 * 1024
 FORWARD_MAX: Final = 256
 """The maximum number of waiting requests that a replica forwards to a new leader at once."""
 FORWARD_AGAIN_MAX: Final = 32
-"""The maximum number of other waiting requests that are resent along with the overdue requests."""
+"""When overdue requests are resent, up to this many other waiting requests are sent with them."""
 
 
 def status(core: Core) -> Status:
@@ -83,9 +83,9 @@ def forward_waiting(core: Core) -> None:
 def forward_overdue(core: Core) -> None:
     """Drop the overdue requests that are settled, and forward the remaining ones again."""
     before_ms = core.now_ms - core.timers.heartbeat_every_ms
-    # A liar can hand this backup a settled request, which an honest leader ignores. If the request
-    # stayed in the pool, its timer would expire, and this backup would blame the leader (engine.md,
-    # Useless leaders and lying backups).
+    # Suppose that a liar sends this backup a settled request. An honest leader ignores such a
+    # request. If the request stayed in the pool, its timer would expire, and this backup would
+    # blame the leader (engine.md, Useless leaders and lying backups).
     core.pool.drop_settled(before_ms, core.now_ms)
     if not _prepare_to_forward(core):
         return
@@ -99,7 +99,8 @@ def forward_overdue(core: Core) -> None:
 def _prepare_to_forward(core: Core) -> bool:
     """Return True if this replica is a backup in an active view, and so can forward requests.
 
-    A backup also drops the requests signed by other members, which only a leader needs to keep.
+    On a backup, this also cleans the pool. Members can sign requests just as clients do, but only
+    the signer and the leader keep such a request. So a backup drops the requests of other members.
     """
     if core.view.primary == core.me:
         return False
@@ -164,18 +165,18 @@ def on_forward(core: Core, sender: int, message: Forward) -> None:
     pool = core.pool
     for place, envelope in enumerate(message.envelopes[:FORWARD_MAX]):
         is_overdue = place < message.overdue
-        # An unknown client does not prove that the sender lies. The sender may already have a newer
-        # configuration, so go on with the next request.
+        # Refuse a request from an unknown client, but go on with the next request. The sender may
+        # be honest, and may know the client from a newer configuration.
         if envelope.client not in pool.signers:
             core.out.refuse(sender, message, "client")
         elif not pool.knows(envelope.digest()):
-            # The rate limit is checked first, so that a flood of a member's own requests costs no
-            # signature checks.
+            # Requests signed by members are rate-limited. Check the limit before the signature, so
+            # that a flood of such requests costs little.
             if envelope.client in pool.members and not _has_turn(core, sender, envelope):
                 continue
-            # Backups refuse an entry with a forged request, and then replace the leader that
-            # proposed it. So the leader must not trust the forwarder. An honest member never
-            # forwards a forged request, so the rest of such a message is not worth checking.
+            # Verify the request. If the leader proposed a forged request, the backups would refuse
+            # the entry and replace the leader. Only a liar forwards a forged request, so drop the
+            # rest of the message too.
             if not is_valid_envelope(core, envelope):
                 core.out.refuse(sender, message, "client-signature")
                 return
@@ -198,10 +199,11 @@ def is_valid_envelope(core: Core, envelope: Envelope) -> bool:
 def _has_turn(core: Core, sender: int, envelope: Envelope) -> bool:
     """Decide whether to accept a request that was signed by a member instead of a client.
 
-    A lying member can sign any number of valid requests. So only the leader accepts such a request,
-    and only directly from its signer. No other backup then runs a timer for the request, so the
-    liar cannot make the leader look slow. Each accepted request also counts towards the signer's
-    rate limit, so the liar cannot keep the leader busy.
+    A lying member can sign any number of valid requests. Two rules limit the harm:
+
+    - Only the leader accepts such a request, and only directly from its signer. So the liar cannot
+      start timers on other backups and make them blame the leader.
+    - Each signer has a rate limit. So the liar cannot keep the leader busy.
     """
     if core.view.primary != core.me or core.record.member_with(envelope.client) != sender:
         return False

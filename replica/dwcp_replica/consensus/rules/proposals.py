@@ -84,10 +84,13 @@ def batch_of(
 def _switch_batch(core: Core) -> Batch | None:
     """Return the batch with the SWITCH, or delay the SWITCH if a checkpoint is overdue.
 
-    Nobody votes for a checkpoint after the SWITCH. In a series of short epochs, no checkpoint might
-    ever become stable, and the log could never be shortened. So if the next index is due for a
-    checkpoint, the leader proposes an empty entry there. The SWITCH then waits until that
-    checkpoint is stable.
+    Old entries can be deleted only below a *stable* checkpoint, which a quorum has voted for. But
+    the members stop voting at a SWITCH. If every epoch ended before it had a stable checkpoint,
+    the log would grow forever. So an overdue checkpoint delays the SWITCH in two cases:
+
+    - This epoch has already reached a checkpoint index. The leader waits until that checkpoint is
+      stable.
+    - The next index is a checkpoint index. The leader proposes an empty entry there.
     """
     if core.ending.is_checkpoint_overdue:
         interval = core.checkpoints.interval
@@ -103,7 +106,8 @@ def _switch_batch(core: Core) -> Batch | None:
 def is_backdated(batch: Batch) -> bool:
     """True if the timestamp in a SWITCH differs from the timestamp of its entry.
 
-    The signatures in a SWITCH expire. With an older timestamp, a liar could use expired signatures.
+    A SWITCH contains signatures that expire, and expiry is checked against the SWITCH's timestamp.
+    If a lying leader could choose an old timestamp, it could use signatures that have expired.
     """
     return isinstance(batch.switch, TimedSwitch) and batch.switch.stamp_ms != batch.stamp_ms
 
@@ -171,9 +175,11 @@ def acceptable(core: Core, entry: Entry) -> LogEntry | str:
 def is_skewed(core: Core, stamp_ms: int) -> bool:
     """True if an entry's timestamp is too far from this replica's clock (cluster_clock.py).
 
-    If the previous entry's timestamp is already too far ahead, the leader may repeat it, because
-    the agreed time cannot go back. There is no such exception for a timestamp that is too old. A
-    liar could repeat that timestamp forever, and no session would expire.
+    There is one exception. Suppose that the previous entry's timestamp is already too far ahead.
+    The leader cannot choose an earlier time, so it may repeat that timestamp.
+
+    A timestamp that is too old is always refused. Otherwise a lying leader could stop the agreed
+    time by repeating one timestamp forever, and no client session would expire.
     """
     latest_ms = max(core.clock.ms + AHEAD_MS, core.log.stamp_ms)
     return not core.clock.earliest_ms(core.timers.transfer_ms) <= stamp_ms <= latest_ms
@@ -224,8 +230,8 @@ def first_entry(tip: Point, first: Entry) -> LogEntry | str:
     Returns the decoded entry if it is valid, or else an error code.
     """
     header = first.header
-    # Without this check, a liar could win the election with a good log, and then continue from a
-    # log that lacks final entries (epochs.md, EC).
+    # Without this check, a liar could show a complete log to win the election. It could then start
+    # its term from another log, which lacks final entries (epochs.md, EC).
     if (header.index, header.prev) != (tip.index + 1, tip.hash):
         return "start"
     if batch_digest(first.body) != header.batch:
@@ -243,7 +249,8 @@ def first_entry(tip: Point, first: Entry) -> LogEntry | str:
 def stamp_follows(core: Core, before_ms: int, first: LogEntry) -> bool:
     """Check the timestamp of a term's first entry. It must not go back, nor be far in the future.
 
-    It may be old, because a NEW-VIEW can arrive late.
+    `before_ms` is the timestamp of the previous entry. The first entry's timestamp may be far
+    behind our clock, because the message that starts the term (NEW-VIEW in PBFT) can arrive late.
     """
     limit_ms = core.clock.ms + AHEAD_MS
     return first.stamp_ms == before_ms or before_ms < first.stamp_ms <= limit_ms

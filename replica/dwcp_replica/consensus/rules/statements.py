@@ -1,8 +1,8 @@
 """Chooses the prepared certificate that a replica shows when it describes its log to others.
 
-A replica describes its log in a VIEW-CHANGE when the leader changes. It does the same in a SEAL
-message before the protocol or the members change. Both messages include the replica's highest
-prepared certificate, so that entries that may have been executed survive the change.
+A replica describes its log in two messages. It sends a VIEW-CHANGE when the leader changes, and a
+SEAL before the cluster changes its protocol or its members. Both messages include the replica's
+highest prepared certificate. This ensures that the change loses no executed entry.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ def shown_certificate(core: Core, low: int) -> tuple[Certificate | None, tuple[E
     """Return the highest prepared certificate, and the extra headers that are needed to verify it.
 
     `low` is the index of the stable checkpoint. Usually the certified entry is in the log, and no
-    extra headers are needed. If a later view has replaced that entry, the headers lead from the
-    checkpoint to the certified entry.
+    extra headers are needed. But a later view may have replaced that entry. The result then
+    includes the headers of the old branch, from index `low + 1` up to the certified entry.
 
-    Returns `(None, ())` if there is no certificate above the checkpoint. The same applies if the
-    headers do not connect to the checkpoint. The certificate then contradicts the checkpoint, and
-    other members could not verify it.
+    Returns `(None, ())` in two cases:
+
+    - There is no certificate above the checkpoint.
+    - The old branch does not start at the checkpoint. The certificate then contradicts the
+      checkpoint, and other members could not verify it.
     """
     prepared = core.certificates.highest_prepared
     # A stable checkpoint makes all certificates up to its index unnecessary

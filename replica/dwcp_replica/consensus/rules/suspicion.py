@@ -6,11 +6,11 @@ wrong. So at first the member only *suspects* the leader. It says so in its hear
 
     this member has a reason of its own    -->  it suspects the leader
     f+1 others have reasons of their own   -->  it echoes their suspicion
-    a quorum suspects the leader           -->  this member gives it up
+    a quorum suspects the leader           -->  it stops following the leader
 
 At most f members lie, so liars alone cannot cause an echo. An echo counts towards the quorum, but
 causes no further echoes. A suspicion therefore dies out when the original reasons are gone.
-engine.md (Giving up a view) explains why PBFT never gets stuck.
+For why these rules cannot block a PBFT view change, see engine.md (Giving up a view).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LASTS_TIMEOUTS: Final = 2
 
 def suspect(core: Core, leader: int) -> None:
     """Suspect the leader of being too slow."""
-    # If no member may lie (f = 0), the leader's speed is not checked (engine.md, Judging a leader).
+    # Only a cluster that tolerates liars (f > 0) checks the speed (engine.md, Judging a leader).
     if not core.f or core.mute is not None or core.outage.is_on:
         return
     with _announced(core):
@@ -49,8 +49,8 @@ def join(core: Core) -> None:
     opponents = _opponents(core, core.view.primary, with_echo=False)
     if len(opponents) <= core.f or core.mute is not None:
         return
-    # With f = 0, a single member with a bad link could get the leader replaced. So in that case,
-    # echo only if the remaining members cannot form a quorum.
+    # With f = 0, one member with a bad link would be enough to make everyone echo. So we add a
+    # condition: echo only if the members that still support the leader are too few for a quorum.
     if not core.f and _is_quorum_left(core, opponents):
         return
     sometimes("a member joined the suspicion of others")

@@ -28,9 +28,9 @@ def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) ->
     if header.epoch != core.record.epoch:
         core.out.refuse(sender, message, "epoch")
         return False
-    # Votes of different terms are never added up. The voters may never have held the entry at the
-    # same time, so a term in between may have dropped the entry
-    # (epochs.md, What breaks without each rule).
+    # Count only votes of the current term. A member that voted for an entry in an earlier term may
+    # have dropped the entry since. So votes from different terms would not prove that a quorum
+    # holds the entry (epochs.md, What breaks without each rule).
     if header.term != core.view.number or not core.phase.active:
         core.out.refuse(sender, message, "term")
         return False
@@ -89,10 +89,10 @@ def first_certificate(core: Core) -> Certificate | None:
 
 def second_certificate(core: Core) -> Certificate | None:
     """Make a final certificate for the highest entry with enough COMMITs, or return None."""
-    # In this round the leader must vote like every other member. Its signature on the header does
-    # not show that it holds the prepared certificate. A full quorum must hold that certificate, so
-    # that every later view change hears of it from an honest member. With one COMMIT fewer, the
-    # entry could be lost (epochs.md, CERT-ACK).
+    # This round needs q COMMITs, not q - 1: the leader's signature on the header does not count. A
+    # COMMIT says that its sender holds the prepared certificate, and the header does not say that.
+    # If a full quorum holds the certificate, an honest member will report it in every later view
+    # change, so the entry cannot be lost (epochs.md, CERT-ACK).
     for logged in of_term(core, core.certificates.final):
         if core.certificates.commits.count(logged.header.index) < core.q:
             continue
@@ -109,8 +109,8 @@ def of_term(core: Core, above: int) -> Iterator[LogEntry]:
     """
     if not core.phase.active:
         return
-    # An entry of an earlier term can still be replaced, even if a quorum holds it. A log that ends
-    # in a higher term could win the next election. The entry is safe only when a later entry of the
+    # Skip entries of earlier terms. Even if a quorum holds such an entry, a member without it could
+    # win the next election and replace it. The old entry becomes safe only when an entry of the
     # current term has a certificate (Ongaro 2014, §3.6.2; epochs.md, Prepared certificate).
     for index in range(core.log.last, max(above, core.view.start - 1), -1):
         logged = core.log.at(index)

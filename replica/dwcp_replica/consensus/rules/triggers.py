@@ -2,8 +2,8 @@
 
 An *epoch* is a period with fixed members and one protocol. The *epoch record* names both. A lying
 member must not be able to end an epoch by its word alone. So each reason, called a *trigger*, comes
-with a proof. Below, f is the number of members that may lie, and d is the number that may be down.
-There are three triggers:
+with a proof. Below, d is the number of members that may be faulty, that is, lying or down. There
+are three triggers:
 
 - A leader has signed two contradicting entries.
 - d+1 members have signed a *PANIC*, a request to fall back to PBFT.
@@ -11,9 +11,9 @@ There are three triggers:
 
 A SWITCH must contain one of these authorizations:
 
-- signed requests of d+1 members for a protocol
-- an *order*, which is a signed instruction from the admin or from the hosts (*sites*) that share
-  the cluster
+- signed requests from d+1 members that all ask for the same protocol
+- an *order*, which is a signed instruction from the admin, or from the organizations (*sites*) that
+  run the cluster together
 - a signed *offer* from every member to upgrade the cluster version
 
 The functions named `*_fault` return a short error code, or None if the check passes.
@@ -58,8 +58,8 @@ def switch_fault(membership: Membership, switch: Switch) -> str | None:
         return _admin_switch_fault(membership, switch)
     if isinstance(switch, RequestedSwitch):
         return _requests_fault(membership, switch)
-    # In the remaining kinds of SWITCH, no signature covers the protocol. So the protocol must stay
-    # the same, or the leader could choose it alone.
+    # The remaining kinds of SWITCH must keep the current protocol. Their signatures don't cover
+    # `switch.protocol`, so the leader could have put any value there.
     if switch.protocol != membership.record.protocol:
         return "switch-protocol"
     if isinstance(switch, SitesSwitch):
@@ -102,7 +102,8 @@ def _admin_switch_fault(membership: Membership, switch: AdminSwitch) -> str | No
 def admin_order_fault(membership: Membership, order: AdminOrder, stamp_ms: int) -> str | None:
     """Check an admin order at the cluster time `stamp_ms`.
 
-    This also accepts an order that only admits learners, although a SWITCH must not contain one.
+    Some orders only add learners (replicas that don't vote yet). Such an order passes this check,
+    but `_admin_switch_fault` refuses it as part of a SWITCH.
     """
     record = membership.record
     # An order is valid for one epoch. Otherwise a liar could replay an old one, and bring back
@@ -130,7 +131,8 @@ def admin_change_fault(membership: Membership, order: AdminOrder) -> str | None:
     if change is None:
         return None
     clients = order.clients or record.clients
-    # The new key must not belong to a member or a client, which could then replace all members.
+    # The new admin key must differ from the keys of all members and clients. Otherwise a member or
+    # a client would get the admin's power to replace all members.
     used = {record.admin, *(m.identity for m in order.members), *(c.key for c in clients)}
     is_valid_change = (
         change.epoch == record.epoch + 1
@@ -143,8 +145,7 @@ def admin_change_fault(membership: Membership, order: AdminOrder) -> str | None:
 def clients_fault(order: AdminOrder) -> str | None:
     """Check the clients of a new record. Returns None if they are valid.
 
-    A client must not share a signing key with a member, because a member's signature carries
-    different rights.
+    A client must not share a signing key with a member, or the client could sign as that member.
     """
     if order.clients is None:
         return None
@@ -167,9 +168,9 @@ def members_fault(members: tuple[Member, ...], trust: Trust) -> str | None:
 
 
 def _requests_fault(membership: Membership, switch: RequestedSwitch) -> str | None:
-    # After Raft has failed, an honest member waits for a while before it asks for Raft again. Any
-    # d+1 members include an honest one. If fewer requests were enough, liars could send the cluster
-    # back to Raft at once (epochs.md, Switching, step 1).
+    # Require d+1 requests, so that at least one comes from an honest member. Otherwise the liars
+    # could send the cluster back to Raft right after Raft has failed. An honest member waits for a
+    # while before it asks for Raft again (epochs.md, Switching, step 1).
     askers = [request.member for request in switch.requests]
     if len(set(askers)) != len(askers) or len(askers) < needed_to_end(membership):
         return "switch-requests"
@@ -203,8 +204,8 @@ def _are_valid_panics(membership: Membership, trigger: Panics) -> bool:
     # (epochs.md, Liveness).
     if len(set(members)) != len(members) or len(members) < needed_to_end(membership):
         return False
-    # Every member sees the PANICs. Without the check of the epoch, a liar could save them and
-    # replay them to end all later epochs too.
+    # Each PANIC must be for the current epoch. Otherwise a liar could save old PANICs, and replay
+    # them to end every later epoch.
     return all(
         panic.epoch == membership.record.epoch
         and membership.signed(panic.member, panic.signing_bytes(membership.scope), panic.sig)
@@ -215,8 +216,8 @@ def _are_valid_panics(membership: Membership, trigger: Panics) -> bool:
 def _is_valid_switch_proof(membership: Membership, proof: SwitchProof) -> bool:
     """Check that the entry contains a valid SWITCH, and that the certificate covers the entry."""
     header = proof.entry.header
-    # The certificate covers only the body's digest. Without this check, a liar could attach a
-    # SWITCH to any certified header.
+    # The certificate covers the header, which contains the body's digest. Check that the body
+    # matches this digest. Otherwise a liar could attach a SWITCH to any certified header.
     if batch_digest(proof.entry.body) != header.batch:
         return False
     try:

@@ -49,9 +49,9 @@ class BodyCache:
     def want(self, batches: tuple[bytes, ...], now_ms: int) -> None:
         """Note that these bodies are being fetched.
 
-        Bodies that were requested earlier are still accepted. This replica may be fetching bodies
-        for several candidate logs at once. One of those logs may come from a liar that never sends
-        its bodies, and that must not block the other logs.
+        The new requests are added to the earlier ones, up to WANTED_MAX. This replica may be
+        fetching bodies for several members' logs at once. If new requests replaced the earlier
+        ones, a liar's log could cancel the fetch for an honest member's log.
         """
         if not self._wanted:
             self.since_ms = now_ms

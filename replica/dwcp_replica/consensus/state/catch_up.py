@@ -1,4 +1,4 @@
-"""Tracks which members this replica has asked for the log entries that it has missed.
+"""Tracks the requests with which a replica fetches missing log entries from other members.
 
 A replica that is behind asks the other members in turn, because any of them may be down or may lie.
 Each attempt is called a *round*, and ends with an answer or a timeout. This module holds only the
@@ -13,9 +13,9 @@ class CatchUp:
 
     Invariants:
 
-    - A member stays in `asked` until a valid answer has arrived from any member. If an invalid
-      answer cleared `asked`, a quick liar could make this replica refuse the honest answer that
-      comes later.
+    - Answers are accepted only from the members in `asked`, and only a valid answer clears that
+      set. Otherwise a liar could clear the set with a quick invalid answer, and this replica would
+      then refuse the honest answer.
     - `source` is the member that was asked last. The next round asks the member after `source`. A
       liar therefore cannot attract all requests by claiming to have the longest log.
     """
@@ -29,7 +29,7 @@ class CatchUp:
         self.failed: set[int] = set()
         """The members that let a request time out, and have not answered since."""
         self.proposed = 0
-        """The index of the last proposal that arrived. If the log is shorter, there is a gap."""
+        """The index of the leader's latest proposal. If our log ends earlier, we lack entries."""
         self.checkpoint_request: tuple[int, int] | None = None
         """The member that was last asked for its checkpoint, and when."""
 
@@ -56,8 +56,8 @@ class CatchUp:
     def expect(self, member: int) -> None:
         """Accept an answer from `member`, without making it the `source`.
 
-        Other code has asked this member for old entries. If the member has deleted those entries,
-        it answers with a checkpoint.
+        Call this when asking `member` for entries outside a round. If the member has deleted those
+        entries, it sends a checkpoint instead, and we must accept that checkpoint.
         """
         self.asked.add(member)
 

@@ -23,9 +23,9 @@ class Certificates:
     Invariants:
 
     - `final` <= `prepared`, and `final` never goes down: an executed entry cannot be undone.
-    - `highest_prepared` only grows, by term and then by index. It survives view changes. By sending
-      a COMMIT, this replica has promised to show the certificate in later view changes
-      (epochs.md, Recover).
+    - `highest_prepared` is the highest certificate of PREPAREs, compared by term and then by index.
+      It never goes down, even in a view change. When this replica sends a COMMIT, it promises to
+      present that certificate in later view changes (epochs.md, Recover).
     - The entries of `highest_prepared` are in the log or in `branch`, unless a stable checkpoint
       has replaced them.
     - `prepares` and `commits` are votes of the current view. They are dropped once their entry is
@@ -38,7 +38,7 @@ class Certificates:
         self.final = start_index
         self.highest_prepared: Certificate | None = None
         self.branch: tuple[LogEntry, ...] = ()
-        """The chain of `highest_prepared`, if a later view has replaced it in the log."""
+        """The entries of `highest_prepared`, if a later view has overwritten them in the log."""
         self.latest_final: Certificate | None = None
         self._unsaved_final: Certificate | None = None
         self.prepares = VoteSet("prepare")
@@ -49,9 +49,11 @@ class Certificates:
         """The index up to which entries must be executed before a linearizable read is answered.
 
         If this replica has sent a COMMIT for an entry, that entry may already be final at other
-        members. So the read must wait for `highest_prepared`. The field `prepared` is not enough,
-        because a new view resets it. Certificates of earlier terms can be ignored, because the
-        chain of a later certificate contains all their final entries.
+        members. So the read must wait for all entries up to `highest_prepared`. We cannot use the
+        field `prepared`, because a new view resets it.
+
+        A certificate from an earlier term may have had a higher index. We can ignore it: if any of
+        its entries became final, they are also in the chain of `highest_prepared`.
         """
         return max(self.final, self.highest_prepared.header.index if self.highest_prepared else 0)
 
@@ -97,8 +99,8 @@ class Certificates:
         """
         is_due = self._unsaved_final is not None or certificate.header.index > self.final + 1
         self.latest_final = certificate
-        # If members are assumed never to lie (Crash trust), a prepared certificate already makes
-        # its entry final. That certificate is on disk by now.
+        # A "prepare" certificate is already on disk. It serves as the final certificate in clusters
+        # that assume that members never lie (Crash trust), because one round is enough there.
         self._unsaved_final = certificate if certificate.kind != "prepare" else None
         return is_due
 
@@ -138,14 +140,15 @@ class Certificates:
     def restore_highest_prepared(self, certificate: Certificate) -> None:
         """Restore a prepared certificate from disk.
 
-        Each new log file repeats the certificate. Such a repetition must not clear `branch`.
+        The same certificate may be restored several times, because it is copied into each new log
+        file. Only a different certificate clears `branch`.
         """
         if certificate != self.highest_prepared:
             self.highest_prepared = certificate
             self.branch = ()
 
     def restore_latest_final(self, certificate: Certificate) -> None:
-        """Restore the certificate of the last executed entry, for members that are behind."""
+        """Restore the certificate of the last executed entry. Lagging members may need it."""
         assert certificate.header.index == self.final, "it proves the last final entry"
         self.latest_final = certificate
 

@@ -21,8 +21,8 @@ class Checkpoints:
 
     Invariants:
 
-    - `stable` never moves back. The log below it may be deleted, so this replica no longer knows
-      how it voted there. With a lower checkpoint, it could vote at those indexes again.
+    - `stable` never moves back. This replica may have deleted the log below `stable`, and forgotten
+      its votes there. If `stable` moved back, the replica could contradict those votes.
     - `low`, the low water mark, is the index of `stable`. Before the first stable checkpoint, it is
       the index at which the epoch starts.
     - `votes` and `headers` are for indexes above `low`.
@@ -34,7 +34,7 @@ class Checkpoints:
         self.interval_bytes = checkpoint_bytes(record.settings.quota_bytes)
         """A checkpoint is also due after this many bytes of entries (store/checkpoint_store.py)."""
         self.window = window(record)
-        """The number of entries between the water marks."""
+        """How many entries the log may have above `low`."""
         self.low = record.start_index
         self.stable: Certificate | None = None
         self.by_index: dict[int, Certificate] = {}

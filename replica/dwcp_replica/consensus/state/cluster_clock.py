@@ -8,18 +8,18 @@ An entry is *final* when it can never be undone and may be executed. Up to f mem
 to d may be down. Four rules keep the readings close together:
 
 1. The clock advances with monotonic time, but stops `AHEAD_MS` after the timestamp of the last
-   final entry. A restarted member continues from its log, so a restart sets its clock back by at
-   most `AHEAD_MS`. An idle cluster writes entries often enough to keep the clock running
+   final entry. After a restart, a member resumes from the timestamps in its log, so its clock loses
+   at most `AHEAD_MS`. An idle cluster writes entries often enough to keep the clock running
    (store/lease_voter.py). During a long outage, the clock stands still.
 2. The clock jumps forward to a reading that f+1 other members have reached. At least one of them is
    honest, and network delay can only make a reading look lower. So the jump never overtakes the
    fastest honest clock.
 3. The clock jumps back if d+1 other members stay behind for a while. This corrects a clock that
-   runs fast. The wait gives those members time to catch up by rule 2. Without the wait, a liar
-   could make two members swap readings forever.
-4. The clock jumps forward if it is more than `INHERITED_MS` behind the last final entry. It does
-   not simply adopt each timestamp, because timestamps may be somewhat ahead. If it did, a lying
-   leader could push the clock further ahead with every entry.
+   runs fast. The wait gives those members time to catch up by rule 2. Without the wait, this clock
+   could jump back just as their clocks jump forward, and a liar could make that repeat forever.
+4. The clock never lags more than `INHERITED_MS` behind the timestamp of the last final entry. A
+   smaller lag is left alone. Otherwise a lying leader could speed up everyone's clock, by giving
+   each entry a timestamp that is slightly in the future.
 
 This module also compares the members' wall clocks, but only to report those that are wrong.
 """
@@ -37,11 +37,11 @@ from dwcp_runtime.wire.log import WALL_MS_MAX
 CLOSE_MS: Final = 5000
 """Rule 3 ignores differences up to this size, because network delay can explain them."""
 TICK_MS: Final = 100
-"""In rule 2, the clock stays this far below the reading that it jumps to.
+"""A jump by rule 2 stops this far short of the other members' reading.
 
-The local clock advances in ticks, and a peer's reading can be newer than the last tick. Without the
-margin, the next tick would add time that the reading already includes. Members would then keep
-pushing each other forward.
+The local clock advances in ticks. Suppose that it jumps to a peer's exact reading 60 ms after a
+tick. The reading already includes those 60 ms, but the next tick adds them again. This clock is
+now ahead, so the peer jumps in turn, and the members keep pushing each other forward.
 """
 
 
@@ -86,11 +86,14 @@ class ClusterClock:
     def earliest_ms(self, transfer_ms: int) -> int:
         """Return the oldest timestamp that is acceptable in a proposal.
 
-        The links have been busy for `transfer_ms`, so the proposal may have been on its way for
-        that long. But this allowance needs a limit, or a liar could keep a link busy and reuse an
-        old timestamp. A leader creates entry i only after entry `i - IN_FLIGHT_MAX` is final. So
-        the allowance reaches back only to the time at which this replica appended that earlier
-        entry.
+        The limit is `BEHIND_MS` before the time at which the proposal may have been sent. We have
+        two lower bounds for that time, and use the later one:
+
+        - `transfer_ms` ago. The links have been busy for that long, which delays proposals.
+        - The time at which this replica appended the entry `IN_FLIGHT_MAX` positions earlier. A
+          leader must wait for that entry to be final before it sends this proposal.
+
+        Without the second bound, a liar could keep a link busy and reuse an old timestamp forever.
         """
         sent_ms = max(self.ms - transfer_ms, self._appended_ms[0])
         return min(sent_ms, self.ms) - BEHIND_MS
@@ -124,9 +127,9 @@ class ClusterClock:
     def skew_ms(self, n: int, now_ms: int) -> int | None:
         """How far this machine's wall clock is ahead of the largest group of clocks that agree.
 
-        The result is negative if this clock is behind. It is None if another group among the `n`
-        members could be just as large. Correct clocks agree with each other, so a correct clock is
-        blamed only if a larger group shares the same wrong time.
+        The result is negative if this clock is behind. The largest group is assumed to have the
+        right time. The result is None if that group has at most f members. It is also None if the
+        members that we have not heard from could make another group just as large.
         """
         offsets_ms = self._recent_offsets_ms(now_ms)
         group = _largest_group(offsets_ms)

@@ -23,14 +23,14 @@ class Convictions:
     - At most one proof is stored for each member, so a liar cannot fill the disk by lying often. A
       proof is never dropped while the liar stays in the cluster.
     - `convicted` holds the proofs from this epoch, and `earlier` holds those from earlier epochs.
-      An earlier proof is only reported. It must not end the current epoch as well.
+      The proofs in `earlier` are kept only for reporting. They never end the current epoch.
     """
 
     def __init__(self) -> None:
         self.convicted: dict[int, EvidenceFound] = {}
         self.earlier: dict[int, EvidenceFound] = {}
         self.headers: dict[int, EntryHeader] = {}
-        """Entry headers that arrived in a vote but are not in the log, by index."""
+        """Maps a log index to an entry header that we saw in a vote, but don't have in our log."""
 
     def convict(self, proof: EvidenceFound) -> None:
         """Keep a verified proof."""

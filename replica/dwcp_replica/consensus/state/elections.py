@@ -1,8 +1,10 @@
 """A cache of verified election certificates, and the open requests for missing ones.
 
-An *election certificate* proves that a quorum let a term (a view, in PBFT) start after a certain
-entry. To verify another member's log, this replica needs the certificate of each term in that log.
-Messages name certificates only by digest, so a missing certificate must be fetched from the sender
+Each term begins after a certain log entry. The term's *election certificate* proves that a quorum
+agreed to this starting point. PBFT calls a term a *view*.
+
+To verify another member's log, this replica needs the certificate of each term in that log.
+Messages only refer to these certificates, so a missing certificate must be fetched from the sender
 (rules/election_store.py). A fetched certificate can in turn refer to certificates of earlier terms.
 
 The certificates for this replica's own log are *saved* on disk. All others stay in memory only.
@@ -24,7 +26,7 @@ Above this limit, the oldest certificates are dropped. They can be fetched again
 
 
 class KnownElections:
-    """Verified election certificates by digest (epochs.md, EC).
+    """Holds the verified election certificates, keyed by digest (epochs.md, EC).
 
     Invariants:
 
@@ -41,7 +43,8 @@ class KnownElections:
         self.wanted: dict[int, frozenset[bytes]] = {}
         """The certificates that were requested from each member.
 
-        A certificate is named by its digest, or by the hash of the entry just before its term.
+        A request can identify a certificate in two ways: by the certificate's digest, or by the
+        hash of the entry after which the term starts. These sets hold both kinds of hashes.
         """
         self.needed: dict[int, FetchElections] = {}
         """For each member, the earlier certificates that are needed to verify its last answer."""
@@ -50,7 +53,8 @@ class KnownElections:
         """Keep a verified certificate. If the cache is full, drop the oldest unsaved ones."""
         self.verified.setdefault(election.digest(), (election, start))
         # The limits are needed because a liar can create any number of valid certificates. A PBFT
-        # certificate is a quorum of VIEW-CHANGEs, and the liar can sign many versions of its own.
+        # certificate consists of a quorum of VIEW-CHANGEs. The liar can sign many versions of its
+        # own VIEW-CHANGE, and each version gives a different certificate.
         unsaved = [digest for digest in self.verified if digest not in self.saved]
         room = UNSAVED_BYTES_MAX
         for number, digest in enumerate(reversed(unsaved)):
@@ -93,8 +97,8 @@ class KnownElections:
     def need(self, member: int, missing: FetchElections) -> None:
         """Note that a certificate from `member` cannot be verified without those in `missing`.
 
-        Only the first call for each answer has an effect. An answer is checked in ascending order
-        of terms, so that call is for the oldest certificate that could not be verified.
+        Only the first call after `begin_answer` has an effect. The certificates in an answer are
+        checked oldest first, so we remember what the oldest unverified certificate needs.
         """
         self.needed.setdefault(member, missing)
 

@@ -40,7 +40,7 @@ from dwcp_runtime.wire.switch import AdminOrder, Switch, SwitchRequest, VersionO
 ORDERS_MAX: Final = 4
 """The maximum number of admin orders that are kept in one epoch. The oldest is dropped first."""
 VIEWS_KEPT: Final = 8
-"""The number of slot votes that are kept per member. The vote of the lowest view goes first."""
+"""The maximum number of slot votes that are kept per member. The lowest view is dropped first."""
 
 
 class SlotVotes:
@@ -94,7 +94,7 @@ class SlotState:
         self.proposal: SlotProposal | None = None
         """This member's latest proposal."""
         self.waiting: dict[int, tuple[SlotProposal, int]] = {}
-        """The proposals that cannot be checked yet, by primary. Each is paired with its sender."""
+        """Maps a primary to (proposal, sender), for proposals that cannot be checked yet."""
         self.voted: tuple[int, bytes] | None = None
         """The view and digest of the value that this member accepted last."""
         self.votes: dict[SlotPhase, SlotVotes] = {
@@ -132,8 +132,8 @@ class SlotState:
         """Enter `view` and accept `value`. Drop all other values except the prepared one."""
         assert self.voted is None or self.voted[0] < view, "one value in a view"
         assert view >= self.view, f"a slot vote below the view asked for: {view} < {self.view}"
-        # Votes are for the whole record. Two records can have the same start and different
-        # protocols or members (epochs.md, Switching, step 3).
+        # Members vote on the hash of the whole record. Agreeing on the epoch's start is not enough:
+        # they must also agree on its protocol and members (epochs.md, Switching, step 3).
         digest = value.record.hash()
         if view > self.view:
             self.view = view
@@ -209,9 +209,9 @@ class SlotState:
 
     def restore_vote(self, view: int, value: SlotValue, proposal: SlotProposal | None) -> None:
         """Restore an accepted value. `proposal` is set if this member proposed the value itself."""
-        # A new log file begins with copies of earlier votes, and a crash may interrupt the copying.
-        # An old vote can therefore be the last thing that is read from disk. It must not undo a
-        # later vote or VIEW-CHANGE from the previous file.
+        # An old vote must not undo a later vote or VIEW-CHANGE. Votes can be read out of order,
+        # because each new log file begins with copies of earlier votes. If a crash interrupts the
+        # copying, we may read views 1 and 2 from the old file, and then only view 1 from the new.
         if view >= self.view:
             self.view = view
             self.change = None
@@ -247,15 +247,22 @@ class EpochEnd:
         self.switch_wanted: Switch | None = None
         """The SWITCH that this replica should propose now, as the leader."""
         self.switch_since_ms: int | None = None
-        """The time since which the leader has been expected to propose a SWITCH, or None."""
+        """When this replica began to expect a SWITCH from the leader, or None."""
         self.is_checkpoint_overdue = False
-        """True if recent epochs were too short for a checkpoint to become stable."""
+        """True if a SWITCH must wait until a checkpoint is stable.
+
+        Without this wait, a series of short epochs could prevent all checkpoints.
+        """
         self.seal: Seal | None = None
         """This member's own SEAL."""
         self.seals: dict[int, Seal] = {}
         self.statements: dict[int, Statement] = {}
         self.postponed: dict[int, Seal] = {}
-        """The SEALs that cannot be verified until proofs of earlier elections have been fetched."""
+        """The SEALs that cannot be verified yet.
+
+        Verifying a SEAL needs proof that the leaders who wrote its entries were elected. These
+        proofs are still being fetched.
+        """
         self.excluded: set[int] = set()
         """The members whose SEALs are unusable, because an entry is invalid or has no body."""
         self.slot = SlotState()
@@ -287,7 +294,7 @@ class EpochEnd:
     def add_order(self, order: AdminOrder) -> bool:
         """Keep an admin order. Returns False if it replaced or evicted another order."""
         # The operator keeps signing the same order with a new expiry time. Each copy replaces the
-        # previous copy, so that the copies do not evict different orders.
+        # previous copy. Otherwise the copies would fill the list and push out all other orders.
         for place, kept in enumerate(self.orders):
             if order.renews(kept):
                 self.orders[place] = order

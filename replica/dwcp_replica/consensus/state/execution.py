@@ -27,7 +27,7 @@ class Execution:
 
     def __init__(self, start_index: int, tree: StateTree | None) -> None:
         self.tree = tree
-        """The replicated state. Without it, the engine neither sends nor fetches a state."""
+        """The replicated state. If this is None, the engine takes no part in transfers."""
         self.emitted = start_index
         """Entries up to here were passed to the shell."""
         self.applied = start_index
@@ -35,14 +35,14 @@ class Execution:
         self.saved = start_index
         """A restart would continue from the state at this index."""
         self.has_garbage = False
-        """True while a compaction is incomplete. Each executed entry does a part of that work."""
+        """True while the store is compacting its history, a little with each executed entry."""
         self.stateless = False
         """True if the state is lost, or if there is a gap between the state and the log."""
         self.transfer: StateTransfer | None = None
 
     @property
     def has_state(self) -> bool:
-        """True if entries can be executed, and repeated requests can be recognized."""
+        """True if the state is usable. It is needed to execute entries and to detect duplicates."""
         return self.transfer is None and not self.stateless
 
     @property

@@ -5,8 +5,8 @@ timeout would stay forever (Clement et al. 2009; Amir et al. 2011). So clients s
 all members (dwcp/_session/request_sampler.py). Each *backup* (a member other than the leader)
 measures the time from the arrival of such a request to its execution.
 
-An honest leader puts every waiting request into its next batch, if there is room. So the estimate
-for a request is the sum of:
+An honest leader puts every waiting request into its next log entry, if there is room. So a backup
+can estimate how long a request should take. The *estimate* is the sum of:
 
 - the protocol's round trips, counted twice if the request had to wait for an earlier log entry
 - the time that this member itself spent on the last few entries, including waits for CPU and disk
@@ -20,9 +20,9 @@ If a request takes longer than allowed, the excess is added to the leader's *deb
 reaches a limit, this member suspects the leader. A leader that a quorum suspects is replaced
 (rules/suspicion.py).
 
-When in doubt, assume that the leader is honest. For example, the estimate includes the work for
-requests that the store ends up refusing. An honest leader cannot know that result in advance, and a
-hostile client can send any number of such requests.
+When in doubt, assume that the leader is honest. For example, a hostile client can send many
+requests that the store will refuse. An honest leader cannot foresee the refusals, and proposes
+those requests anyway. So the estimate includes the work for them.
 """
 
 from __future__ import annotations
@@ -45,21 +45,24 @@ FACTOR: Final = 2
 """A request may take this many times as long as its estimate."""
 SLACK_MS: Final = 3.0
 PROBED_BYTES: Final = 512
-"""The bytes of an entry that need no extra sending time.
+"""This many bytes of each entry are ignored when its sending time is estimated.
 
 Round trips are measured with pings, so they already include the time to send a small message.
 """
 ROUND_TRIPS: Final = {"pbft": 2, "raft": 3}
 """The round trips between forwarding a request and executing it (consensus/modes/predict.py)."""
 CONGESTED_MS: Final = 150
-"""Added to each round trip during a replica's download, because votes queue behind that data."""
+"""Added to each round trip while a replica is catching up, because its download can delay votes."""
 ENTRIES_AHEAD_MAX: Final = 3 * IN_FLIGHT_MAX
-"""The estimate for a request includes the work for at most this many new, small entries."""
+"""How many new, small entries a leader may put ahead of a request.
+
+Any further entries ahead of the request add no work to its estimate.
+"""
 FULL_REQUESTS: Final = BATCH_ENVELOPES_MAX // 4
 """A batch counts as full with this many requests. The leader's own requests are not counted."""
 DEBT_MS_MIN: Final = 4000
 SLOW_REQUESTS_MIN: Final = 2.5
-"""One request adds at most the debt limit divided by this number. Any leader can stall once."""
+"""It takes at least this many slow requests to reach the debt limit, so one stall is forgiven."""
 TOLERANCE_STEP: Final = 4
 FORGET_MS: Final = 600_000
 """A suspicion is forgotten after this time. This is also the half-life of `Judge._tolerance`."""
@@ -87,15 +90,15 @@ class _Wait:
         contains this request.
         """
         if self.entries_left > 0 or is_own:
-            # The estimate is later multiplied by FACTOR. The sending time needs no such margin,
-            # because it already assumes the slowest link.
+            # Divide by FACTOR, because `_add_debt` multiplies the whole estimate by FACTOR. The
+            # sending time needs no safety margin, since it already assumes the slowest link.
             sending_ms = transfer_ms(max(0, size_bytes - PROBED_BYTES)) / FACTOR
             work_ms = self.work_ms + load * (timing.own_ms - self.own_ms) + sending_ms
-            # Cap the estimate at the time that has really passed. On a fast link, the leader could
-            # otherwise save up unused time and spend it on a later delay.
+            # Cap the estimate at the time that has really passed. On a fast link, `sending_ms` is
+            # far too generous, and the leader could use the surplus to delay the request.
             self.work_ms = min(work_ms, timing.now_ms - self.since_ms)
-        # Only small entries use up `entries_left`. A large entry may have had no room for the
-        # request.
+        # Only small entries use up `entries_left`. A large entry may have been full, so the leader
+        # is not blamed for leaving the request out.
         self.entries_left -= size_bytes <= SMALL_BYTES
         self.own_ms = timing.own_ms
         self.rounds = min(2, self.rounds + 1)
@@ -126,7 +129,7 @@ class Judge:
         self._suspected_ms: dict[Owner, float] = {}
         """When each leader was last suspected. The latest comes last."""
         self._tolerance = (1.0, 0.0)
-        """An extra factor by which all estimates are multiplied, and the time when it was set."""
+        """A pair: an extra factor for all estimates, and the time when that factor was set."""
 
     def follow(self, record: EpochRecord, member: int | None) -> None:
         """Judge `member` as the leader from now on. With None, stop judging."""
@@ -159,7 +162,8 @@ class Judge:
             _owner_of(record, envelope.client) != self._leader for envelope in entry.envelopes
         )
         round_ms = self._round_ms(entry.rtts_ms)
-        # With a full batch, the leader may even have dropped requests for lack of room.
+        # Do not judge the leader after a full batch. Under such load, even an honest leader may
+        # delay or drop requests.
         if round_ms is None or others >= FULL_REQUESTS:
             self.waits.clear()
             return False
@@ -172,8 +176,8 @@ class Judge:
             is_oldest = oldest.setdefault(wait.owner, wait) is wait
             if digest in done or now_ms - wait.since_ms > self._limit_ms:
                 del self.waits[digest]
-                # Skip a request that was already answered or can never run. An honest leader
-                # ignores it.
+                # Add no debt for a request that was answered earlier or can never run, because an
+                # honest leader ignores such requests.
                 if is_oldest and (digest in done or self._is_waiting(digest)):
                     is_slow |= self._add_debt(wait, wait.work_ms + wait.rounds * round_ms, now_ms)
         return is_slow
@@ -184,8 +188,8 @@ class Judge:
 
     def _round_ms(self, rtts_ms: Mapping[bytes, float]) -> float | None:
         """The network time that agreeing on one entry takes, or None if no link was measured."""
-        # Use the slowest link within the nearest quorum. The link to the leader is excluded,
-        # because the leader could answer pings late to raise the estimate.
+        # Take the nearest members that form a quorum with this member, and use the slowest of those
+        # links. Leave out the leader, because it could answer pings late to raise the estimate.
         record = self._record
         links_ms = [ms for key, ms in rtts_ms.items() if _owner_of(record, key) != self._leader]
         nearest_ms = sorted(links_ms)[: quorum(len(record.members), record.trust) - 1]
@@ -212,8 +216,9 @@ class Judge:
         limit_ms = self._limit_ms
         allowed_ms = self._tolerance_at(now_ms) * (FACTOR * estimate_ms + SLACK_MS)
         # A timed request is only a sample. Its client sent other requests to the leader alone, and
-        # those were probably just as slow. So the sample is weighted by the time span that it
-        # represents.
+        # those were probably just as slow. `span_ms` estimates the client's total wait since its
+        # previous sample. If 30% of this sample's wait was excess, 30% of `span_ms` becomes debt.
+        # A quick sample reduces the debt.
         span_ms = SAMPLE_EVERY_MIN * waited_ms + SAMPLE_MS
         span_ms = min(span_ms, now_ms - self._judged_ms.get(wait.owner, -inf))
         self._judged_ms[wait.owner] = now_ms
@@ -226,7 +231,7 @@ class Judge:
         return debt_ms == limit_ms
 
     def _note_suspect(self, leader: Owner, now_ms: float) -> None:
-        """Remember a suspected leader, and raise the tolerance if there have been too many.
+        """Remember a suspected leader. Raise the tolerance if too many leaders were suspected.
 
         At most f members lie. If this member has suspected more than f leaders, at least one of
         them was honest, so the estimates must be too low.
@@ -250,8 +255,8 @@ class Judge:
 def _owner_of(record: EpochRecord, key: bytes) -> Owner:
     """Return the owner of a public key.
 
-    Here a member's key belongs to the member's site, if it has one. The request queues differ: they
-    treat each member as a separate owner.
+    If the key is a member's key and the member has a site, the owner is that site. In contrast,
+    `shares.owner` treats each member as a separate owner.
     """
     shares = shares_of(record)
     return shares.members.get(key) or shares.owner(key)

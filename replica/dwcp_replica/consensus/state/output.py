@@ -59,7 +59,10 @@ class StepOutput:
         self.records.append(record)
 
     def send(self, to: int, message: PeerMessage, *, early: bool = False) -> None:
-        """Send a message to one member. An `early` message may precede the disk write (`Ready`)."""
+        """Send a message to one member.
+
+        As an exception, an `early` message may be sent before this step's records are on disk.
+        """
         assert to != self._me, "a replica does not write to itself"
         self.messages.append(Outbound(to, message, early))
 
@@ -83,8 +86,8 @@ class StepOutput:
         """Mark the incoming message as useful, even if nothing is stored or executed.
 
         `part` is the useful fraction of the message. The shell throttles peers that send many
-        useless messages (net/throttle.py), and useful messages are exempt. So do not call this for
-        a message that a liar could send again and again.
+        useless messages (net/throttle.py). Do not mark a message that a liar could send again and
+        again, because the liar would then never be throttled.
         """
         self._progress += part
 

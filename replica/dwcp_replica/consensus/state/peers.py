@@ -20,7 +20,7 @@ ANSWER_BURST_BYTES: Final = 16 * 1024 * 1024
 ANSWER_BYTES_PER_MS: Final = 64 * 1024
 """The rate limit for large answers to one peer. `ANSWER_BURST_BYTES` is the allowed burst."""
 MEMBER_REQUEST_EVERY_MS: Final = 50
-"""Members send requests too. The leader accepts one per member in this interval, on average."""
+"""Like clients, members can submit requests. Each member may average one request per interval."""
 
 
 class Peers:
@@ -31,7 +31,7 @@ class Peers:
     - A status is unsigned and may be a lie. It only helps to decide whom to ask and how long to
       wait. It never counts as a vote.
     - Each peer has separate rate limits, so a liar cannot use up the limits of an honest peer.
-    - Learners have higher numbers than members.
+    - The members have the numbers 0 to n-1. Learners, which do not vote, have higher numbers.
     """
 
     def __init__(self, n: int) -> None:
@@ -40,7 +40,11 @@ class Peers:
         self.outsiders: dict[int, Status] = {}
         """The statuses of learners and former members. They may hold old data that members lack."""
         self.heard_ms: dict[int, int] = {}
-        """When each member was last heard. A future time gives the member a while to connect."""
+        """When each member was last heard.
+
+        At the start, this is set to a time in the future, so that a member does not count as silent
+        while it is still connecting.
+        """
         self.connected: frozenset[int | None] = frozenset()
         """The replicas with an open connection."""
         self.closed_ms: dict[int | None, int] = {}
@@ -48,7 +52,8 @@ class Peers:
         self.is_leader_missing = False
         """True if the epoch's first leader seems to be down.
 
-        That member did not take part in ending the previous epoch, and has not been heard since.
+        That is the case if the leader was silent at the end of the previous epoch, and has not been
+        heard since.
         """
         self.leaving: set[int | None] = set()
         """The replicas that have yet to acknowledge a large message from this replica."""
@@ -84,7 +89,7 @@ class Peers:
         self.heard_ms = dict.fromkeys(range(self._n), until_ms)
 
     def miss_leader(self, leader: int, until_ms: int) -> None:
-        """Wait for the epoch's first leader only until `until_ms`, because it is probably down."""
+        """Note that the epoch's first leader seems to be down. Wait for it until `until_ms`."""
         self.is_leader_missing = True
         self.heard_ms[leader] = until_ms
 
@@ -99,8 +104,8 @@ class Peers:
     ) -> None:
         """Note which peers are sending us large messages, and which are receiving ours.
 
-        These links count as busy until `until_ms`, because the receiver of a message needs a moment
-        to check and answer it.
+        The links to these peers count as busy until `until_ms`, even if the transfer ends earlier.
+        The extra time lets the receiver check and answer the message.
         """
         self.leaving = leaving
         self._arriving_ms |= dict.fromkeys(arriving, until_ms)
@@ -145,7 +150,7 @@ class Peers:
     def note_ranges(self, peer: int, numbers: set[int]) -> bool:
         """Note that these key ranges of the store are being sent to a peer in a state transfer.
 
-        Returns True if the peer gets all of them for the first time in this epoch.
+        Returns True if none of these ranges was sent to the peer earlier in this epoch.
         """
         sent = self._sent_ranges.setdefault(peer, set())
         is_first = bool(numbers) and sent.isdisjoint(numbers)

@@ -23,7 +23,7 @@ from typing import Final
 
 
 class EpochPhase(Enum):
-    """The phases. In each description, "it" is the member and "here" means at that member."""
+    """The phases of a member. Each value describes the member's situation."""
 
     FETCHING = "it lacks entries before the epoch, or the state"
     ACTIVE = "it takes part in the current view"
@@ -51,8 +51,8 @@ NEXT: Final[dict[tuple[EpochPhase, Step], EpochPhase]] = {
     (EpochPhase.ACTIVE, Step.SEAL): EpochPhase.SEALED,
     (EpochPhase.CHANGING, Step.SEAL): EpochPhase.SEALED,
     (EpochPhase.FETCHING, Step.SEAL): EpochPhase.SEALED_FETCHING,
-    # In these phases the member takes part in no view. It can still fetch entries of a later view,
-    # which causes a LEAVE_VIEW. The phase then stays the same.
+    # In the next three phases, the member has no view to leave. LEAVE_VIEW can still occur, when
+    # the member fetches entries of a later view. The phase then stays the same.
     (EpochPhase.FETCHING, Step.LEAVE_VIEW): EpochPhase.FETCHING,
     (EpochPhase.SEALED, Step.LEAVE_VIEW): EpochPhase.SEALED,
     (EpochPhase.SEALED_FETCHING, Step.LEAVE_VIEW): EpochPhase.SEALED_FETCHING,
@@ -87,8 +87,7 @@ class Phase:
         self.halted = reason
 
     def _enter(self, phase: EpochPhase) -> None:
-        # These are fields and not properties for speed: they are read about 15 times for each
-        # event.
+        # Plain fields are faster than properties, and these are read about 15 times per event.
         self.current = phase
         self.active = phase is EpochPhase.ACTIVE
         """True while this replica takes part in the current view."""

@@ -32,8 +32,8 @@ class Suspicion:
 
     Invariants:
 
-    - A complaint ends as soon as its cause is gone. Short network problems of different members at
-      different times therefore never add up to a quorum.
+    - A complaint ends as soon as its cause is gone. Otherwise old complaints about brief network
+      problems could pile up across the members until they formed a quorum.
     - A complaint does not expire while its cause remains, so a lasting fault is never forgotten.
     - Judgements and echoes expire unless they are renewed.
     """
@@ -71,8 +71,8 @@ class Suspicion:
     def echo(self, member: int, until_ms: int) -> None:
         """Support the suspicion of other members. The echo expires at `until_ms`."""
         if self._judgement.member != member:
-            # Drop the judgement of an earlier leader, because `suspect_at` would prefer it to the
-            # echo.
+            # Drop any judgement about an earlier leader. Otherwise `suspect_at` would return that
+            # leader instead of `member`.
             self._judgement = _Suspect()
         self._echo = _Suspect(member, until_ms)
 
@@ -90,9 +90,9 @@ class Outage:
     is heard again. During an outage, requests are late through no fault of the leader. So the
     replica raises no new suspicion, and does not ask to fall back from Raft to PBFT.
 
-    Invariant: when the end of an outage has been set, it is never postponed. The next outage can
-    begin one clock tick later at the earliest. So flapping links can delay a suspicion, but cannot
-    prevent it.
+    Invariant: once a quorum is heard again, the outage ends on schedule, even if the links fail
+    again in the meantime. Between two outages there is at least one clock tick in which the replica
+    can suspect the leader. So flapping links can delay a suspicion, but cannot prevent it.
     """
 
     def __init__(self) -> None:

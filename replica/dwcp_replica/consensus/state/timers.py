@@ -17,21 +17,22 @@ from dwcp.limits import Backoff
 HEARTBEATS_PER_TIMEOUT: Final = 4
 ALIGNED_MS: Final = 30
 DELAYS_PER_REQUEST: Final = 8
-"""About how many times busy processes can delay one request on its way through the protocol.
+"""A request passes through about this many steps, and a busy process can delay each step.
 
-The number includes the wait for an earlier entry.
+The number includes steps of an earlier entry, for which the request may have to wait.
 """
 ROUND_TRIPS_PER_TIMEOUT: Final = 5
 """A request takes up to three round trips, and may wait for an earlier entry."""
 EXTRA_TIMEOUTS_MAX: Final = 3
 TIMEOUT_MS_MAX: Final = 60_000
 TRANSFER_MS_MAX: Final = 20_000
-"""Large messages extend a timeout by at most this much. This limits a liar's gain from them."""
+"""Large messages extend a timeout by at most this much, so a liar cannot extend it forever."""
 TRANSFER_ROUND_TRIPS: Final = 400
-"""On long-distance links, this many round trips replace `TRANSFER_MS_MAX` if they take longer.
+"""On long-distance links, the limit `TRANSFER_MS_MAX` is raised to this many round trips.
 
-The result is capped at `TIMEOUT_MS_MAX`. At 3% packet loss, TCP without BBR carries about 8 kB per
-round trip, so a full batch needs most of these round trips.
+For example, a round trip of 100 ms gives a limit of 40 s. The limit never exceeds `TIMEOUT_MS_MAX`.
+The number is so high because TCP may carry only 8 kB per round trip (at 3% packet loss, without
+BBR). Sending a full batch of requests then takes hundreds of round trips.
 """
 
 
@@ -44,13 +45,13 @@ class Timers:
       delay (Castro and Liskov 1999, section 4.5.2).
     - The doubling is reset only when an entry becomes final. If each new view reset it, members on
       a very slow network would change views forever.
-    - The timeout is at least a few measured round trips to the nearest quorum. A liar cannot
-      inflate that measurement by answering pings late, because it then drops out of the nearest
-      quorum.
+    - The timeout is at least a few round trips. The round trip is measured with pings, as the time
+      until a quorum has answered. A liar cannot inflate it by answering late, because the other
+      members form a quorum without the liar.
     - A busy replica waits longer, by at most `EXTRA_TIMEOUTS_MAX` request timeouts. It considers
-      only its own delays. If it considered the leader's delays, a liar could earn more time by
-      being slow.
-    - Time in which large messages are under way is added too, up to `transfer_ms_max`.
+      only its own delays. If it considered the leader's delays, a lying leader could earn more time
+      by being slow.
+    - The timeout also grows by the time spent on large messages, up to `transfer_ms_max`.
     """
 
     def __init__(self, request_timeout_ms: int) -> None:
@@ -95,7 +96,7 @@ class Timers:
         return 2 * self.extra_ms // DELAYS_PER_REQUEST
 
     def allow_for(self, delay_ms: int) -> None:
-        """Extend the timeout, assuming that other members also stall for `delay_ms` at times."""
+        """Extend the timeout, because this replica stalled for `delay_ms` and others may too."""
         limit_ms = EXTRA_TIMEOUTS_MAX * self._backoff.first_ms
         self.extra_ms = min(DELAYS_PER_REQUEST * delay_ms, limit_ms)
 
@@ -158,8 +159,8 @@ class Timers:
         """Send the next status earlier, because the leader's status has just arrived.
 
         All members then send their statuses at about the same time, so an idle member wakes up only
-        once to handle them. Two statuses stay at least half an interval apart, so a lying leader
-        can at most double their rate.
+        once to handle them. This replica still waits at least half an interval between its own
+        statuses. So a lying leader can make it send at most twice as often as usual.
         """
         if now_ms - self._sent_ms > ALIGNED_MS:
             earliest_ms = self._sent_ms + self.heartbeat_every_ms // 2

@@ -42,8 +42,8 @@ class StateTransfer:
 
     Invariants:
 
-    - A missing part stays in `root`, `pages` or `ranges` until some member has sent it.
-      So a late answer can be checked, and a liar cannot make a part disappear.
+    - A missing part stays in `root`, `pages` or `ranges` until a valid copy arrives. So a late
+      answer can still be checked, and a part that a liar withholds is requested again.
     - Each part is checked against a hash from its verified parent. The root is checked against the
       digest in the certificate.
     - A member has at most one open request.
@@ -91,9 +91,9 @@ class StateTransfer:
     def ask(self, member: int, count: int, now_ms: int) -> PartsRequest | None:
         """Choose up to `count` unassigned parts to request from a member. None if there are none.
 
-        Ranges are chosen before pages, because each fetched page adds more ranges to the list. A
-        request contains at most one page, because comparing a page can mean reading all local data
-        within its bounds.
+        Ranges are chosen before pages. This keeps `self.ranges` small, because each fetched page
+        can add more missing ranges. A request asks for at most one page, because comparing a page
+        with the local state is expensive: it may read all local data in the page's ranges.
         """
         assert member not in self.asked, "one request for each member"
         others = self.asked.values()

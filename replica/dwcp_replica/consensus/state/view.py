@@ -2,7 +2,7 @@
 
 A replica changes views in two stages. First it *moves to* the new view, and stops voting in the old
 one. Then it *enters* the new view, when it has verified the view's *election certificate*. That
-certificate proves that a quorum let the view start.
+certificate proves that a quorum has agreed to start the view.
 
 Views are numbered from 1 in each *epoch*, which is a period with fixed members and one protocol.
 The epoch's record assigns a leader to each view number.

@@ -2,6 +2,6 @@
 
 - `checkpoints`: members regularly sign a digest of their store, so that a copy can be verified.
 - `catchup`: a replica fetches the log entries that it has missed.
-- `state_transfer`: a replica copies the store itself, for example if those entries are deleted.
+- `state_transfer`: a replica copies a member's store, for example if the missed entries are gone.
 - `state_source`: a member serves such a copy.
 """

@@ -5,9 +5,9 @@ An entry is *final* when it is safe to execute and can never be replaced. The pr
 contains the hash of the previous entry, so one certificate also proves all earlier entries. The
 sender therefore need not be trusted.
 
-The replica asks one member at a time, because answers are large and would all be the same. If it
-gets no valid answer, it asks the next member. When it asks a member that has failed to answer
-before, it also asks the next member right away.
+The replica normally asks one member at a time, because answers are large and would all be the same.
+If it gets no valid answer in time, it asks the next member. A member that has failed to answer
+before still gets its turn, but the replica does not wait for that member before asking the next.
 
 Words used here:
 
@@ -44,9 +44,9 @@ ENTRIES_BYTES_MAX: Final = 2 * 1024 * 1024
 LINKS_MAX: Final = 16_384
 FETCH_AGAIN_MS: Final = 500
 LAG_MS_MAX: Final = 10_000
-"""How far a replica may lag and still wait for the leader's proposals instead of fetching.
+"""Limits how long a lagging replica waits for the leader's proposals.
 
-The longest allowed transfer time of a message is added to this limit.
+If the replica lags by more than LAG_MS_MAX + `Timers.transfer_ms_max`, it fetches the entries.
 """
 
 
@@ -56,7 +56,7 @@ def fetch_missing_state(core: Core) -> None:
         state_transfer.fetch_missing(core)
     elif core.execution.stateless and core.checkpoints.stable is None:
         state_transfer.ask_checkpoint(core)
-    elif core.execution.stateless:  # catch-up found a checkpoint before anybody sent one
+    elif core.execution.stateless:  # a stable checkpoint is already known, so fetch its state
         state_transfer.begin_at_stable(core)
 
 
@@ -126,9 +126,8 @@ def wanted_from(core: Core, status: Status) -> int | None:
 def on_fetch(core: Core, sender: int, message: Fetch) -> None:
     """Send final entries, with the certificate that proves them.
 
-    If the requested entries begin below the stable checkpoint, the answer ends at a checkpoint if
-    possible. The receiver then needs only that checkpoint's certificate, and no election
-    certificates.
+    We try to end the answer at a stable checkpoint. The checkpoint's certificate is then all that
+    the receiver needs. Any other answer also carries the election certificates for its entries.
     """
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
@@ -239,16 +238,16 @@ def on_entries(core: Core, sender: int, message: Entries) -> None:
                 entries.append(LogEntry.of(entry))
             except msgspec.DecodeError:
                 return core.out.refuse(sender, message, "body")
-    # A certified entry contradicts an entry that is final here, so more than f members have lied.
-    # Execution cannot be undone, and continuing would spread the damage (epochs.md, Execution).
+    # If a fetched entry differs from an entry that is final here, more than f members have lied.
+    # Halt, because continuing would spread the damage (epochs.md, Execution).
     if entries and (index := entries[0].header.index) <= core.certificates.final:
         return core.halt(f"a certified entry differs from entry {index}, which is final here")
     waited_since_ms = core.catch_up.since_ms
     # The request is closed only after the checks, so that an invalid answer cannot close it.
     core.catch_up.complete()
-    # This member has voted for entries that differ from the final ones, as happens under a lying
-    # leader. If it replaced them and went on voting in this view, it would sign two entries for one
-    # index and be convicted (engine.md, Proofs that a member lied).
+    # Under a lying leader, this member may have voted for entries that differ from the final ones.
+    # It must not replace those entries while it is in the same view. It could then vote for a
+    # second entry at the same index, and be convicted (engine.md, Proofs that a member lied).
     if entries and core.has_voted_from(entries[0].header.index):
         sometimes("catch-up contradicted a vote of the present view")
         # Leave the view first, and store this decision. The entries will be fetched again.
@@ -260,8 +259,8 @@ def on_entries(core: Core, sender: int, message: Entries) -> None:
         # The answer brought nothing new, so wait for the timeout before the next request. Otherwise
         # a liar that claims to be ahead would be asked in a busy loop.
         core.catch_up.resume_round(waited_since_ms)
-    # A large message from the leader normally suggests that proposals are arriving, which delays
-    # the next fetch. If the leader sent this answer, the answer explains that traffic.
+    # If the leader sent this answer, skip the check `are_proposals_arriving`. That check would
+    # mistake the large answer for a proposal, and delay the next fetch.
     fetch_missing(core, is_continued=sender == core.view.primary)
     return None
 
@@ -296,9 +295,9 @@ def chain_fault(core: Core, message: Entries) -> str | None:
         index = index + 1
     if prev != certificate.header.hash():
         return "certificate-entry"
-    # The expensive signature checks come after the hash checks, because a liar can send thousands
-    # of signed but uncertified headers. The signatures must still be valid: this member will show
-    # the headers to others when a view or an epoch ends.
+    # The headers' own signatures must be valid too, because this member will show the headers to
+    # others when a view or an epoch ends. This check is expensive, so it comes after the hash
+    # checks. Otherwise a liar could make us verify thousands of invented headers.
     if not all(map(core.membership.is_valid_header, headers)):
         return "header-signature"
     # The hash chain covers only the headers. Without this check, a liar could swap the bodies.

@@ -4,7 +4,7 @@ The *state* is the content of the store, which results from executing the log. A
 `checkpoint_interval` entries, each replica signs a digest of its state (store/checkpoint_store.py).
 When a quorum has signed the same digest, the checkpoint is *stable*.
 
-A stable checkpoint proves the whole log up to its index. Older entries can then be deleted
+A stable checkpoint proves that the log up to its index is agreed. Older entries can then be deleted
 (rules/collection.py), because a lagging replica can copy the state instead. That copy is called a
 *state transfer*. A stable checkpoint also advances the *water marks*, which bound the window of log
 indexes that a replica accepts. See Castro and Liskov 1999, section 4.3, and epochs.md.
@@ -33,13 +33,14 @@ from dwcp_runtime.wire.state import StableCheckpoint
 def on_applied(core: Core, index: int, state: bytes | None, saved: int = 0) -> None:
     """Note that the entries up to `index` were executed, and vote if `index` is a checkpoint.
 
-    `saved` is the index from which a restart would continue.
+    `state` is the state's digest if `index` is a checkpoint, and otherwise None. `saved` is the
+    index from which a restart would continue.
     """
     assert index <= core.certificates.final, "only final entries are executed"
     core.execution.mark_applied(index)
     core.execution.mark_saved(saved)
     if core.execution.transfer is not None:
-        return  # these entries belong to the state that is being replaced
+        return  # these entries ran on the old state, which the transfer is replacing
     core.emit_final()
     collection.collect(core)
     if state is None:
@@ -58,9 +59,10 @@ def vote(core: Core, index: int, state: bytes) -> None:
         return
     logged = core.log.at(index)
     assert logged is not None, "executed entries stand in the log"
-    # A member must not sign if it may have forgotten earlier votes (`mute`), or if it has stopped
-    # voting to switch the protocol or members (`sealed`). See epochs.md, Damaged tail; Switching,
-    # step 2.
+    # A member must not sign in these two cases:
+    # - `mute`: it may have forgotten earlier votes (epochs.md, Damaged tail).
+    # - `sealed`: it has stopped voting, because the protocol or the members are about to change
+    #   (epochs.md, Switching, step 2).
     if core.mute is None and not core.phase.sealed:
         core.out.broadcast(core.vote_checkpoint(logged.header, state))
     check_stable(core, index)
@@ -83,8 +85,8 @@ def on_checkpoint_vote(core: Core, sender: int, message: CheckpointVote) -> None
     signed = vote_signing_bytes(core.membership.scope, "checkpoint", header, message.state)
     if not core.membership.signed(message.member, signed, message.sig):
         return core.out.refuse(sender, message, "signature")
-    # The header becomes part of the certificate. If the header's own signature were forged, other
-    # members would reject the certificate despite its valid votes.
+    # Check the header's own signature too. The header and a quorum's votes will together form the
+    # checkpoint's certificate, and other members reject a certificate with a forged header.
     if not core.membership.is_valid_header(header):
         return core.out.refuse(sender, message, "header-signature")
     vote = VerifiedVote(header, header.hash(), message.state, message.sig)
@@ -135,8 +137,7 @@ def set_stable(core: Core, certificate: Certificate) -> None:
     core.out.emit(CheckpointStable(header.index, certificate.state))
     check_state(core, header.index)
     core.checkpoints.forget_compared_states()
-    # A replica that has lost its state needs a stable checkpoint to copy, so start the transfer
-    # now.
+    # If this replica has lost its state or is far behind, copy the state at the new checkpoint.
     lost = core.execution.stateless and core.execution.transfer is None
     if (collection.is_far_behind(core) or lost) and core.execution.shows_state:
         stamp_ms = core.log.stamp_at(header.index)
@@ -164,7 +165,8 @@ def on_stable_checkpoint(core: Core, sender: int, message: StableCheckpoint) -> 
     """
     certificate = message.certificate
     header = certificate.header
-    # The state is unusable during a transfer, so an unrequested message must not start a transfer.
+    # Only a peer that this replica has asked can start a transfer. Otherwise a liar could start
+    # transfers at will, and the replica cannot use its state during a transfer.
     if not core.execution.shows_state or (
         sender not in core.catch_up.asked and core.execution.transfer is None
     ):
@@ -180,8 +182,9 @@ def on_stable_checkpoint(core: Core, sender: int, message: StableCheckpoint) -> 
         wanted = header.index > core.execution.transfer.index
     if not wanted:
         return None
-    # Every part of the state is checked against this digest and nothing else. Without a quorum's
-    # signatures, one liar could hand this replica any state (Castro and Liskov 1999, section 4.3).
+    # The transfer checks the fetched state only against the digest in this certificate. So a quorum
+    # must have signed the certificate. Otherwise one liar could hand this replica any state (Castro
+    # and Liskov 1999, section 4.3).
     if certificate.kind != "checkpoint" or not core.membership.is_valid_certificate(certificate):
         return core.out.refuse(sender, message, "certificate")
     # The replica takes the entry's timestamp from the body. The signatures cover only the body's
@@ -198,8 +201,8 @@ def on_stable_checkpoint(core: Core, sender: int, message: StableCheckpoint) -> 
 
 def take_stable(core: Core, sender: int, certificate: Certificate) -> None:
     """Adopt a checkpoint without a state transfer, because its entries are already final here."""
-    # Verify the certificate first. A forged checkpoint could make this member delete entries, or
-    # halt because its own digest differs.
+    # Verify the certificate first. A forged checkpoint could make this member delete entries. A
+    # false state digest would also make the member halt (see `check_state`).
     if certificate.kind != "checkpoint" or not core.membership.is_valid_certificate(certificate):
         return core.out.refuse(sender, certificate, "certificate")
     core.catch_up.end_round()

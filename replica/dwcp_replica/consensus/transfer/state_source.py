@@ -65,8 +65,8 @@ def on_fetch_state(core: Core, sender: int, message: FetchState) -> None:
     if not core.afford(sender, 0):
         return
     chunk, size = build_chunk(state, message)
-    # A peer's first copy of each range does not count against its allowance, so that an honest
-    # transfer runs at full speed.
+    # Ranges that we send to a peer for the first time do not count against its allowance. An honest
+    # peer needs each range only once, so its transfer runs at full speed.
     is_first = core.peers.note_ranges(sender, {part.number for part in chunk.ranges})
     if is_first:
         core.out.note_progress()

@@ -94,9 +94,9 @@ def begin(core: Core, certificate: Certificate, stamp_ms: int, body: bytes | Non
     If the log does not contain the checkpoint's entry, the log is emptied and continues from the
     checkpoint.
 
-    Emptying the log may drop entries for which this replica has voted in the current view. The
-    replica could then vote twice at one index. In that case the transfer does not start yet: the
-    replica first leaves the view, stores that decision, and fetches the checkpoint again.
+    There is one exception. The replica must not drop entries at or after the checkpoint if it has
+    voted for them in the current view, because it could then vote twice at one index. So the
+    transfer is put off until the replica has left the view and fetched the checkpoint again.
     """
     header = certificate.header
     if core.execution.transfer is not None:
@@ -146,8 +146,8 @@ def fetch_missing(core: Core) -> None:
     transfer = core.execution.transfer
     if transfer is None or not transfer.walking:
         return
-    # Members with an open request are sorted last. If such a request is cancelled below, another
-    # member is then asked for its parts.
+    # Put the idle members first. If a request times out below, its parts then go to an idle member,
+    # and not back to the member that failed to answer.
     members = sorted(sources(core, transfer), key=transfer.asked.__contains__)
     for member in sorted(transfer.asked):
         # Without this timeout, a member that never answers would block the transfer forever.
@@ -193,8 +193,8 @@ def known(own: RangeReader, range_: StateRange) -> bytes:
 def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
     """Check all parts of an answer against their expected hashes, and write the missing records."""
     transfer = core.execution.transfer
-    # Late answers are accepted, except from a known liar. A liar could otherwise flood this replica
-    # with bad answers, each of which causes a warning.
+    # An answer is accepted even if its request has timed out. But a known liar is heard only while
+    # we have an open request to it. Otherwise its bad answers could cause a flood of warnings.
     if transfer is None or not transfer.walking or sender in transfer.liars - transfer.asked.keys():
         return core.out.refuse(sender, message, "not-asked")
     # A late answer for an earlier checkpoint would fail the hash checks, and an honest member would
@@ -252,9 +252,10 @@ def fault(own: RangeReader, transfer: StateTransfer, message: StateChunk) -> str
 
 
 def has_missing_records(part: RangeRecords, known_hashes: bytes) -> bool:
-    """True if `part` contains exactly the listed records that are not in `known_hashes`.
+    """True if `part` delivers all the records that this replica lacks, and no others.
 
-    A record's hash covers its key, so no record can be outside the range or appear twice.
+    Those are the records whose hashes are in `part.listing` but not in `known_hashes`. A record's
+    hash covers its key, so the keys need no separate check.
     """
     mine = set(hashes_in(known_hashes))
     missing = [hash_ for hash_ in hashes_in(part.listing) if hash_ not in mine]

@@ -159,8 +159,8 @@ class Admission:
         verdict = self._rules.check(envelope, is_client=is_client)
         if isinstance(verdict, Refusal):
             return self._refuse(envelope, verdict, answer)
-        # If the envelope came over its client's own connection, `in_turn` has already enforced the
-        # site's share of time. Enforce it here for envelopes that came any other way.
+        # `is_early` means that the client's site has used up its share of time for now. If the
+        # envelope came over the client's own connection, `in_turn` has already checked the share.
         is_early = sender != envelope.client and self._engine.site_time.pause_s(envelope.client)
         if isinstance(verdict, Verdict) or self._engine.disk.is_full or is_early:
             if self._engine.disk.is_full:
@@ -190,9 +190,9 @@ class Admission:
         if query.client not in self._clients:
             parsed = (RefusalReason.UNKNOWN_CLIENT, "this key is not one of the cluster's clients")
         elif self.shares.sites and sender != query.client:
-            # Every site sees the queries of the other sites, and queries never expire. By replaying
-            # them, a hostile site could use up the other sites' shares. It could also keep reading
-            # data after it was evicted from the cluster.
+            # With several sites, a query must come over its client's own connection. Otherwise a
+            # hostile site could replay other sites' signed queries, which never expire. That would
+            # use up the victims' shares, and let the attacker read even after its eviction.
             parsed = (RefusalReason.UNKNOWN_CLIENT, "send a query over its client's own WebSocket")
         if not isinstance(parsed, QueryBody):
             return self._reject(query, *parsed, answer)
@@ -229,9 +229,9 @@ class Admission:
             answer(self._busy(request, query.sig))
 
         def read(index: int, revision: int, results: bytes) -> None:
-            # A linearizable read must wait for all entries that we have voted for. This read has
-            # waited only for our votes in the epoch in which the query arrived. If a new epoch has
-            # begun since then, the reply could be stale, so the client must ask again.
+            # A linearizable read must see every completed write. This read has waited only for the
+            # writes of the epoch in which the query arrived. If a new epoch has begun since then,
+            # the results could be stale, so the client must ask again.
             is_outdated = is_linearizable and status.epoch != self._epoch
             reply = None if is_outdated else self._query_reply(request, index, revision, results)
             self._metrics.queries.labels("answered" if reply else "busy").inc()
@@ -297,7 +297,7 @@ class Admission:
     def _may_share(self, outcome: Outcome) -> bool:
         """True if this outcome's reply may share one signature with other replies."""
         return (
-            self.genesis.trust != "Crash"  # with Crash trust, each reply carries its own proof
+            self.genesis.trust != "Crash"  # Crash trust needs a proof per reply (see `_reply`)
             and len(outcome.results) <= LARGE_REPLY_BYTES
             and self.replies.may_share(outcome.client, outcome.session, outcome.request)
             and not self._was_removed_before(outcome.index)

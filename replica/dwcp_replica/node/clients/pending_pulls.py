@@ -47,7 +47,7 @@ AGAIN_S: Final = 0.05
 SLICE_S_MAX: Final = 0.01
 """After serving pulls for this long, let other tasks run."""
 SLOT_BYTES: Final = 1024
-"""A pull with long keys uses more of `pulls_max`: one extra unit per SLOT_BYTES of key data."""
+"""In the limit `pulls_max`, a pull counts once, and once more for every SLOT_BYTES of its keys."""
 PAGE_BUDGET: Final = 20_000
 """The work limit for one page, in the units of store/meter.py. Large events use it up sooner."""
 
@@ -66,7 +66,7 @@ class _WaitingPull:
     since_s: float
     quiet: Place
     queued_as: Owner | None = None
-    """The owner (a client or a group of clients) under which the pull is in `_queue`, or None."""
+    """The pull's owner in `_queue`: a client or a group of clients. None if it is not queued."""
 
 
 def _weight(pull: Pull) -> int:
@@ -79,7 +79,7 @@ def _question(pull: Pull) -> Pull:
 
 
 class PendingPulls:
-    """The waiting pulls. `sign` creates a signed page of events, and `deny` a refusal.
+    """The waiting pulls. `sign` creates a signed page of events, and `deny` creates a refusal.
 
     After each attempt to answer a pull, `charge` is called with the client and the seconds spent.
     """
@@ -135,8 +135,8 @@ class PendingPulls:
             client, pull, request, answer, has_room, time.monotonic(), pull.after
         )
         if old and _question(old.pull) == _question(pull):
-            # Continue where the old pull stopped. Starting over could fail, because the events that
-            # it has scanned may have been compacted since.
+            # Continue where the old pull stopped. Scanning the same events again could fail,
+            # because they may have been compacted by now.
             waiting.pull = replace(pull, resumes=pull.resumes or old.pull.resumes)
             waiting.quiet = old.quiet
         self._drop(slot)
@@ -168,7 +168,8 @@ class PendingPulls:
                 await self._filled.wait()
                 self._filled.clear()
                 await self.serve_due()
-                # New pulls time out after the older pulls, so the timer rarely has to be reset.
+                # Reset the timer only if a pull needs a retry, or if the timer is (almost) due. A
+                # new pull needs no reset, because the older pulls time out first.
                 if self._arrived or loop.time() + AGAIN_S / 2 > due_s:
                     timer.cancel()
                     due_s = loop.time() + self._until_next_s()
@@ -222,9 +223,11 @@ class PendingPulls:
         return due
 
     def _matched(self) -> Iterator[_WaitingPull]:
-        """Yield each pull that may match a new event, or has asked for an answer by this revision.
+        """Yield the pulls that may need an answer after the latest writes.
 
-        For all other pulls, `quiet` advances to this revision.
+        A pull is yielded if a written key may be in its range, or if the store has reached
+        `prompt_at`, the revision at which the client wants an answer even without events.
+        For the other pulls, `quiet` advances to the store's revision.
         """
         self._seen_revision = self._store.revision
         written = self._store.key_store.keys.take_written()  # None after a state transfer
@@ -234,7 +237,7 @@ class PendingPulls:
         new = set(self._arrived)
         seen = (self._seen_revision, LAST)
         for waiting in self._waiting.values():
-            if waiting.queued_as or waiting in new:  # it will search everything after `quiet`
+            if waiting.queued_as or waiting in new:  # `_answer` will examine this pull anyway
                 continue
             # The keys are sorted, so it is enough to test the first key >= the range's start.
             at = bisect_left(keys, waiting.pull.key)
@@ -259,10 +262,10 @@ class PendingPulls:
         if not access.covers(waiting.client, pull.key, pull.range_end, write=False):
             self._refuse(waiting, failures.PERMISSION_DENIED)
             return
-        # After an unexpected exception in the store, later events may be wrong. Hide them until a
-        # quorum has reported the same failure, which shows that this member has not diverged
-        # (store/failed_steps.py). `certain` is the last revision that is safe to show, or None if
-        # nothing is hidden.
+        # If an operation has raised an unexpected exception in our store, our later events may be
+        # wrong. We hide them until a quorum reports the same exception, which shows that our state
+        # still matches theirs (store/failed_steps.py). `certain` is the last revision that is safe
+        # to show, or None if nothing is hidden.
         certain = self._store.failed.certain_revision
         read = partial(
             read_page,

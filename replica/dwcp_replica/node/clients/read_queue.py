@@ -3,10 +3,10 @@
 admission.py first reserves room for a query with `hold`. It then checks the query's signature, and
 queues the query with `enter`.
 
-A linearizable read must see every write that this replica has voted to commit, because such a write
-may already have been confirmed to its client (client/dwcp/_session/reads.py). So each query comes
-with a log index, and waits until the entry at that index is executed. If the wait takes too long,
-the query is refused.
+A linearizable read must see every write that this replica has voted to commit. Other replicas may
+already have executed such a write and confirmed it to the client (client/dwcp/_session/reads.py).
+So each query comes with a log index, and waits until this replica has executed the entry at that
+index. If the wait takes too long, the query is refused.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class _WaitingRead:
 
 
 class ReadQueue:
-    """The waiting queries. After each read, `charge` gets the client and the seconds spent."""
+    """The waiting queries. After each read, `charge(client, seconds)` is called with its cost."""
 
     def __init__(
         self,
@@ -144,7 +144,7 @@ class ReadQueue:
                     since_s = time.monotonic()
 
     async def refresh_index(self) -> None:
-        """Keep updating the index that lets the store count the keys in a range quickly."""
+        """Keep the store's key index up to date. It speeds up counting the keys in a range."""
         while True:
             has_more = self._refresh_slice()
             idle_s = until_next_s(self._limits.index_pause_s)
@@ -161,7 +161,7 @@ class ReadQueue:
     def _serve(self, owner: Owner, waiting: _WaitingRead) -> None:
         self.leave(waiting.query)
         began_s = time.monotonic()
-        # The state was usable when the query was admitted, but may not be now.
+        # The store's data may have become unusable while the query was waiting.
         is_unusable = self._store.is_fetching_state or self._store.failed.state.pending
         is_behind = is_unusable or not self._has_executed(waiting.index)
         if is_behind or began_s - waiting.since_s > self._limits.read_wait_s_max:

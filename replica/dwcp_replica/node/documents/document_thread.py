@@ -11,11 +11,11 @@ Only the documents' loop touches documents. Only the main loop touches sockets a
 store. The main loop never blocks on the documents' loop.
 
 Each job in the queue has an *owner*, usually the member or client that sent the message. If the
-owner's share of the queue is full, the message is dropped. Dropping is safe, because an edit is not
-considered stored without receipts, and senders repeat lost messages.
+owner's share of the queue is full, the message is dropped. No edit is lost that way, because a
+client resends its edit until it has enough receipts. Members repeat lost messages too.
 
-The threads still share the GIL. The main loop gets it back within Python's switch interval, which
-the process sets to half a millisecond.
+The two threads share the GIL. The process sets Python's switch interval to half a millisecond, so
+the main loop waits only briefly for the GIL.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ REQUEST_BYTES: Final = 8192
 READY_BYTES: Final = 65_536
 """Up to this many bytes of frames are prepared in advance for each connection."""
 RECEIPTS_MAX: Final = 4096
-"""New receipts are dropped while this many frames are waiting for a client. It will ask again."""
+"""If this many frames are queued for a client, we drop new receipts. The client will ask again."""
 STOP_S_MAX: Final = 5.0
 # These owners are used for jobs that do not come from a known member or client.
 _LOG: Final = "log"
@@ -80,7 +80,7 @@ class Waker(Protocol):
 
 
 class _Lane:
-    """The frames that are ready for one connection (member_documents.Sink).
+    """The outgoing frames of one connection. Implements `member_documents.Sink`.
 
     The method `next` runs on the main loop. All other methods run on `loop`, which is the
     documents' loop. The callback `next_frame` builds a frame. The callback `ready` wakes the
@@ -133,10 +133,13 @@ class _Lane:
 
 
 class DocumentThread:
-    """The documents as the main loop sees them (mesh.PeerDocuments, api.DocumentService).
+    """The main loop's interface to the documents.
 
-    `keys` returns the key-value store, which also holds the permissions and settings. It returns
-    None during a state transfer. `submit` sends this member's own request to the replicated log.
+    This class implements `mesh.PeerDocuments` and `api.host.DocumentService`.
+
+    `keys` returns the key-value store, which holds the documents' permissions and settings. `keys`
+    returns None during a state transfer, while this member fetches the store from other members.
+    `submit` sends a request from this member to the replicated log.
     """
 
     def __init__(
@@ -193,7 +196,7 @@ class DocumentThread:
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
         """Switch to a new cluster configuration, for signing receipts and checking authors."""
-        self._read_agreed()  # a new member must know of compactions before it signs receipts
+        self._read_agreed()  # update the documents first, because receipts depend on their state
         _post(self._loop, self.member.enter, record, me, signer)
 
     async def hand_over(self) -> bool:
@@ -236,7 +239,7 @@ class DocumentThread:
         self._put(member, partial(self.member.met, member))
 
     def receive(self, member: Link, message: GossipMessage, size_bytes: int) -> None:
-        """Queue a member's message about documents. If its share is full, drop the message."""
+        """Queue a member's message, or drop it if that member's share of the queue is full."""
         take = partial(self.member.take, member, message, size_bytes)
         if not self._offer(member, take, size_bytes):
             self._dropped_bytes[member] += size_bytes
@@ -303,8 +306,8 @@ class DocumentThread:
 
     async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
         """Apply operations from an HTTP request, and return receipts for the valid ones."""
-        # The signatures are not checked yet, so the authors could be forged. The job must not use
-        # up their shares of the queue.
+        # Queue the job under `_STRANGERS`, because the signatures are not checked yet. If the
+        # claimed author owned the job, a forger could fill that author's share of the queue.
         size_bytes = sum(len(operation.body) for operation in operations)
         work = partial(self.member.submit, document, operations)
         return await self._run_in_turn(_STRANGERS, work, size_bytes)
@@ -362,11 +365,11 @@ class DocumentThread:
     # --- from the main loop to the documents' loop ----------------------------------------------
 
     def _read_agreed(self) -> FrontierVotes | None:
-        """Read the list of documents and the votes on compacting them from the key-value store.
+        """Read from the key-value store which documents exist, and the votes on their compaction.
 
-        This method also creates and deletes the member's documents to match the list. `deliver`
-        does that for each log entry, but a state transfer skips entries. Both methods post their
-        changes from the main loop, so the changes stay in order.
+        This method also tells the documents' loop to create missing documents and delete obsolete
+        ones. Normally `deliver` does that, but `deliver` never sees the log entries that a state
+        transfer skips. Both methods run on the main loop, so their changes arrive in order.
         """
         keys = self._keys()
         if keys is None:
@@ -453,7 +456,7 @@ class DocumentThread:
                 owner, job = taken
                 began_s = time.thread_time()
                 self._supervisor.guard("documents", job)()
-                await asyncio.sleep(0)  # run any tasks started by the job, to include their time
+                await asyncio.sleep(0)  # let the job's new tasks run, so that we time them too
                 self.queue.charge(owner, time.thread_time() - began_s)
             await self._queued.wait()
 

@@ -52,7 +52,7 @@ class DocumentViews:
     def enter(self, record: EpochRecord) -> None:
         """Switch to a new epoch record, which holds the cluster's configuration."""
         self._record = record
-        # Rebuild the strategies, because the `Priority` strategy looks up clients in the record.
+        # Make `_choose` rebuild the strategies, because some look up clients in the record.
         self._rules_in_use = None
 
     def announce(self, name: str) -> None:

@@ -97,8 +97,8 @@ class DocumentWriter:
         """Replace a document's rows with its current state, and wait until that is on disk."""
 
         def write() -> asyncio.Future[None]:
-            # Read the document again for each attempt. Rows may have been added since the last
-            # attempt, and writing the older state would delete them.
+            # Read the document again for each retry. New operations may have been saved since the
+            # last attempt, and writing an outdated copy of the document would erase them.
             parts = self._store.find(name).parts()
             return self._on_thread(partial(self.file.replace, parts))
 

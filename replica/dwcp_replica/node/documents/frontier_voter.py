@@ -12,10 +12,12 @@ Every few seconds, a member runs a *round*:
 3. It computes images for those documents, and sends its votes through the replicated log.
    `FrontierTable` in the store counts the votes.
 
-A member votes for every proposed frontier that it finds acceptable, so a liar cannot split the
-votes. The member proposes a frontier itself if no proposal is acceptable, or if several rounds pass
-without a quorum. The age of an operation is measured by how long this member has been running, so a
-wrong wall clock cannot cause edits to be deleted early.
+A member votes for every proposed frontier that it finds acceptable, not just for one. So a liar
+cannot split the votes by proposing rival frontiers. The member makes its own proposal if no other
+is acceptable, or if several rounds pass without a quorum.
+
+To measure the age of operations, a member uses its own total running time as the clock. A wrong
+wall clock therefore cannot cause edits to be deleted early.
 """
 
 from __future__ import annotations
@@ -47,9 +49,9 @@ SAVE_CLOCK_S: Final = 60.0
 VOTE_PAUSE_S: Final = 0.1
 """The pause after each vote. It keeps a burst of votes from filling the member's request queue."""
 DOCUMENTS_AT_ONCE: Final = FRONTIER_VOTES_MAX // 4
-"""How many documents a member votes on in a round. All members rank the documents the same way."""
+"""How many documents a member votes on in a round. It picks the most urgent ones."""
 _CLOCK: Final = ""
-"""A fake document name, under which the member's running time is saved along with the ages."""
+"""The ages of operations are saved by document name. This fake name stores the running time."""
 
 _log = logging.getLogger(__name__)
 
@@ -76,7 +78,7 @@ class _Attempt:
     rounds: int = 0
     proposed: tuple[bytes, ...] | None = None
     digests: dict[tuple[tuple[bytes, ...], bool], bytes] = field(default_factory=dict)
-    """The digests of the images that we have computed, by (heads, `Frontier.forgets`)."""
+    """The digests of the images that we have computed. The key is (heads, `Frontier.forgets`)."""
     image: bytes = b""
     """The image that we computed last. If it wins, it need not be computed again."""
 
@@ -84,9 +86,11 @@ class _Attempt:
 class OperationAges:
     """Tracks the age of a document's operations, across restarts.
 
-    A *mark* pairs a time with the hash of the document's newest operation at that time. That
-    operation and all earlier operations are at least as old as the mark. Rebuilding a document can
-    reorder its operations, so a rebuilt document loses its marks.
+    A *mark* is a pair (time, hash of the document's newest operation at that time). If a mark is
+    an hour old, then its operation and all earlier operations are at least an hour old.
+
+    Installing an image rebuilds the document, which can reorder its operations. Every rebuild
+    therefore clears the document's marks.
 
     `saved` holds the marks from before a restart.
     """

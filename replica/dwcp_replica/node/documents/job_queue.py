@@ -1,8 +1,10 @@
 """A fair queue that passes jobs from a member's main loop to its thread for shared documents.
 
-Each job has an *owner*, such as the client or member that caused it. No owner can crowd out the
-others. Each may queue only a limited number of bytes, and the next turn goes to the waiting owner
-whose jobs have used the least processor time.
+Each job has an *owner*, such as the client or member that caused it. Two rules keep one owner from
+crowding out the others:
+
+- Each owner may queue only a limited number of bytes. The caller checks this with `fits`.
+- The next job comes from the owner that has used the least processor time so far.
 """
 
 from __future__ import annotations

@@ -125,7 +125,7 @@ class MemberDocuments:
         self._sending = allowance()
         """Limits the processor time for sending to each member."""
         self._wasted = allowance()
-        """Limits the time spent on verifying each member's unusable operations."""
+        """Limits the processor time that each member can waste by sending unusable operations."""
         self._held_back: set[Link] = set()
         self._agreed_numbers: dict[str, int] = {}
         """How many times each document has been compacted, according to the log."""
@@ -203,8 +203,9 @@ class MemberDocuments:
 
     def _forget(self, document: Document) -> None:
         name = document.name
-        # Remove the document from the store first. `writer.delete` treats its unsaved operations as
-        # done, and we would sign receipts for them if the document still existed.
+        # Remove the document from the store first. After `writer.delete`, the document's unsaved
+        # operations look as if they were saved. If the document were still in the store, we would
+        # sign receipts for them.
         self.store.reset(name, 0)
         self.writer.delete(document)
         self.quotas.remove(name)
@@ -236,8 +237,8 @@ class MemberDocuments:
     def next_frame(self, member: int) -> bytes | None:
         """Return the next frame for a member or a client.
 
-        If the result is None, wait for `Sink.wake` before calling again. The receiving member
-        controls how much it downloads, so the time to send is deducted from its allowance.
+        If the result is None, wait for `Sink.wake` before calling again. A member can ask for any
+        amount of data, so we limit the processor time that we spend on sending to each member.
         """
         if member >= CLIENTS:
             return self.gossip.next_frame(member, monotonic_ms())
@@ -248,9 +249,9 @@ class MemberDocuments:
             return None
         began_s = time.thread_time()
         frame = self.gossip.next_frame(member, monotonic_ms())
-        # The receiver also has an allowance for us, and deducts BYTE_S for each byte that we send.
-        # If documents used up that allowance, our votes would be delayed too. Deducting twice as
-        # much here makes us slow down before that happens.
+        # The receiver limits our traffic too: it charges us BYTE_S seconds for each byte. If we hit
+        # the receiver's limit, our consensus votes would be delayed along with the documents. So we
+        # count each byte twice here, in order to hit our own limit first.
         cost_s = time.thread_time() - began_s + 2 * len(frame or b"") * BYTE_S
         self._sending.charge(member, cost_s, monotonic_ms())
         return frame
@@ -274,7 +275,7 @@ class MemberDocuments:
                 self._answer(link, message, size_bytes)
             case Receipts(receipts):
                 self._receipt_waiters.relay(link, receipts)
-                for receipt in receipts:  # the connection proves who has sent them
+                for receipt in receipts:  # no signature check, because the link is authenticated
                     self._holders.get(receipt.operation, set()).add(self._key_of(link))
             case _:
                 self.gossip.receive(link, message, size_bytes, monotonic_ms())
@@ -292,9 +293,9 @@ class MemberDocuments:
         graph = self.store.find(document).graph
         if self._me is None or operation in self.writer.pending or operation not in graph:
             return None
-        # A compaction may drop very old ("late") operations, so they get no receipt. To tell which
-        # operations are late, we need the image from the previous compaction. A new member may not
-        # have that image yet, and signs no receipts for the document until then.
+        # Very old ("late") operations get no receipt, because a compaction may drop them. Only a
+        # recent image tells us which operations are late (dwcp/crdt/coverage.py). So if our copy of
+        # the document is more than one compaction behind the log, we sign no receipts for it.
         is_behind = graph.compactions + 1 < self._agreed_numbers.get(document, 0)
         if is_behind or graph.is_late(graph.numbers[operation]):
             return None
@@ -383,7 +384,8 @@ class MemberDocuments:
         self._throttle.charge(member, time.thread_time() - began_s, monotonic_ms())
 
     def _receive_sync(self, link: Link, message: SyncMessage, size_bytes: int) -> None:
-        # Forged operations are cheap to send, but we must check the signature of each one.
+        # Ignore a member for a while if it has sent too many unusable operations. Forged operations
+        # are cheap to send, but each one costs us a signature check.
         if link < CLIENTS and self._wasted.wait_ms(link, monotonic_ms()):
             self._metrics.gossip_dropped.inc()
             self.dropped(link, size_bytes)
@@ -433,7 +435,7 @@ class MemberDocuments:
             self.quotas.measure(document)
 
     def _merge(self, document: str, work: Callable[[], DocumentUpdate]) -> DocumentUpdate:
-        """Call `work`, and schedule any operations that it applies to the document for saving."""
+        """Call `work`, which applies operations to the document. Then schedule them for saving."""
         count = len(self.store.find(document).graph)
         try:
             update = work()

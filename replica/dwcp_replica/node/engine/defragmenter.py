@@ -8,7 +8,7 @@ turn, and calls `begin_copy` when the turn is granted. The defragmenter has thes
 
     Idle       --> Requested   a user has asked the cluster to defragment
     Idle       --> Copying     many pages have been unused for a while, and this member has its turn
-    Requested  --> Copying     all earlier deletions are on disk, and this member has its turn
+    Requested  --> Copying     deletions before the request are saved, and this member has its turn
     Requested  --> Idle        a copy would free too little, or there is no room for it
     Copying    --> Idle        the copy has replaced the file, or was abandoned
 """
@@ -46,7 +46,10 @@ class _Idle:
 
 @dataclass(frozen=True, slots=True)
 class _Requested:
-    """A user has asked to defragment. The request waits until `checkpoint` has been saved."""
+    """A user has asked to defragment. The copy waits until the state is saved up to `checkpoint`.
+
+    `request` is the request's serial number.
+    """
 
     request: int
     checkpoint: int
@@ -56,8 +59,8 @@ class _Requested:
 class _Copying:
     """A thread is copying the file.
 
-    The log cannot be compacted during the copy. If the log grows beyond `log_bytes_max`, the copy
-    is abandoned.
+    During the copy, no changes are saved to the state file, so the log cannot be compacted. If the
+    log grows beyond `log_bytes_max`, the copy is abandoned.
     """
 
     copy: asyncio.Future[None]
@@ -169,7 +172,7 @@ class Defragmenter:
         if not isinstance(phase, _Copying):
             return False
         if self._compactor.log_bytes > phase.log_bytes_max or self._checkpoints.is_backed_up:
-            state.is_copying = False  # abandon the copy, so that commits can continue
+            state.is_copying = False  # abandon the copy, so that the state can be saved again
         if not phase.copy.done():
             return False
         detail = "too much was written meanwhile, or a backup or a state transfer began"

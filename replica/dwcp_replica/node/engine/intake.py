@@ -81,8 +81,8 @@ class Inbox:
 class Intake:
     """Brings messages to the engine's inbox, in order for each sender.
 
-    `leads` says whether a sender is the current leader. `account` maps a sender to the number
-    under which its usage is counted, because several senders can share one set of limits.
+    `leads` says whether a sender is the current leader. `account` maps a sender to an account
+    number. Limits apply per account, and several senders can share an account.
     """
 
     def __init__(
@@ -142,8 +142,9 @@ class Intake:
         checks = [] if is_quick(message, size_bytes) else self._signatures.message(message)
         pass_on = partial(self._inbox.put, FromPeer(sender, message), account, stepped)
         check_count = self._gate.push_message(checks, pass_on, sender)
-        # Don't throttle the leader for the signature checks in its proposals. The checks are wasted
-        # if we are too far behind to use a proposal, but the leader cannot know that.
+        # Don't charge the leader for the signature checks in its proposals. If we lag far behind,
+        # its proposals are useless to us. That is not the leader's fault, so the checks must not
+        # get it throttled.
         if check_count and isinstance(message, PrePrepare | Append) and self._leads(sender):
             check_count = 0
         checking_s = time.thread_time() - began_s + check_count * CHECK_S

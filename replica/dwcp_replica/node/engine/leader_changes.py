@@ -1,4 +1,4 @@
-"""Works out why the leader has changed, for the log, the metrics and the status.
+"""Works out why the leader has changed, and reports the reason in logs, metrics and the status.
 
 The consensus engine reports a change in two events. The first says that this member has given up on
 the leader, and why. The second says that the member has entered a new view (PBFT), term (Raft) or

@@ -1,6 +1,7 @@
 """Keeps the write-ahead log short, by starting a new log file (segment) and deleting the old ones.
 
-The engine (runner.py) asks `is_due` between its writes. A compaction then has three steps:
+The *state file* holds the store's data, which results from executing the log. Between writes to the
+log, the consensus engine (runner.py) calls `is_due`. If a compaction is due, it has three steps:
 
 1. A new segment starts. Its first records summarize the earlier log, and include all entries that
    the state file does not contain yet.
@@ -77,8 +78,8 @@ class LogCompactor:
         """Adapt to `shares`, the budget for disk space. If space is low, compact more often."""
         enough_bytes = self._log_bytes or shares.log_growth_bytes
         if is_low:
-            # A compaction rewrites all records that are still needed. To make that worthwhile, wait
-            # until the log has grown by half of their size.
+            # A compaction rewrites all records that are still needed, about `_kept_bytes`. That is
+            # worthwhile only after the log has grown by at least half as much.
             sooner_bytes = max(enough_bytes // 4, self._kept_bytes // 2)
             enough_bytes = min(enough_bytes, sooner_bytes)
         self._enough_bytes = enough_bytes
@@ -103,9 +104,9 @@ class LogCompactor:
         """True if the state cannot be saved, and the unsaved changes exceed their memory limit."""
         if self.state_failure is None:
             return False
-        # To free disk space, a user first deletes keys and then compacts the key history. Until the
-        # second step, the deleted values count as unsaved changes. Raise the limit to make room for
-        # them. Otherwise execution would stop before the second step.
+        # Raise the limit so that a user can still free disk space. The user must first delete keys,
+        # and then compact the keys' history. In between, the deleted values count as unsaved
+        # changes. With the normal limit, the replica would stop before it executed the second step.
         deleted_bytes = 0 if store.is_fetching_state else store.record.settings.quota_bytes
         return self._state.records.unsaved_bytes > self.limits.unsaved_bytes_max + 2 * deleted_bytes
 

@@ -74,7 +74,7 @@ class PhaseTimer:
     def _note_final(self, index: int, now_s: float) -> None:
         self._accepted.pop(index, None)
         times = self._prepared.pop(index, None)
-        # Entries that were fetched during catch-up skip the prepare phase here, so don't time them.
+        # An entry that was fetched during catch-up is not in `_prepared`, and is not timed.
         if times is not None:
             accepted_s, prepared_s = times
             self._commit.observe(now_s - prepared_s)

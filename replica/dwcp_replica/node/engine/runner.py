@@ -183,7 +183,7 @@ class Engine:
     def timing(self) -> Timing:
         """Return the current time and the total time that this member has been busy.
 
-        The core uses both to tell a slow leader from its own slowness.
+        The core needs the busy time so that it does not blame the leader for our own delays.
         """
         return Timing(time.monotonic() * 1000, thread_ms() + self.disk.total_ms)
 
@@ -320,8 +320,9 @@ class Engine:
             if ready.events or not is_progress:
                 is_routine = False
         self._status = None
-        # Routine steps only move an entry forward, and never start a short timer in the core. If a
-        # tick is due soon anyway, we can skip asking the core for its next deadline.
+        # A step is routine if it only brings an entry closer to being final and executed. Such a
+        # step never starts a short timer in the core. So if a tick is due soon anyway, we need not
+        # ask the core for its next deadline.
         if is_routine and ticker.next_s <= ticker.last_s + TICK_S_MAX:
             return
         ticker.plan_next(self.core.deadline_ms(), self.core.quiet_ms())
@@ -357,8 +358,9 @@ class Engine:
         """Carry out the current group's effects, and start a new group."""
         group = self._filling
         self._filling = Ready()
-        # To compact the log, the core summarizes its state in a few records. Get them before the
-        # first `await`. After that, the core may take more steps and get ahead of this group.
+        # To compact the log, we replace it with a few records that summarize the core's state. The
+        # summary must not include steps from later groups. So get it now: the core may take more
+        # steps during any `await`.
         is_due = self._compactor.is_due(self._store)
         replacement = self.core.durable(self._checkpoints.saved) if is_due else None
         self._releasing = True
@@ -385,7 +387,8 @@ class Engine:
     async def _write_blocking(self, records: list[Record]) -> None:
         """Write records, blocking the event loop for at most `sync_stall_s_max`.
 
-        A slower write is awaited instead, so that the process can still report a stalled disk.
+        If the write takes longer, we unblock the event loop and await the write. The process can
+        then still report that its disk has stalled.
         """
         write = self.disk.thread.submit(self.disk.write, records)
         try:
@@ -501,9 +504,9 @@ class Engine:
     def serve(self, record: EpochRecord) -> None:
         """Switch the store to this epoch as soon as all entries of earlier epochs are executed.
 
-        The store then accepts the new epoch's clients. The switch cannot wait for the epoch's first
-        entry: if only a newly added client is active, its requests would be refused, and there
-        would never be a first entry.
+        The store then accepts the new epoch's clients. We cannot wait for the epoch's first entry.
+        Suppose that the only active client was added in this epoch. The store would refuse that
+        client's requests, so there would never be a first entry.
         """
         self._next_record = record
         self._enter_next_epoch()
@@ -511,8 +514,8 @@ class Engine:
     def _enter_next_epoch(self) -> None:
         following = self._next_record
         store = self._store
-        # Never switch in the middle of an entry. An entry holds many requests, and different
-        # members would switch at different requests.
+        # Never switch in the middle of an entry, which can hold many requests. Otherwise two
+        # members could execute the same request in different epochs.
         if following is None or store.is_fetching_state or store.in_entry:
             return
         if store.applied_index >= following.start_index:
@@ -560,9 +563,9 @@ class Engine:
             self._flush_outcomes(outcomes)
             if self.core.is_timing:
                 self.inbox.put(Executed(batch.envelopes, self.timing(), self.rtts_ms))
-            # Decide on a checkpoint before entering the next epoch. The decision depends on the
-            # storage quota, which the next epoch may change. Some members don't know that epoch
-            # yet, and all members must make the same decision.
+            # Decide whether a checkpoint is due before entering the next epoch. All members must
+            # make the same decision, and the decision depends on the epoch's storage quota. We
+            # cannot use the next epoch's quota, because some members may not know it yet.
             state = self._checkpoints.executed(len(entry.body))
             self.comparison.executed(state)
             if self._next_record is not None:

@@ -75,7 +75,7 @@ class SignatureFinder:
         return (query.client, query_signing_bytes(self._genesis, query.body), query.sig)
 
     def message(self, message: PeerMessage) -> list[Check]:
-        """List the signatures in a peer's message. The core verifies single votes by itself."""
+        """List the signatures in a peer's message. A message that is just one vote is skipped."""
         # Cap the list, so that one message cannot tie up the threads. The core checks the rest.
         return list(islice(self._message(message), CHECKS_PER_MESSAGE_MAX))
 
@@ -84,8 +84,8 @@ class SignatureFinder:
             case PrePrepare(entry):
                 yield from self._entry(entry)
             case Forward(envelopes):
-                # Skip requests that were signed by members. If a member floods us with such
-                # requests, the core drops most of them without checking their signatures.
+                # Skip requests that were signed by members. A member could flood us with them. The
+                # core drops most of such a flood unchecked, so checking here would be wasted work.
                 yield from self._envelopes(
                     envelope for envelope in envelopes if envelope.client not in self._keys
                 )
@@ -221,8 +221,8 @@ class SignatureGate:
     def push_message(self, checks: list[Check], then: Callable[[], None], sender: int = 0) -> int:
         """Call `then` after the signatures in a peer's message have been checked.
 
-        If there are only a few signatures, `then` is called immediately, and the core checks them
-        itself. That saves work, because the core ignores messages that arrive too late to matter.
+        If there are only a few signatures, `then` is called immediately, and the checks are left to
+        the core. That can save work, because the core drops outdated messages without any check.
 
         Returns the number of signatures that were not in the cache.
         """

@@ -5,12 +5,12 @@ site has its own members and clients, and must not be able to slow down the othe
 
 Taking turns in a queue is not enough, because one request can cost a thousand times as much as
 another. So the member measures how much time it spends on each site's clients. While a site is over
-its share, the member pauses reading from that site's clients. The pause does not make the leader
-look slow, because the leader's speed is measured from the moment when a request is read.
+its share, the member pauses reading from that site's clients. The member does not blame the leader
+for this delay, because it starts a request's timer only after reading the request.
 
-A site is limited to its share even if the other active sites need very little time. That is why a
-cluster without sites does not apply this scheme to individual clients. A health check that sent one
-request per second would count as active, and would cut a busy client's share in half.
+The scheme has a drawback: a site is limited to its share even if the other active sites need very
+little time. So the scheme is not used for individual clients. If it were, a health check with one
+request per second would get half of the time, and a busy client could use only the other half.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_runtime.wire.peer import Forward
 
 ACTIVE_MS: Final = 1000
-"""A site still counts as active for this long after it is back within its share."""
+"""How long a site keeps counting as active after its last request or pause."""
 BURST_S: Final = 0.2
 """A site may exceed its share by this many seconds before it is paused."""
 PAUSE_MS_MAX: Final = 10_000
@@ -86,9 +86,9 @@ class SiteTime:
     def filtered(self, member: bytes, message: Forward) -> Forward:
         """Filter the client requests that another member has forwarded to us.
 
-        If that member's site is far over its share, drop the requests of the site's own clients.
-        Always keep the requests of other sites. If we are the leader and ignored those requests,
-        enough members could complain to get us replaced.
+        If the sender's site is far over its share, drop the requests of that site's clients.
+        Always keep the requests of other sites' clients. A leader that ignored them would look
+        faulty to the other members, and could be replaced.
         """
         site = shares_of(self._record()).members.get(member)
         if self._time.wait_ms(site, self._clock() * 1000) < FORWARD_PAUSE_MS:

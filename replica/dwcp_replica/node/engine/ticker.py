@@ -19,7 +19,7 @@ TICK_S_MIN: Final = 0.005
 TICK_S_MAX: Final = 0.1
 """The longest time between two ticks, unless the core says that it can wait longer."""
 CLOCK_S_MAX: Final = 0.02
-"""Before other events, the core gets an extra tick if the last tick is older than this."""
+"""If an event arrives and the last tick is older than this, the core first gets an extra tick."""
 
 
 class Ticker:
@@ -66,7 +66,8 @@ class Ticker:
         """Make sure that `wake` is called when the next tick is due."""
         due_s = self.next_s
         if self._timer is not None:
-            # Keep a timer that will fire early. `_on_timer` then sets a new timer.
+            # Replace the timer only if it would fire too late. Firing too early is harmless,
+            # because `_on_timer` then sets a new timer.
             if self._timer_due_s <= due_s + TICK_S_MIN:
                 return
             self._timer.cancel()

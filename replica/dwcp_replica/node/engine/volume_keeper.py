@@ -45,9 +45,9 @@ BUSY_POLL_S: Final = 0.05
 CHECK_S: Final = 0.005
 """The time that each iteration of `run` spends on checking the state file for damage."""
 REPEAT_S: Final = 5.0
-"""The interval for resending a report that was lost, or that asks for a turn to defragment."""
+"""How often to resend a lost report, and how often to ask again for a turn to defragment."""
 SPARE_BELOW: Final = 96
-"""The spare file is created only if the free space is below this multiple of the file's size."""
+"""A disk needs no spare file while its free space is at least 96 times the spare file's size."""
 
 _log = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class _WriteBurst:
     def has_ended(self, log_bytes: int, applied_index: int) -> bool:
         """Record a measurement. Returns True if a burst has just ended."""
         now_s = time.monotonic()
-        # Ignore growth without newly executed entries. A compaction causes such growth briefly.
+        # Count growth only if entries were executed. A compaction also makes the log grow briefly.
         if log_bytes > self._log_bytes + MIB and applied_index != self._applied_index:
             self._log_bytes = log_bytes
             self._grew_s = now_s

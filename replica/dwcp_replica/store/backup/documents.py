@@ -7,22 +7,23 @@ documents need a proof of their own. This module uses these terms:
 - A document consists of a snapshot, called its *image*, and the signed edits (*operations*) that
   came after the snapshot.
 - A document's *heads* are the hashes of its newest operations.
-- A document's *frontier* is an item in the state. It holds the digest of the agreed image.
+- A document's *frontier* is the state's entry for that document. It holds the digest of the image
+  that the members have agreed on.
 - A *witness* is a member that has signed the heads of all its documents for this backup.
 - An *epoch* is a period in which the cluster's members and clients stay the same.
 
 Up to f members may lie, and up to d may be down. A restore checks three things:
 
 - *Nothing is forged.* Each operation must have its author's signature, and each image must match
-  its frontier. The members may have made a newer image while the backup was taken. Such an image is
-  accepted if f+1 witnesses have signed its digest.
+  its frontier. There is one exception: an image that was made during the backup is newer than the
+  frontier. Such an image is accepted if f+1 witnesses have signed its digest.
 - *Nothing is missing.* The backup must contain every head that a witness has signed. A head's hash
   covers all earlier operations, so those cannot be missing either.
 - *Deleted documents stay deleted.* The state says which documents exist. If a deleted document is
-  created again, it gets a new *incarnation* number. Copies with a different number are ignored.
+  created again, it gets a new *incarnation* number. Copies from other incarnations are ignored.
 
 An edit counts as confirmed when d+1 members have stored it. So a confirmed edit can be missing from
-the backup only if more than d members lied or did not answer.
+the backup only if each of those d+1 members lied or did not answer.
 """
 
 from __future__ import annotations
@@ -192,7 +193,10 @@ def time_of(witnesses: Sequence[Witness]) -> int:
 
 
 def covers(document: Document, held: HeldVersion) -> bool:
-    """True if the document contains a witness's version, or has made that version obsolete."""
+    """True if the document contains the version `held`, or if that version no longer matters.
+
+    It no longer matters if it is from another incarnation, or if the document has a newer image.
+    """
     if held.incarnation != document.incarnation or all(
         head in document.graph for head in held.heads
     ):
@@ -224,8 +228,8 @@ class DocumentImporter:
     - `losses` lists the reasons why confirmed edits may be missing.
     - `witnessed` describes the witnesses of the newest backup. It maps each witness's public key to
       its signed statement and its versions of the documents.
-    - `image_signers` is about images that do not match their frontier. For each such image, it has
-      the set of witnesses that signed the image's digest.
+    - `image_signers` has one set of public keys for each image that was accepted on the word of
+      f+1 witnesses. The set names the witnesses that signed the image's digest.
     """
 
     def __init__(self, chain: RecordChain, verifier: Verifier) -> None:
@@ -246,8 +250,8 @@ class DocumentImporter:
         """Update the list of valid authors, after more epochs were read from the backup."""
         for record in self.chain.records:
             self._authors.add(record)
-        # The log can contain an edit that was signed for a later epoch. Such edits were held back,
-        # and their epoch may be known now.
+        # A document holds back any edit that was signed for an epoch that it does not know yet.
+        # Retry those edits, because their epochs may be known now.
         for document in self.store:
             for epoch in document.held.epochs():
                 document.epoch_known(epoch)
@@ -269,7 +273,7 @@ class DocumentImporter:
         self._logged += (request for request in requests if isinstance(request, DocumentRequest))
 
     def is_attested(self, keys: Iterable[bytes]) -> bool:
-        """True if these public keys include at least f+1 current members, one of whom is honest."""
+        """True if at least f+1 current members are among these keys, so at least one is honest."""
         record = self.chain.current
         count = len({member.identity for member in record.members}.intersection(keys))
         return count > liars(len(record.members), record.trust)

@@ -4,20 +4,22 @@ Valid signatures are not enough, because a thief with former members' signing ke
 part. So a restore compares the signers with the *trusted history*. That history consists of the
 cluster configurations that the user already trusts, each with its list of members.
 
-A backup is *proven* if each of these parts passes the comparison:
+A backup is *proven* if enough current members have signed each of these parts:
 
-- The log. A quorum must have signed its last entry. Alternatively, a hash chain can link the last
-  entry to an entry whose hash is in the trusted history.
-- The shared documents. The members that supplied them are called *witnesses*, and sign the list of
-  documents. If the state lacks the digest of a document's snapshot (its *image*), the witnesses'
-  signatures must prove that image too.
-- The state. A quorum has signed it at a checkpoint. In an idle cluster, that checkpoint may be so
-  old that its signers are no longer members. So the witnesses sign the checkpoint too.
+- The log. Its signers are the members that voted for its last entry. The log needs no signers if
+  the trusted history has the hash of that entry, or of a later entry in the same hash chain.
+- The state, which is the content of the store. Its signers are the members that voted for its
+  checkpoint. In an idle cluster, the checkpoint may be so old that those members have all left. So
+  members sign the state again when the backup is made.
+- The list of shared documents, which are kept outside the state. The members that supply the
+  documents sign this list, and are called *witnesses*.
+- Each document's snapshot (its *image*). The witnesses are its signers. An image needs no signers
+  if the state contains the image's digest.
 - The note about omitted commands. Users can plug in their own state machine, and a backup may omit
   commands for that machine. Such a backup has a signed note that says so.
 
-A thief with a former client's signing key could forge an edit of a document. So a witness must
-confirm the edits of former clients.
+Clients sign their own edits of documents. A thief with a former client's signing key could forge
+such an edit. So a former client's edit must be in the log, or be confirmed by a witness.
 """
 
 from __future__ import annotations
@@ -81,9 +83,10 @@ class BackupSigners:
             yield trusted.judge("the backup's state", self.state)
         for keys in self.images:
             yield trusted.judge("a document in the backup", keys)
-        # Forging the next two parts can only remove data, and the user is warned when data may be
-        # missing. So one current member's signature is enough for these parts. This lets users back
-        # up a cluster in which most members have failed.
+        # The next two parts are checked only if a former member has signed them. Otherwise one
+        # signature is enough, so that users can back up a cluster in which most members have
+        # failed. The risk is small: forging these parts can only remove data, and the user is
+        # warned when data may be missing.
         if trusted.has_former_key(self.document_list):
             yield trusted.judge("the backup's list of documents", self.document_list)
         if trusted.has_former_key(self.skipped_commands):

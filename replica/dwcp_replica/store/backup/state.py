@@ -12,14 +12,15 @@ memory at a time. `Importer` checks the parts in this order:
 4. The closing part must prove that the last entry is *final*, which means that the cluster can
    never replace it.
 
-A backup also has parts for the shared documents (CRDTs). documents.py checks those parts.
+A backup also has parts for the shared documents (CRDTs). documents.py checks those parts. A
+snapshot of a document is called an *image*. For each document, the state has a *frontier*, which
+holds the digest of the image that the members have agreed on.
 
 A restored state belongs to a new cluster. It equals the state after the last entry, except:
 
-- Sessions are deleted, because signatures for the old cluster are not valid in the new one. For the
-  same reason, each document's signed edits are replaced by a snapshot, called an *image*. The state
-  stores the image's digest in the document's *frontier*.
-- The old members' reports are deleted, and so are their votes on frontiers.
+- Client sessions are deleted, because signatures for the old cluster are not valid in the new one.
+  For the same reason, each document's signed edits are replaced by an image.
+- The old members' reports on their network and disks are deleted. So are their votes on frontiers.
 - The audit trail is deleted, because its rows refer to the old cluster's entries and epochs. The
   hashes of the trail's archives are kept, and the restore is recorded in each archive.
 - The revision jumps ahead, and all earlier revisions are compacted.
@@ -200,7 +201,7 @@ class Importer:
         self.signers = BackupSigners()
         self.last_header: EntryHeader | None = None
         self._named_index = 0
-        """The index of the newest entry so far whose hash appears in a trusted epoch record."""
+        """The index of the last entry read so far whose hash is in a trusted epoch record."""
         self._jump = jump
         self._documents: DocumentImporter | None = None
         self.images: dict[str, bytes] = {}
@@ -216,8 +217,8 @@ class Importer:
         self._cut: tuple[int, bytes] | None = None
         """The index and hash of the last entry to restore.
 
-        This is set only if the backup continues with bare headers, which link that entry to a later
-        certificate.
+        This is set only if that entry has no certificate of its own. The backup then continues with
+        the headers of later entries, up to an entry that has a certificate.
         """
         self._ahead: deque[Entry] = deque()
         self._ahead_bytes = 0
@@ -388,8 +389,9 @@ class Importer:
     def _take_epochs(self, head: BackupHead | BackupEpochs) -> None:
         if self._chain is None:
             raise UncheckableError("this is an incremental backup: use `dwcp backup export` first")
-        # If a backup omits commands of a user-defined state machine, a member must sign the results
-        # that the restore should expect. That signature does not cover a later backup's results.
+        # A backup may omit commands of a user-defined state machine. Such a backup lists the
+        # machine's expected results, and a member signs that list. An incremental backup cannot
+        # follow, because it would add results that the member has not signed.
         if self._results.skipped_from is not None:
             raise BackupFaultError("nothing can follow a backup that leaves out commands")
         if (problem := self._chain.extend(head.records.unpacked())) is not None:
@@ -425,9 +427,8 @@ class Importer:
         if self._head is None or self._store is not None:
             raise BackupFaultError("the backup's parts are not in order")
         for bound in bounds:
-            # `cut` reads the stored records above the bound. In a genuine backup there are none
-            # yet. With bounds out of order, a forger could make us read the same records many
-            # times.
+            # Each bound must be above all keys and bounds so far. `cut` reads every stored record
+            # above the bound, so a forger could otherwise make us read the same records many times.
             if bound <= self._highest or len(bound) > KEY_BYTES_MAX:
                 raise BackupFaultError("the backup's state is not the one that was certified")
             self._records.ranges().cut(bound)
@@ -570,8 +571,9 @@ class Importer:
             raise BackupFaultError(f"nothing proves that entry {self._index} is final")
         is_named = self.index <= self._named_index
         self.signers.log = set() if is_named else keys
-        # The list of documents needs signers only if documents exist. We check that at the end,
-        # because a forger could put the list before the entries that create the documents.
+        # Members sign the backup's list of documents. Their signatures matter only if the state has
+        # any documents. We test that now, after executing all entries, because a forger could put
+        # the list before the entries that create the documents.
         self.signers.document_list = set(self.documents.witnessed) if self.frontiers else set()
 
     def _other_signers_of_last_entry(self) -> set[bytes]:

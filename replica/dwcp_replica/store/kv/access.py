@@ -10,9 +10,9 @@ Leases need extra rules, because a lease decides how long its attached keys live
 revoke it or attach a key to it, a client must meet two conditions:
 
 - As in etcd, the client must have write access to all keys that are attached to the lease.
-- The client must have at least the same write access as the lease's *owner*, the client that
-  created the lease. So clients with equal rights can share their leases. This condition does not
-  apply if the owner has been removed from the cluster.
+- The client must be allowed to write every key that the lease's *owner* may write. The owner is the
+  client that created the lease. So clients with equal rights can share their leases. This condition
+  does not apply if the owner has been removed from the cluster.
 
 If several organizations (*sites*) run the cluster, a lease is owned by a site. The second condition
 is then that the client belongs to that site.
@@ -260,8 +260,8 @@ class AccessTable:
         owning = self._by_name.get(owner)
         if owning is None or owning is caller:
             return True
-        # If the owner has lost all write access, we cannot tell where its keys are. The caller then
-        # needs write access to every key.
+        # If the owner has lost all write access, any caller would pass the comparison below. So in
+        # that case, require write access to every key (the empty prefix).
         written = owning.rights.write or ("",)
         self._meter.charge(len(written) * len(caller.rights.write) // GRANTS_PER_UNIT)
         return are_within(written, caller.rights.write)
@@ -276,8 +276,8 @@ class AccessTable:
     def _covers_keys(self, caller: Caller, id_: int, *, write: bool) -> bool:
         """True if the client may read all keys of a lease, or write them if `write` is set.
 
-        When a key is permitted, we skip to the end of the permitted range that contains it. So a
-        lease with many keys is as cheap to check as a lease with few.
+        We check only one key in each range that the client may access, and skip the lease's other
+        keys in that range. So the cost depends on the number of ranges, not on the number of keys.
         """
         start: bytes | None = b""
         while start is not None and (keys := self._leases.attached(id_, 1, start)):

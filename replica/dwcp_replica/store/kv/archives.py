@@ -85,8 +85,9 @@ class ArchiveTable:
             archive = replace(archive, is_new=False)
             self._set(ARCHIVE, archive)
             return audit.ArchivePrepared(b"", archive, is_last=True)
-        # The parts form hash trees, and we store only the roots. If the two newest trees have the
-        # same size, the new part becomes their parent. So n parts need only O(log n) roots.
+        # Each part is a node in a binary hash tree, and we store only the trees' roots. If the two
+        # newest trees have the same size, the new part becomes their parent. Otherwise the new part
+        # starts its own tree. So n parts need only O(log n) roots.
         trees = archive.trees
         has_twins = len(trees) >= 2 and trees[-1].parts == trees[-2].parts
         children = trees[-2:] if has_twins else ()
@@ -118,8 +119,8 @@ class ArchiveTable:
         if archive.hash() == request.hash:
             return audit.ArchiveCommitted(archive)
         prepared = self._get(PREPARED + request.id)
-        # Another process may have called `prepare` in the meantime. We must not commit its part,
-        # because that part may never be stored.
+        # A second process of the same owner may have called `prepare`, and replaced the prepared
+        # part. The caller has not stored that newer part, so we must not commit it.
         if prepared is None or prepared.hash() != request.hash:
             return OVERTAKEN
         self._set(ARCHIVE, prepared)
@@ -155,10 +156,10 @@ class ArchiveTable:
         if self._access.has_client_named(archive.owner):
             return caller.name == archive.owner
         if self._access.is_outside_sites(archive.holder):
-            # Several organizations (sites) run this cluster, and the archive's site has left. Such
-            # a cluster has no admin who could clean up, so any auditor may delete the archive. But
-            # a deleted archive can no longer be verified, so we allow this only when the cluster
-            # has reached its maximum number of archives.
+            # Several organizations (sites) run this cluster, and the site that created the archive
+            # has left. A cluster with sites has no admin, so any auditor may delete the archive.
+            # But deleting the hashes makes the archived rows impossible to verify. So we allow it
+            # only when there is no room for another archive.
             return len(self.find(audit.ArchiveListRequest()).archives) >= ARCHIVES_MAX
         return caller.rights.admin or caller.owner == archive.holder
 

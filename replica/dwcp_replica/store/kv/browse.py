@@ -65,7 +65,7 @@ def list_keys(keys: Mvcc, request: ListRequest) -> ListResponse:
 def _first_keys(keys: Mvcc, request: ListRequest) -> Iterator[tuple[KeyValue, bytes]]:
     """Yield one pair for each item of the listing.
 
-    For a subfolder, the pair is (its first key, its prefix). For a plain key, it is (key, b"").
+    A subfolder yields (first key in the subfolder, subfolder). A plain key yields (key, b"").
     """
     start = max(request.start, request.prefix)
     end = prefix_end(request.prefix)

@@ -7,21 +7,22 @@ deleted in small portions (*slices*), so that no single log entry takes long to 
 The decision to compact depends only on the state, the settings and the timestamps in the log. So
 all members compact at the same entry. There are three triggers:
 
-- *Age.* Sixteen times per retention period, the store saves a *mark* with the time and its current
-  revision. When a mark is a whole period old, the store compacts up to that mark's revision.
+- *Age.* The history is kept for the period `keep_ms`. Sixteen times per period, the store saves a
+  *mark* with the time and the current revision. When a mark is `keep_ms` old, the store compacts up
+  to that mark's revision.
 - *Number of revisions.* The store compacts when the number of revisions exceeds the configured
   limit by a sixteenth.
 - *Space.* If the history is too large after a request (quota.py), the store deletes at least as
   many bytes as the request has added. So compaction keeps up with any rate of writes. The history
-  can also be too large for another reason, such as a reduced quota. Each entry then deletes one
-  slice.
+  can also be too large for another reason, such as a reduced quota. The store then deletes one
+  slice per log entry.
 
 The first two triggers are checked at the start of an entry, so an idle store compacts only when the
 next entry arrives. If the user has chosen how much history to keep, the third trigger starts no
-compaction. It only speeds up the deletion of events that are already compacted.
+compaction. It only speeds up the deletion of events that an earlier compaction made unreadable.
 
-This module also drives the background work after a large delete. Each entry measures the size of
-some of the deleted keys (pending_deletes.py).
+This module also drives the background work after a client deletes many keys at once. The size of
+those keys is measured gradually, a portion per log entry (pending_deletes.py).
 """
 
 from __future__ import annotations

@@ -38,9 +38,9 @@ class Disks(Struct, frozen=True, array_like=True):
 
     - `reports`: each member's public key and newest report.
     - `queue`: the members that want to defragment. The first member's turn began at `turn_ms`.
-    - `file_bytes`: the size of the database file. It always lies between the smallest and the
-      largest size that honest members have reported.
-    - `defragmented`: the number of the last DefragmentRequest that a quorum has handled.
+    - `file_bytes`: a typical size of the members' database files. It is picked from the middle of
+      the sorted reports, so that liars cannot make it extreme.
+    - `defragmented`: the serial number of the last DefragmentRequest that a quorum has handled.
     """
 
     reports: tuple[tuple[bytes, DiskReport], ...] = ()

@@ -12,12 +12,12 @@ LMDB, and that work is a large part of a put's cost. So up to 32 events share on
 Event i lies between offset i and offset i + 1. Equal offsets mean that the event is not in the
 block.
 
-An event is stored in one of three places:
+A large event always gets a record of its own. For a small event, the location depends on `sub`:
 
-- The first event of a revision (`sub` = 0) goes into a block that serves 32 consecutive revisions.
-- A large transaction or delete has many events in one revision. That revision gets its own blocks.
-- A large event gets a record of its own. Events with 0 < `sub` < BLOCK_PLACE_MIN also get their own
-  records, because a block would save nothing for a small transaction.
+- `sub` = 0: a block that holds the first events of 32 consecutive revisions.
+- 0 < `sub` < BLOCK_PLACE_MIN: a record of its own. The revision may have only these few events, and
+  a block would then save nothing.
+- `sub` >= BLOCK_PLACE_MIN: a block that holds only events of this revision.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class EventLog:
         return merge(firsts, self._in_revision_blocks(start, end), separate)
 
     def insert(self, events: Mapping[Position, bytes]) -> None:
-        """Add events of a large delete, in any order."""
+        """Add the events of a large delete, in any order. Here all small events go into blocks."""
         self._write(events, lambda _, event: len(event) <= BLOCK_EVENT_BYTES_MAX)
 
     def replace(self, changes: Mapping[Position, bytes]) -> None:
@@ -151,10 +151,11 @@ def jumps(
     Each event has a *jump pointer* to an older event of the same key. These pointers let a search
     reach any older event in O(log n) steps (Myers 1983).
 
-    Consider two jumps in a row, starting at the newest event. If they have the same length, the new
-    pointer leads to where the second jump ends. Otherwise it leads to the newest event.
+    From the newest event, one jump leads to `near`, and a second jump leads on to `far`. If both
+    jumps skip the same number of events, the next event will point to `far`. Otherwise it will
+    point to `tip.place`, the event just before it.
 
-    Returns (target of the new pointer, that target's own jump pointer).
+    Returns the places that are one jump and two jumps away from the next event.
     """
     near = tip.jump
     far = tip.further

@@ -9,9 +9,9 @@ Members vote for frontiers through the log. A member may vote for several candid
 candidate that gets a quorum of votes wins. Only each member's latest FRONTIER_VOTES_MAX votes are
 kept, so that a lying member cannot fill the store.
 
-Each new document gets an *incarnation* number that is never used again, and each edit is signed
-together with that number. If a deleted document is created again, the old edits are not valid for
-it. So we need no tombstones for deleted documents.
+Each new document gets a unique *incarnation* number, and each edit's signature covers that number.
+If a deleted document is created again, it gets a new number, so its old edits are invalid. We
+therefore need no tombstones for deleted documents.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Registry(Struct, array_like=True):
 class Agreed(Struct, frozen=True, array_like=True):
     """A document's owner and its agreed frontier.
 
-    If several organizations run the cluster, the owner is the one that created the document.
+    If several organizations run the cluster, `owner` is the organization that created the document.
     """
 
     owner: bytes
@@ -137,7 +137,7 @@ class FrontierTable:
     def stale(self, member: bytes, vote: FrontierVote) -> Failure | None:
         """Refuse a vote that is not newer than the member's last one. Otherwise return None."""
         data = self._records.get(VOTES + member)
-        # A lying leader could put an old vote into the log again, after newer votes replaced it.
+        # Without this check, a lying leader could replay old votes to push out the newer ones.
         if data is None or vote.stamp_ms > _decode_votes(data).stamp_ms:
             return None
         return STALE_VOTE
@@ -148,8 +148,8 @@ class FrontierTable:
         """Count a member's vote."""
         if (failure := self.stale(member, vote)) is not None:
             return failure
-        # Votes are compared field by field. With its `heads` in another order, the same frontier
-        # would look like a different candidate.
+        # `heads` (the hashes of the newest edits) must be sorted. Otherwise two votes for the same
+        # frontier could differ in the order of `heads`, and would not be counted together.
         if list(vote.frontier.heads) != sorted(set(vote.frontier.heads)):
             return Failure(Code.INVALID_ARGUMENT, Reason.HEADS_NOT_SORTED)
         self._forget_former_members(record)
@@ -166,12 +166,12 @@ class FrontierTable:
         updated = Votes(vote.stamp_ms, tuple(kept[-FRONTIER_VOTES_MAX:]))
         self._records.set(VOTES + member, encode(updated))
         supporters = sum(cast in stored.votes for stored in self.votes().values())
-        # Replicas trust any image that has the agreed digest, and delete the edits that it
-        # replaces. So the voters must include honest members (documents.md, Deleting old edits).
+        # Require at least a quorum, so that honest members have checked the image. Replicas will
+        # trust it and delete the old edits (documents.md, Deleting old edits).
         size = len(record.members)
-        # An image can also drop old editing sessions (`forgets`). Every member must vote for such
-        # an image, because a confirmed edit from those sessions may exist on only one honest
-        # member.
+        # If `forgets` is set, require every member's vote. Old edits that are missing from such an
+        # image are lost for good (dwcp/crdt/coverage.py). A single member may hold the only copy
+        # of an edit, so each member must be able to block the image.
         needed = size if new.forgets else quorum(size, record.trust)
         if is_next and supporters >= needed:
             self._agree(vote.document, vote.frontier)

@@ -82,8 +82,9 @@ class KeyHead(Struct, array_like=True, gc=False):
 
     def compact(self, revision: int) -> None:
         """Forbid reads below a revision."""
-        # The previous compaction kept the events of its own revision, because a watch could still
-        # start there. Move `collected` back, so that those events are deleted now.
+        # Suppose that the previous compaction was at revision 50. It kept the events of revision
+        # 50, because a watch could still start there. Those events can now be deleted too, so
+        # `collected` must not be past the start of revision 50.
         collected_revision, _ = self.collected
         self.collected = (min(collected_revision, max(0, self.compacted)), 0)
         self.compacted = revision
@@ -93,8 +94,8 @@ class KeyHead(Struct, array_like=True, gc=False):
         """Continue at a later revision after a restore, as if all history was compacted."""
         self.revision = revision
         self.compact(revision)
-        # Lease ids are derived from this counter, so let it jump too. Clients may still use ids
-        # that the old cluster granted after the backup, and we must not grant those ids again.
+        # Raise `leases_granted` too, because lease ids are derived from it. Clients may still use
+        # ids that the old cluster granted after the backup, and we must not grant those ids again.
         self.leases_granted = max(self.leases_granted, revision)
 
     def collect_to(self, position: tuple[int, int]) -> None:
@@ -132,7 +133,7 @@ class KeyHead(Struct, array_like=True, gc=False):
         self.raised = tuple(sorted({*self.raised, alarm}))
 
     def clear_alarm(self, alarm: str) -> None:
-        """Clear an alarm, no matter who raised it."""
+        """Clear an alarm. NOSPACE stays active, however, as long as `disks_low` is set."""
         self.raised = tuple(other for other in self.raised if other != alarm)
         self.full = self.full and alarm != "NOSPACE"
 

@@ -9,8 +9,8 @@ then be counted again. When the process starts, all keys are in one stale block.
 normally recounted in the background. If a request finds stale blocks in its range, it recounts them
 itself.
 
-The index is a cache, and not part of the replicated state. It affects neither the result of a
-request nor the work that is charged to the request's budget.
+The index is a cache, and not part of the replicated state. It only makes requests faster. It never
+changes a request's result, nor whether the request exceeds the store's limit on work.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dwcp_replica.store.layout import LIVE, after
 from dwcp_replica.store.records import ReadableRecords
 
 KEY_WEIGHT: Final = 256
-"""A key's weight is its length plus this number. It estimates the time to read the key."""
+"""A key's *weight* estimates the time to read the key. It is the key's length plus this number."""
 _END: Final = after(LIVE)
 
 
@@ -110,8 +110,8 @@ class KeyIndex:
     def restored(self, keys: Iterable[bytes]) -> None:
         """Mark the blocks of these keys as stale, after changes to the keys were undone.
 
-        We cannot simply reverse the counts, because the index may have seen only some of the
-        changes.
+        We cannot simply adjust the counts, because `added` and `removed` may have been called for
+        only some of the undone changes.
         """
         for key in keys:
             if key.startswith(LIVE):

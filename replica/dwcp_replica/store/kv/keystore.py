@@ -46,8 +46,10 @@ class KeyStore(Tables):
 
         Returns (result, size of the result in bytes). The size is at most `bytes_max`.
 
-        Without a `client`, permissions are not checked. `budget` overrides the default limit on the
-        operation's work. Deleting keys is exempt from the default limit, but not from `budget`.
+        Without a `client`, permissions are not checked.
+
+        `budget` limits all of the operation's work. Without a `budget`, a default limit applies,
+        and the work of deleting keys is not counted.
         """
         has_default_budget = budget is None
         if budget is None:
@@ -105,7 +107,7 @@ def _with_sites(inner: _Applier) -> _Applier:
     """Enforce the limits of sites.
 
     A write is refused if it exceeds the quota of its key prefix. If a site writes too fast, the
-    write is deferred, which means that the client must send it again later.
+    answer is `Deferred`, which tells the client to send the write again later.
     """
 
     def apply(store: Tables, operation: Any, bytes_max: int, client: bytes) -> _Answer:
@@ -129,9 +131,8 @@ def _with_quota(rules: OperationRules[Any, Result], inner: _Applier) -> _Applier
         answer = inner(store, operation, bytes_max, client)
         if store.quota.is_far_away() or type(answer[0]) is Failure:
             return answer
-        # Update the alarm only if a size has changed. The alarm is replicated state, and a
-        # read-only transaction must not change it, because such a transaction may run outside the
-        # log.
+        # Update the alarm only if the operation has added or removed data. A read-only transaction
+        # may bypass the log, so it must not change replicated state such as the alarm.
         added_bytes, history_bytes = store.records.added_bytes
         history_bytes += store.keys.records.weighed_bytes - weighed_bytes
         has_data_shrunk = added_bytes < history_bytes

@@ -12,24 +12,24 @@ cancels its earlier votes and measures the time again.
 *The remaining time.* A client can ask how long a lease will last. All members must give the same
 answer, so they estimate it from the timestamps in the log, not from their clocks. But a lying
 leader can shift those timestamps. To limit the error, members also vote "halfway" when half of the
-TTL has passed. The estimate is at least half of the TTL before those votes, and at most half
-afterwards.
+TTL has passed. For example, take a TTL of 60 s. Until f+1 members have voted "halfway", the answer
+is between 30 and 60 s. After that, the answer is at most 30 s, whatever the timestamps say.
 
 *The cost of votes.* One vote can list many leases, and each listed lease costs the member one
 *credit*. When the member runs out of credits, the rest of its vote is ignored. Members earn credits
 whenever clients renew leases. So the work that a liar can cause is proportional to the clients'
 work. An honest member needs few credits: for each renewal, it votes "halfway" once and "expired"
-once, and it repeats these votes only after an outage. Credits are not earned over time, because a
-lying leader could then block votes by holding back the timestamps.
+once, and it repeats these votes only after an outage. Credits do not depend on time. If they did, a
+lying leader could freeze the log's timestamps, and honest members would run out of credits.
 
 *Append-only keys.* Keys under an append-only prefix cannot be deleted. But a key may have been
-attached to a lease before its prefix became append-only. Such a key outlives the lease. It even
-keeps the lease's id, because rewriting many keys would stall the members.
+attached to a lease before its prefix became append-only. Such a key stays when the lease ends. The
+key still carries the lease's id, because removing the id from many keys would stall the members.
 
-*Fair share.* The number of leases is limited. An eighth of that limit is divided equally among the
-clients as their reserves, and any client can use the rest. If several organizations (*sites*) run
-the cluster, the whole limit is divided equally among the sites instead. The leases of all sites
-together take at most a sixteenth of the store's quota.
+*Fair share.* The number of leases is limited. An eighth of that limit is reserved, with an equal
+share for each client. Any client can use the other seven eighths. If several organizations
+(*sites*) run the cluster, the whole limit is divided equally among the sites instead. In such a
+cluster, all leases together may also fill at most a sixteenth of the storage quota.
 """
 
 from __future__ import annotations
@@ -191,8 +191,8 @@ class Leases:
         keys = self.attached(request.id, request.limit) if request.keys else ()
         voters = self.voters()
         left_ms = sorted(self._left_ms(member, lease, voters) for member in self._members)
-        # The lease ends when f+1 members have voted. For example, with f = 1, the second smallest
-        # estimate applies.
+        # `left_ms` estimates when each member will vote "expired". The lease ends with vote number
+        # f+1. So with f = 1, we take the second smallest estimate.
         left_s = left_ms[self._needed - 1] // 1000
         return LeaseTimeToLiveResponse(request.id, left_s, lease.ttl, keys)
 
@@ -208,7 +208,7 @@ class Leases:
     def stale(self, member: bytes, vote: LeaseVote) -> Failure | None:
         """Refuse a vote that is not newer than the member's last one. Otherwise return None."""
         voter = self.voters().get(member)
-        # A lying leader could put an old vote into the log again, after its member canceled it.
+        # Without this check, a lying leader could replay a vote that the member has since canceled.
         return STALE_VOTE if vote.sequence <= (voter.sequence if voter else 0) else None
 
     def vote(self, member: bytes, vote: LeaseVote) -> LeaseVoted | Failure:
@@ -277,8 +277,8 @@ class Leases:
     def take_renewed(self, count_max: int) -> tuple[int, ...]:
         """Return the ids of up to `count_max` leases that were recently granted or renewed.
 
-        At first, this works through all existing leases. After that, an id is returned again only
-        if its lease may have been renewed.
+        The first calls return the ids of all existing leases, `count_max` at a time. An id is
+        returned again only after its lease has been renewed.
         """
         if self._renewed is None:
             keys = self._records.keys(LEASE, after(LEASE))
@@ -317,7 +317,7 @@ class Leases:
         ttl_ms = lease.ttl * 1000
         voter = voters.get(member)
         since_ms = max(lease.stamp_ms, voter.since_ms if voter else 0)
-        # Keep the estimate within the range that fits the member's vote so far (see `vote_of`).
+        # Clamp the estimate by the member's vote: none (None), "halfway" (False), "expired" (True).
         windows = {None: (ttl_ms // 2, ttl_ms), False: (1, ttl_ms // 2), True: (1, 1)}
         low, high = windows[vote_of(member, lease, voters)]
         return min(max(since_ms + ttl_ms - self.stamp_ms, low), high)
@@ -359,9 +359,10 @@ class Leases:
         return len(keys)
 
     def _is_taken(self, id_: int) -> bool:
-        # An id stays taken while append-only keys are attached to it. A new lease with this id
-        # would inherit those keys. If their prefix later stopped being append-only, the new lease's
-        # expiry would delete them, even if its owner had no right to do so.
+        # An ended lease's id stays taken while append-only keys still carry it. Otherwise any
+        # client could create a lease with this id, and the keys would belong to that lease. If the
+        # keys later stopped being append-only, the client could delete them without permission, by
+        # letting the lease expire.
         has_keys = self._records.get(OUTLIVED) is not None and self.attached(id_, limit=1)
         return bool(has_keys) or self.get(id_) is not None
 

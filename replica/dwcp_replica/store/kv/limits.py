@@ -1,6 +1,6 @@
 """The limits of the key-value store, collected in one object so that tests can pass smaller ones.
 
-Most of them affect results, so all members must use the same values.
+Most limits affect the results of requests, so all members must use the same values.
 """
 
 from dataclasses import dataclass
@@ -61,6 +61,6 @@ class KeyLimits:
     block_weight: int = 16 * KEY_WEIGHT
     """The target size of a block in index.py. A block that grows to twice this size is split."""
     gaps_bytes_min: int = 256 * 1024
-    """The cache of deleted key ranges may use at least this much memory (pending_deletes.py)."""
+    """The smallest memory limit for the cache of deleted key ranges (pending_deletes.py)."""
     large_value_bytes: int = 32 * 1024
-    """If a scan passes a deleted value of at least this size, later scans skip that value."""
+    """Scans remember where they found deleted values this large, to avoid reading them again."""

@@ -223,9 +223,9 @@ class Mvcc:
     def seek(self, times: int = 1) -> None:
         """Charge for finding the start of a range.
 
-        A search on disk may read a long key that it does not return, such as a key that was just
-        deleted. Whether this happens differs between members, but all members must charge the same
-        amount. So we always charge for the longest key that was ever written.
+        We always charge as if the search had read the longest key that was ever written. The real
+        cost differs between members, because a search on disk may pass over a long deleted key. But
+        all members must charge the same amount.
         """
         key_units = self.head.longest_key_bytes // SCANNED_KEY_BYTES_PER_UNIT
         self.meter.charge(times * (SEEK_UNITS + key_units))
@@ -321,8 +321,8 @@ class Mvcc:
         """Delete at most `events_max` compacted events.
 
         After a compaction at revision r, the events of r itself are kept, because a watch may start
-        at r. But we strip the replaced versions from those events, because only a read below r
-        could see them.
+        at r. Each of those events holds the version that it replaced. We remove that old version,
+        because reads below r are no longer allowed.
         """
         compacted = self.head.compacted
         if not self.has_garbage or self.records.drop(compacted, events_max):
@@ -347,10 +347,9 @@ class Mvcc:
         self._event_log.replace(changes)
 
     def revision_that_frees(self, size_bytes: int, events_max: int) -> int:
-        """Choose a revision whose compaction frees about `size_bytes`.
+        """Choose a revision to compact at, so that about `size_bytes` are freed.
 
-        This reads at most `events_max` events. Call it only if the newest revision is not
-        compacted.
+        This reads at most `events_max` events. `head.compacted` must be below the newest revision.
         """
         scan = self._event_log.scan((max(0, self.head.compacted), 0), self.head.revision)
         events, _ = _first_events(scan, events_max, min(size_bytes, self.limits.compact_bytes_max))
@@ -490,7 +489,11 @@ class Mvcc:
         return live.now if live.tip.place <= moment else self.before(live.tip.place, moment)
 
     def before(self, place: Place, moment: Place) -> KeyVersion | None:
-        """Return a key's version at `moment`. `place` is the position of the key's newest event."""
+        """Find a key's version at `moment`, by walking back from the key's newest event at `place`.
+
+        For an existing key, call `version_at` instead. For a deleted key, the newest event is the
+        deletion. So if `place <= moment`, the key was already gone, and the result is None.
+        """
         if place <= moment:
             return None
         event = self._event(place)

@@ -100,12 +100,16 @@ class OperationRules(Generic[_Request, _Response]):
     answer_bytes: Callable[[Tables, _Response], int] = _versions_bytes
     """Measures a response. The default adds up the sizes of the returned keys and values."""
     returns_settings: bool = False
-    """True if the response is measured by encoding it, which is slower than `answer_bytes`."""
+    """If True, a response is measured by encoding it, instead of by calling `answer_bytes`.
+
+    Encoding is slower, so it is used only for rare responses, such as settings.
+    """
     audit: Callable[[_Request, Result], AuditFields] | None = _no_fields
     """Describes a write for the audit trail. This field is None if the operation is not audited.
 
-    The function is called only if the write changed no key. Otherwise the trail takes its rows from
-    `Mvcc.changed`. The description must not contain values, payloads or passwords.
+    The function is called only for a write that changed no key, such as a refused put or a lease
+    grant. Changes to keys reach the trail through the list `tables.keys.changed` instead. The
+    description must not contain values, payloads or passwords.
     """
     since: int = 1
     """The cluster version that introduced the operation. Older clusters refuse the operation.
@@ -349,9 +353,9 @@ def _edit_document(
             author = decode_operation(data).author
         except msgspec.DecodeError:
             continue  # a malformed edit is harmless, because the document engine drops it
-        # A client may submit only edits that are signed with its current signing key. Otherwise it
-        # could submit backdated edits that were forged with a retired signing key. After a key
-        # rotation, a client sends its older edits directly, outside the log.
+        # Each edit must be signed with the client's current signing key. Otherwise the client could
+        # submit edits that were forged with a retired key. An honest client may still have unsent
+        # edits from before a key rotation. It sends those by document sync, not in this request.
         if author != client:
             return PERMISSION_DENIED
     tables.note_document(request)
@@ -520,7 +524,7 @@ _KEY_STORE_ROWS: Final = (
         wire.LeaseKeepAliveRequest,
         _keep_alive,
         who=AccessTable.may_renew,
-        despite_corrupt=True,  # leases go on expiring during the alarm
+        despite_corrupt=True,  # leases still expire during the alarm, so clients must renew them
         audit=None,
     ),
     OperationRules(

@@ -9,30 +9,32 @@ that points to the event. Doing this for many keys would stall every member for 
 keep all the deleted values in memory. So a large delete only writes *lists* of its keys. The listed
 keys are *pending*: they count as deleted, but their Live records still exist.
 
-Each event has a *position* in the history. The keys in a list get consecutive positions, and the
-list is stored under the first of these positions.
+Each event has a *position* in the history: its revision, and its index within that revision. A list
+reserves consecutive positions for the events of its keys. The list's record key contains the first
+of these positions.
 
 `KeyRecords` makes pending keys look like normally deleted keys. It hides their Live records and
 attachments, and computes their events and tombstones on demand. So the code for reads, watches and
 writes need not know about pending keys. When the history is compacted past the delete, the hidden
-records are simply removed. Their events and tombstones then never have to be written.
+records are simply removed. In that case, the events and tombstones are never written at all.
 
 Sometimes we must *finish* a pending key, which means doing the work of a normal delete after all.
 This happens in three cases:
 
 - The key is about to be written again.
-- The history is compacted at exactly the revision of the delete.
+- The history is compacted at exactly the revision of the delete, so its events must be kept.
 - Too many keys are pending.
 
-The quota distinguishes current data from history, and pending keys should count as history. But
-their size is unknown until their records are read. So each log entry measures, or *weighs*, a
-limited number of pending keys (a *slice*). A key counts as current data until it has been weighed.
+The store's quota counts current data and history separately. The size of a pending key must move
+from the first total to the second. To learn that size, we must read the key's records, which is
+called *weighing* the key. With each log entry, we weigh a limited number of keys (a *slice*). A
+pending key counts as current data until it has been weighed.
 
 All this work is driven by the log, and the lists are replicated state. So all members have the same
 state after each entry. The work also continues after a restart, a state transfer or a restore.
 
-Work is *charged* to a meter, which stops an operation that is too expensive. All members must
-charge the same amount, so the amount must not depend on their caches.
+An operation's work is *charged* to a meter, which stops the operation if it exceeds its *budget*.
+All members must charge the same amount, so the amount must not depend on their caches.
 """
 
 from __future__ import annotations
@@ -105,9 +107,9 @@ _decode_list = decoder(_List)
 class _Gaps:
     """A cache of *gaps*: intervals of record keys that contain no visible record.
 
-    A scan is charged only for the first few hidden records of a gap. The budget therefore does not
-    limit the time spent on the rest, so the scan must be able to skip them. The cache affects
-    neither the results nor the charged work.
+    A gap can hold a huge number of hidden records, but a scan is charged only for the first few.
+    Reading all the others would stall the member, and the meter would not stop the scan. This cache
+    lets the scan jump to the end of the gap. It affects neither the results nor the charged work.
     """
 
     def __init__(self) -> None:
@@ -119,8 +121,8 @@ class _Gaps:
         """Record whether [low, high) is a gap."""
         start = bisect_left(self._edges, low)
         end = bisect_right(self._edges, high)
-        # An odd index in `_edges` means "inside a gap". We add an edge at `low` or `high` only if a
-        # gap will start or end there.
+        # `start` is odd if a gap is directly below `low`. `end` is odd if a gap is directly above
+        # `high`. Each side needs an edge only if a gap meets a non-gap there.
         edges = [edge for edge, at in ((low, start), (high, end)) if at % 2 != is_gap]
         self.size_bytes += _size_bytes(edges) - _size_bytes(self._edges[start:end])
         self._edges[start:end] = edges
@@ -144,8 +146,8 @@ class _Gaps:
 class KeyRecords:
     """Wraps the stored records, and shows them as if all pending keys were finished.
 
-    This class implements `WritableRecords`. A scan must stay within one kind of record. After an
-    undo in the underlying `records`, call `undone`.
+    This class implements `WritableRecords`. A scan must stay within one kind of record, such as
+    Live records. After you roll back changes in the underlying `records`, call `undone`.
     """
 
     def __init__(self, records: UndoRecords, meter: WorkMeter, limits: KeyLimits) -> None:
@@ -302,8 +304,8 @@ class KeyRecords:
                     passed = 0
                     yield record
                     continue
-                # Charge only for the first few hidden records in a row. Every member reads these
-                # records before it looks at its cache of gaps, so all members charge the same.
+                # Charge only for the first few of a series of hidden records. Every member reads
+                # these few, even if it has cached the gap. So all members charge the same amount.
                 if passed <= self._limits.passed_max:
                     self._meter.charge(len(key) // SCANNED_KEY_BYTES_PER_UNIT)
                 passed += 1
@@ -312,8 +314,8 @@ class KeyRecords:
             else:
                 return
             if passed > self._limits.passed_max + 1:
-                # We skipped a gap and landed directly in the next one. The key that separated the
-                # two gaps has been deleted, so join them.
+                # We jumped to the end of a cached gap, but the next record is hidden too. The gap
+                # has grown since we cached it, so extend the cached gap to include this record.
                 between = (key, high) if order.get("reverse") else (low, key + b"\0")
                 self._gaps.mark(*between, is_gap=True)
             gap_low, gap_high = self._gap_around(key)
@@ -404,9 +406,9 @@ class KeyRecords:
     def finish_keys(self, keys: Iterable[bytes]) -> None:
         """Finish the pending keys among `keys`, because they are about to be written.
 
-        `keys` must have no duplicates. At most one slice is finished. This is much faster than
-        finishing each key separately, because neighboring keys share the records that hold their
-        list and their events.
+        `keys` must have no duplicates. A call finishes at most one slice, and the remaining keys
+        stay pending. One call for many keys is much faster than one call per key, because
+        neighboring keys share a list, and their events share a record.
         """
         pending = [key for key in keys if key in self._pending]
         if not pending:
@@ -414,8 +416,8 @@ class KeyRecords:
         listed = ((self._position(key), key) for key in pending)
         count, size_bytes = self._finish(listed, self._limits.slice_bytes_max)
         key_bytes = KEY_BYTE_WEIGHT * sum(map(len, pending[:count]))
-        # This part does not count against the operation's budget. The writes that follow are
-        # charged for the same keys, so the budget already limits the number of keys.
+        # Exempt the cost per key from the operation's budget. The operation is about to write these
+        # keys, and will be charged for each of them then.
         with self._meter.exempt():
             self._meter.charge(count * WRITE_UNITS, written_bytes=key_bytes)
         # Charge for the old values, just as if the keys were overwritten.
@@ -459,8 +461,8 @@ class KeyRecords:
     def advance(self, *, is_short: bool = False) -> None:
         """Do one slice of background work.
 
-        This weighs pending keys, and finishes some if there are too many. It also continues to
-        measure key prefixes that have recently been given a quota (prefix_usage.py).
+        This weighs pending keys, and finishes some if there are too many. If a key prefix has just
+        been given a quota, this also measures some of the data under that prefix (prefix_usage.py).
         """
         self.usage.count(self._is_weighed, self._limits.usage_slice_bytes)
         parts = SHORT_SLICES_PER_SLICE if is_short else 1
@@ -574,8 +576,9 @@ class KeyRecords:
         return len(finished), size_bytes
 
     def _store(self, name: bytes, key_list: _List) -> None:
-        # Change the record first, and then the copy in memory. After an exception, `undone` repairs
-        # the copy of a list only if the list's record had changed.
+        # Change the record first, and then the copy in memory. In the opposite order, an exception
+        # could leave only the copy changed. `undone` would not repair that copy, because it looks
+        # only at changed records.
         if any(key_list.keys):
             self._records.set(name, encode(key_list))
         else:
@@ -662,12 +665,12 @@ def _list_name(position: Position) -> bytes:
 def _event(key: bytes, live: Live) -> bytes:
     """Encode the `Event` for the deletion of a pending key.
 
-    The last field stays empty. Only a revision's first event uses that field, and that event never
-    belongs to a pending key.
+    The last field, the hash of the history, stays empty. Only the first event of a revision has
+    that hash, and a pending key's event is never the first.
     """
     jump, _ = jumps(live.tip, _no_event)
     return encode((key, True, live.now, live.tip.place, jump, b""))
 
 
 def _no_event(_revision: int, _sub: int) -> None:
-    """A dummy event lookup for `jumps`. The lookup affects only a result that `_event` ignores."""
+    """A dummy event lookup. `jumps` uses it only for its second result, which `_event` ignores."""

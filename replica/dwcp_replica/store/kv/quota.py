@@ -17,11 +17,11 @@ to make room. As in etcd, the history can then fill the store and trigger the al
 
 A full store refuses only three things: puts, new leases, and commands that make the machine larger.
 Deletes need no free space, because the space for a key's tombstone is reserved when the key is
-written. Sessions, settings and the members' votes have small limits of their own.
+written. Internal records, such as sessions and settings, have separate small limits.
 
-If several organizations (*sites*) run the cluster, too much data never triggers the alarm.
-Otherwise one site could stop the writes of all sites. Instead, each key prefix has a quota, and
-each site has a limited write rate (site_quota.py).
+If several organizations (*sites*) run the cluster, each key prefix has a quota, and each site has a
+limited write rate (site_quota.py). The store's size then never triggers the alarm, because the
+alarm would let one site stop the writes of all sites.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Quota:
         self.quota_bytes = settings.quota_bytes
         self._has_retention = settings.has_retention
         self.counts_history = settings.has_retention and sites is None
-        """True if the history counts like data, because we may not compact it to make room."""
+        """True if the history counts toward the NOSPACE alarm, because a retention protects it."""
         self._start_bytes = 0
         self._safe_bytes = -1 if sites else self._used_bytes_max(is_full=False)
 
@@ -76,7 +76,7 @@ class Quota:
 
     @property
     def head(self) -> KeyHead:
-        """The counters and alarms. An undo replaces this object."""
+        """The counters and alarms. Do not cache this object: undoing a write replaces it."""
         return self._keys.head
 
     @property
@@ -101,7 +101,7 @@ class Quota:
 
     @property
     def retained_bytes(self) -> int:
-        """The size of the history if it counts like data, and 0 otherwise."""
+        """The size of the history if it counts toward the NOSPACE alarm, and 0 otherwise."""
         return self.history_bytes if self.counts_history else 0
 
     @property
@@ -112,15 +112,16 @@ class Quota:
     def _is_short_of_room(self) -> bool:
         if self.counts_history:
             return self.head.full or self.head.disks_low
-        # A cluster with both sites and a retention keeps its history even if disk space is low. The
-        # sites' write rates were computed for a history of the full size.
+        # Low disk space normally lowers the limit for the history. The exception is a cluster with
+        # both sites and a retention. There, the sites may write enough to fill the normal limit,
+        # and all of that history must be kept.
         return self.head.disks_low and not self._has_retention
 
     @property
     def history_bytes_max(self) -> int:
         """The size limit for the history.
 
-        Above this size, the store deletes old history, except for what a retention requires.
+        Above this size, the store deletes old history, unless a retention protects that history.
         """
         left_bytes = 0 if self._is_short_of_room else self.quota_bytes - self.data_bytes
         room_bytes = max(left_bytes, self.quota_bytes // HISTORY_ROOM_PART)
@@ -148,7 +149,7 @@ class Quota:
 
     @property
     def is_nearly_full(self) -> bool:
-        """True if the data exceeds the size at which the NOSPACE alarm ends."""
+        """True if the data exceeds 14/16 of the quota. Always False in a cluster of sites."""
         return self.data_bytes > self._used_bytes_max(is_full=True)
 
     def update_alarm(self) -> None:
@@ -190,7 +191,7 @@ class Quota:
 
     @property
     def alarms(self) -> tuple[str, ...]:
-        """The alarms under the current quota, which may have changed since the last log entry."""
+        """The active alarms. NOSPACE is recomputed, because the quota may have just changed."""
         return structs.replace(self.head, full=self.is_full).alarms
 
     def view(self) -> StoreView:

@@ -76,8 +76,8 @@ _Scan = Callable[..., Iterator[tuple[bytes, bytes]]]
 def _page_bytes(request: PageRequest, limits: KeyLimits) -> int:
     """Return a page's size limit.
 
-    The limit is lower with `keys_only`, because keys take longer to read than values of the same
-    size.
+    The limit is lower with `keys_only`, because a MiB of keys takes longer to read than a MiB of
+    values.
     """
     if request.small:
         return limits.small_page_bytes
@@ -231,7 +231,7 @@ class Ranges:
         return PageResponse(encode(rows), len(rows), next_key, count)
 
     def count(self, key: bytes, range_end: bytes) -> int:
-        """Count the keys in [key, range_end). All members charge the same for it."""
+        """Count the keys in [key, range_end). The meter is charged equally on all members."""
         self._keys.seek(SEEKS_PER_COUNT)
         # The index is a cache, so its work differs between members and must not be charged.
         with self._keys.meter.paused():
@@ -266,18 +266,18 @@ class Ranges:
     def _count_at(self, key: bytes, range_end: bytes, revision: int) -> int:
         """Count the keys at a revision.
 
-        If only a few events happened after that revision, we start from the current count. We then
-        add the keys deleted by those events, and subtract the keys that they created. Otherwise we
-        read the whole range.
+        The fast way starts from the current count. It adds the keys that were deleted after
+        `revision`, and subtracts the keys that were created after `revision`. If that would take
+        too many events, we read the whole range instead.
         """
         count_now = self.count(key, range_end)
         if revision == self._keys.newest_revision:
             return count_now
         low, high = bounds(LIVE, key, range_end)
         if (listed := self._keys.records.count_pending(revision, low, high)) is not None:
-            # A large delete stores lists of its keys (pending_deletes.py), and `listed` was counted
-            # from those lists. That is much faster than reading the keys' events, so we skip those
-            # events here.
+            # A large delete first stores just a list of its keys (pending_deletes.py). `listed` is
+            # the number of keys in our range that were deleted in this way after `revision`.
+            # `pending=False` skips their events, so that these keys are not counted twice.
             removed = self._removed_since(revision, low, high, count_now + listed, pending=False)
             if removed is not None:
                 return count_now + listed + sum(removed.values())

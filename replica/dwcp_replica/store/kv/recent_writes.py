@@ -16,9 +16,9 @@ from typing import Final
 
 WRITES_MAX: Final = 16_384
 SLOT_BYTES: Final = 512
-"""A key gets an extra entry in the list for every SLOT_BYTES of its length.
+"""A long key is added to the list several times: once more for every SLOT_BYTES of its length.
 
-Long keys thus push out more old entries, which limits the list's memory use.
+This limits memory use: the list has at most WRITES_MAX entries, so fewer long keys fit in it.
 """
 
 

@@ -1,4 +1,4 @@
-"""The settings for documents, as replicated state. Only administrators can change them.
+"""Stores the settings for documents in the replicated state. Only administrators can change them.
 
 Several clients can edit a document at once, so their edits can conflict. The settings have rules
 that choose a *strategy* for such conflicts, such as "last write wins". Only the rules are stored
@@ -31,7 +31,7 @@ class StrategyTable:
 
     @property
     def version(self) -> bytes | None:
-        """The settings' encoded record, or None if nobody has set any."""
+        """The encoded settings, or None for the defaults. Compare the bytes to detect a change."""
         return self._records.get(STRATEGIES)
 
     @property

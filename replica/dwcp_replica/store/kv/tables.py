@@ -8,8 +8,9 @@ Compactions and large deletes are spread over many log entries, so that no singl
 `advance` does the next piece of that work.
 
 The settings, such as the quota, are not stored in the records. They come from the current *epoch*:
-a part of the log with fixed members, clients and settings. The time is the *agreed time*, which
-comes from the timestamps in the log.
+a part of the log with fixed members, clients and settings.
+
+The store reads no clock. It uses the *agreed time*, which comes from the timestamps in the log.
 """
 
 from __future__ import annotations
@@ -101,7 +102,10 @@ class Tables:
         self._marks.pop()
 
     def undo(self) -> None:
-        """Undo the changes since the last `mark`. If you add a cache to a part, reset it here."""
+        """Undo the changes since the last `mark`.
+
+        If you add a cache to any part of the store, this method must reset that cache.
+        """
         head, documents, usage = self._marks.pop()
         self.usage.restore(usage)
         restored = self.records.undo()

@@ -95,8 +95,8 @@ def check_put(request: PutRequest, _: WorkMeter | None = None) -> Failure | None
 def _check_counts(request: TxnRequest, operations_max: int) -> Failure | None:
     """Check the number of operations.
 
-    As in etcd, a nested transaction has a lower limit: the sizes of the enclosing transactions are
-    subtracted.
+    As in etcd, a nested transaction gets only what its parent leaves of the limit. If the limit is
+    128 and the parent has 100 operations, the nested transaction may have 28.
     """
     count = max(len(request.compare), len(request.success), len(request.failure))
     if count > operations_max:
@@ -151,8 +151,8 @@ def _touched(branch: tuple[TxnOperation, ...], meter: WorkMeter) -> _Touched | N
     It is a conflict to put a key twice, or to both put and delete it. The two branches of a nested
     transaction cannot conflict with each other, because only one of them runs.
 
-    Like etcd, we miss one conflict: a nested transaction puts a key, and a later nested transaction
-    deletes that key.
+    Like etcd, we allow one exception: a nested transaction may delete a key that an earlier nested
+    transaction has put.
     """
     changes = _Touched(meter)
     for operation in branch:
@@ -180,7 +180,8 @@ def _touched(branch: tuple[TxnOperation, ...], meter: WorkMeter) -> _Touched | N
 def _has_put(operation: TxnOperation) -> bool:
     """True if the operation contains a put in any branch.
 
-    As in etcd, a full store refuses such a transaction even if that branch would not run.
+    As in etcd, a store that is out of space refuses such an operation, even if the branch with the
+    put would not run.
     """
     if isinstance(operation, TxnRequest):
         return any(map(_has_put, (*operation.success, *operation.failure)))
@@ -235,8 +236,8 @@ class Transactions:
             if type(operation) is PutRequest:
                 failure = keys.check_put(operation)
             elif type(operation) is RangeRequest:
-                # Outside transactions, etcd treats a negative revision as the newest revision.
-                # Inside a transaction, it compares the number with the compacted revision.
+                # As in etcd, a read in a transaction fails with COMPACTED if its revision is
+                # negative and below `compacted`. Before the first compaction, `compacted` is -1.
                 is_negative = operation.revision < min(0, keys.head.compacted)
                 failure = failures.COMPACTED if is_negative else keys.check_range(operation)
             elif type(operation) is TxnRequest:

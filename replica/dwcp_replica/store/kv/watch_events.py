@@ -44,9 +44,10 @@ def needs_answer(pull: Pull, page: PulledEvents) -> bool:
     upto_revision, upto_sub = page.upto
     if page.events or page.compact_revision or 0 < pull.prompt_at <= upto_revision:
         return True
-    # The client library delivers events only when their revision is complete. So if the search
-    # starts or ends in the middle of a revision, we report our progress even without events. But we
-    # never answer without progress, because the client would pull again at once, in a busy loop.
+    # The client library holds events back until it knows that their revision is complete. So if the
+    # search started or ended in the middle of a revision, we send the new position even without
+    # events. If the position has not advanced, we don't answer: the client would repeat the same
+    # pull in a busy loop.
     is_inside_revision = min(after_sub, upto_sub) < LAST
     return is_inside_revision and page.upto > pull.after
 

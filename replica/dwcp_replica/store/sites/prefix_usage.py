@@ -4,12 +4,15 @@ A *site* is one of several organizations that run a cluster together. The sites 
 each key prefix. site_quota.py enforces these quotas with the counters from this module.
 
 A key's size is the size of its *Live record*, which stores the current version. If the key has a
-lease, the record that attaches it to the lease is included. The keys of a large delete are not
-subtracted at once. pending_deletes.py measures (*weighs*) them gradually, and subtracts them then.
+lease, the size includes the record that attaches the key to the lease.
 
-When a prefix gets a quota, it may already have too many keys to count at once. So each log entry
-counts the next few keys, in key order. During this initial count, a write updates the sum only if
-its key has been counted already. The count will reach the other keys later.
+A delete of many keys does not lower the counters at once. pending_deletes.py later *weighs* the
+deleted keys, a few at a time: it measures each key, and subtracts the size from the counter.
+
+When a prefix gets a quota, it may already have too many keys to count at once. So the store counts
+a few more keys with each log entry, in key order. Suppose that this initial count has reached the
+key "m". A write to "a" then updates `counted_bytes`. A write to "z" does not, because "z" will be
+counted later.
 """
 
 from __future__ import annotations

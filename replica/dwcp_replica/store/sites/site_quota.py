@@ -5,11 +5,11 @@ store calls `SiteQuota.admit` to check two limits:
 
 1. Each key prefix in the policy has a quota for its current data.
 2. Each site has a maximum write rate. The old versions of all keys form one history, which is
-   compacted when it gets too large. Without this limit, one site could force compactions, and so
-   cancel the watches of other sites.
+   compacted when it gets too large. Without the rate limit, one site could force frequent
+   compactions, which would cancel the watches of other sites.
 
-The rate is chosen so that the history of one time *window* always fits into the store. The window
-is the policy's retention time for history, but at least SITE_WINDOW_MS.
+The rate is chosen so that all writes within a *window* of time fit into the store. The window is
+the time for which the policy keeps history. Its minimum length is SITE_WINDOW_MS (5 seconds).
 
 The store can fill three quarters of its quota without compacting (quota.py). From that space we
 subtract the prefixes' quotas and the space for leases. Each site gets an equal share of the rest,
@@ -17,8 +17,8 @@ enforced by a token bucket. The bucket holds half of the share, and takes one wi
 Within one window, a site can thus write a full bucket plus one refill, which is exactly its share.
 Deleting costs no tokens, because it only turns current data into history.
 
-If the window is SITE_WINDOW_MS, a write that exceeds the rate is *deferred*: the client sends it
-again later. If the window is longer, such a write is refused.
+With the minimum window, the bucket refills quickly. A write that exceeds the rate is then
+*deferred*: the client sends it again later. With a longer window, such a write is refused.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ class SiteQuota:
         """Update the counters to match the policy. Call this at the start of each log entry."""
         self._stamp_ms = stamp_ms
         self._usage.follow(self._quotas, self._sites)
-        # An administrator may have raised alarms before the cluster had sites. A cluster with sites
-        # has no administrator, so nobody else could clear them.
+        # Clear any alarms that an administrator raised before the cluster had sites. A cluster with
+        # sites has no administrator, so those alarms would otherwise stay forever.
         for alarm in self._keys.head.raised:
             self._keys.head.clear_alarm(alarm)
 
