@@ -4,7 +4,8 @@ A gateway is a client of the cluster, and sends its callers' requests to the rep
 answer when enough replicas have signed that same answer.
 
 Until authentication is enabled, anyone who can reach the gateway has the same permissions in the
-cluster as the gateway itself. In that case, bind the gateway to localhost or run it as a sidecar.
+cluster as the gateway itself. So without authentication, bind the gateway to localhost or run it as
+a sidecar.
 
 | module | what it does |
 |---|---|

@@ -62,7 +62,7 @@ class _Shared:
 
     newest: int = 1
     last_watch_response: tuple[results.WatchResponse, WatchResponse] | None = None
-    """The latest watch update and its protobuf form. All watches of the same keys reuse them."""
+    """The latest watch update and its protobuf form, so that each update is converted only once."""
 
 
 class Backend:
@@ -141,8 +141,8 @@ class Backend:
     def header(self, revision: int) -> ResponseHeader:
         """Build etcd's response header.
 
-        The header names the leader as the answering member, because any gateway can serve the
-        requests that etcd's clients send only to the leader.
+        The header always claims that the leader has answered. etcd's clients send certain requests
+        only to the leader, and any gateway can serve those requests.
         """
         member, term = self.leader()
         return ResponseHeader(
@@ -156,7 +156,8 @@ class Backend:
         The same object is returned each time, so encode it before you call this method again.
         """
         header = self._empty.header
-        # A new leader begins with a new log entry, so the same index means the same leader.
+        # Look up the leader again only if the log index has changed. That is enough, because every
+        # new leader appends an entry.
         if answered.index != self._empty_index:
             header.member_id, header.raft_term = self.leader()
             self._empty_index = answered.index
@@ -182,7 +183,7 @@ def member_id_of(public_key: bytes) -> int:
 def code_of(error: Exception, *, is_write: bool = False) -> tuple[int, str] | None:
     """The gRPC code and etcd's text for an error, or None if the error is unexpected.
 
-    etcd's clients compare the whole text, so advice must not be added to it.
+    Don't add advice to these texts: etcd's clients recognize an error by its exact text.
     """
     match error:
         case errors.TooLarge():

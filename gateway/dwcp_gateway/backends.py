@@ -56,8 +56,8 @@ class Backends:
 
     async def choose(self, method: str, caller: Caller) -> Backend:
         """The backend for a call of this method (Service.Method). Raises errors.DWCPError."""
-        # If there is no leader, fail at once. Otherwise the call would time out while the gateway
-        # tries to read the list of users from the cluster.
+        # A status call must fail at once if the cluster has no leader. Without this check, the call
+        # would hang below, where the gateway reads the list of users from the cluster.
         if method == "Maintenance.Status":
             self.presence.require_leader()
         if (backend := self.choose_now(method, caller)) is not None:
@@ -88,8 +88,9 @@ class Backends:
         store = self.own.accounts
         if store is None:
             return False
-        # A token contains a version number of the users and roles. If that version is newer than
-        # ours, we may have missed `auth enable` or a revocation.
+        # The gateway caches the cluster's users and roles. A token says which version of that data
+        # it was issued for. If the token's version is newer, we must refresh the cache first: we
+        # may have missed `auth enable` or a revocation.
         return not store.is_known or (caller.token != "" and store.is_behind(caller.token))
 
     def _identify(self, caller: Caller) -> Backend:
@@ -99,7 +100,8 @@ class Backends:
 
     def _new_backend(self, caller: Caller, client: str) -> Backend:
         base = self._by_client.get(client) if client else self.own
-        # Falling back to our own client would give the user that client's rights.
+        # Refuse if we lack the key of the user's client. Using `self.own` instead would give the
+        # user the gateway's rights.
         if base is None:
             text = f"this gateway cannot act as {client}: use the gateway that has the user's file"
             raise errors.Refused(Code.PERMISSION_DENIED, text)
@@ -137,9 +139,8 @@ async def open_backends(
     own = Backend(client, timeout_ms)
     if limits is not None:
         own.limits = limits
-    # Several independent hosts, called sites, can run a cluster together. Client names then have
-    # the form NAME.SITE. A user file contains only NAME, so the same file works both with and
-    # without sites.
+    # If several organizations (sites) share the cluster, client names have the form NAME.SITE. Drop
+    # the suffix, because a user file always uses the plain NAME.
     own_name, _, _ = own.driver.key.name.partition(".")
     by_client = {own_name: own}
     key_files = []

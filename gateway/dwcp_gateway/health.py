@@ -41,7 +41,8 @@ class Checked:
 class SharedCheck:
     """Runs a check for many callers, at most once every `CHECK_GAP_S` seconds.
 
-    Each caller waits for the next check to start, so it never gets a stale result.
+    A caller never joins a check that is already running, because that result could be stale. The
+    caller waits for the next check instead.
     """
 
     def __init__(self, check: Callable[[], Awaitable[Checked]]) -> None:
@@ -63,7 +64,7 @@ class SharedCheck:
 
 
 class Health:
-    """Lets all callers share the two checks. `check` takes the keyword argument `serializable`."""
+    """Holds the two shared checks. Each calls `check`, with `serializable` set to True or False."""
 
     def __init__(self, check: Callable[..., Awaitable[Checked]]) -> None:
         self.ordered = SharedCheck(partial(check, serializable=False))
@@ -122,7 +123,8 @@ async def check_backend(backend: Backend, *, serializable: bool) -> Checked:
     """
     timeout_ms = backend.limits.health_timeout_ms
     try:
-        # This raises if the gateway's client has failed permanently. Report that cause first.
+        # `start` raises if our client for the cluster has failed permanently. Call it first, so
+        # that the check reports this root cause.
         backend.driver.start()
         if not serializable:
             backend.presence.require_leader()

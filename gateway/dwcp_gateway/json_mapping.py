@@ -29,7 +29,7 @@ _Message = TypeVar("_Message", bound=Message)
 ITEMS_MAX: Final = 6000
 """The maximum number of fields and list items in a request. Each takes about 10 µs to convert.
 
-The largest transaction without nesting stays within this limit, even if it sets every field.
+The limit is high enough for any valid transaction that contains no nested transactions.
 """
 TOO_MANY_OPERATIONS: Final = "etcdserver: too many operations in txn request"
 _IN_OBJECT: Final = re.compile(rb'[{}"]')

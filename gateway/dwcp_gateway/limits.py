@@ -28,7 +28,10 @@ class GatewayLimits:
     This must stay below 500 ms, because etcd's Go client repeats the renewal after that time.
     """
     join_wait_ms: int = 25
-    """How long a request for a busy lock may be delayed, to batch it with the lock's release."""
+    """How long the gateway may delay a request to join the queue of a busy lock.
+
+    If the lock is released meanwhile, the request and the release can share one log entry.
+    """
     counts_max: int = 1024
     """The size of the cache that remembers how many keys remain in each paginated range read."""
 

@@ -10,8 +10,8 @@ Up to f members may lie, so the gateway believes only what f+1 members say. If s
 without f+1 members reporting a leader, the gateway regards the cluster as *lost*. It then sends its
 callers to other gateways.
 
-The gateway does not poll for this information. On a slow link, a poll would queue behind the
-gateway's other requests, and an overloaded gateway would conclude that it is cut off.
+The members push the notices, because polling is unreliable. On a slow link, a poll would queue
+behind the gateway's other requests, and a busy gateway would wrongly conclude that it is cut off.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from dwcp_gateway.auth.user_file import UserFile
 
 NO_LEADER: Final = "etcdserver: no leader"
 TRY_ANOTHER: Final = "there is no connection available"
-"""This error text tells etcd's Go client that it can safely retry even a write elsewhere."""
+"""On this error text, etcd's Go client retries the request elsewhere, even if it is a write."""
 PATIENCE_TICKS: Final = 5
 """The cluster is lost after this many seconds without a leader. etcd waits about as long."""
 _LOCAL_URL: Final = re.compile(r"//(localhost|127\.[0-9.]+|0\.0\.0\.0|\[::1?\])(:|/|$)")
@@ -82,11 +82,12 @@ class Presence:
         self._driver = driver
         driver.on_members = self.introduce
         driver.on_notice = self._on_notice
-        # A loopback address works only on this host, so the group then depends on the host name.
+        # A gateway with a loopback address can replace only gateways on the same host. So its group
+        # includes the host name.
         host = socket.gethostname() if _LOCAL_URL.search(self.address) else None
         while True:
-            # The group also depends on the password hashes in the gateway's user file. So stealing
-            # the gateway's signing key is not enough to join the group and attract its callers.
+            # The group also includes the users and their password hashes. An attacker who has only
+            # a gateway's signing key therefore cannot join the group and get callers sent to them.
             users = None if self._file is None else self._file.accounts().users
             scheme, _, _ = self.address.partition(":")
             traits = (scheme, needs_certificate, host, users)
@@ -110,7 +111,7 @@ class Presence:
                 timeout.reschedule(0)  # ends the stream that waits in `_next`
 
     def confirm(self) -> None:
-        """Record that there is a leader. A server that gets no notices calls this itself."""
+        """Record that there is a leader. This is for migrate/proxy.py, which gets no notices."""
         self._confirmed_tick = self._tick
         self.is_lost = False
 

@@ -62,7 +62,7 @@ class Options:
     advertise_dialed: bool = False
     progress_notify_ms: int = PROGRESS_NOTIFY_MS
     key_file: str = CLIENT_KEY_FILE
-    """The file in the `source` directory that holds the key for signing the gateway's requests."""
+    """The name of a file in `source`. The gateway signs its requests with the key in this file."""
 
 
 def run(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> int:
@@ -99,8 +99,8 @@ def _run_workers(options: Options, mount: Mount, on_ready: Callable[[str], None]
     """Run worker processes until one of them exits, and return its exit code."""
     host = options.listen[0]
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    # First bind the port exclusively, which fails if another gateway is using it. The workers bind
-    # it in shared mode, so they would silently share it with that other gateway.
+    # Check that the port is free, by binding it exclusively for a moment. The workers bind the port
+    # in shared mode, so they might not notice that another gateway is already using it.
     with socket.create_server(options.listen, family=family) as exclusive:
         listen = (host, exclusive.getsockname()[1])
 

@@ -25,8 +25,8 @@ _TRACER: Final = get_tracer()
 class TracedRpcServer(RpcServer):
     """Traces gRPC calls."""
 
-    # The base class answers the methods in `direct` without starting an asyncio task. Turn that
-    # shortcut off, because the current span is stored in a task's context.
+    # The base class answers the methods in `direct` without starting an asyncio task. Leave the
+    # mapping empty, because each traced call needs its own task to hold the current span.
     direct: Mapping[str, Direct] = {}
 
     async def _unary(self, stream: Stream, method: Method, call: _Call) -> None:

@@ -1,9 +1,9 @@
 """Limits the memory of a gateway's watches, and shares it fairly among the callers.
 
-One caller may use the whole quota while nobody else needs it. When a new watch does not fit, the
-gateway finds the caller that uses the most memory, and ends that caller's newest watch. If the new
-watch would make its own caller the largest user, the new watch is refused instead. This way, every
-caller can always get an equal share.
+One caller may use the whole quota while nobody else needs it, but every caller can always get an
+equal share. Suppose that caller A asks for a watch when the quota is full, and that caller B uses
+the most memory. The gateway then ends B's newest watch to make room. But if the new watch would
+give A at least as much memory as B, the gateway refuses the new watch instead.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dwcp.limits import Limit, Owner
 
 QUOTA_BYTES: Final = 192 * 1024 * 1024
 WATCH_BYTES: Final = 6 * 1024
-"""The estimated memory of a watch and its task, not counting the start and end of its key range."""
+"""The estimated memory of a watch and its task. `add` also counts the size of its keys."""
 
 Evict = Callable[[], None]
 """A function that ends a watch. The quota also uses it as the watch's identity."""

@@ -10,8 +10,8 @@ which has its own signing key and rights. The gateway gets the copy in one of th
   administrator, so nobody can change its accounts. The copy is then *final*: it never expires, and
   the gateway stops polling.
 - A gateway can have a *user file*, which lists its users. The copy then comes only from that file,
-  so other gateways cannot grant access to this gateway. The gateway also *seeds* the cluster, which
-  means that it stores the file's users there. The gateway works even if seeding fails.
+  and the accounts in the cluster are ignored. The gateway also *seeds* the cluster, which means
+  that it stores the file's users there. The gateway works even if seeding fails.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from dwcp_gateway.limits import GatewayLimits
 from dwcp_runtime.waiting import until_next_s, wait_at_most
 
 READ_GAP_S_MIN: Final = 0.02
-"""The shortest pause between reads. Each login asks for a read, and anyone can try to log in."""
+"""The shortest pause between reads. Without it, login attempts could flood the cluster."""
 TRIES: Final = 20
 UNKNOWN: Final = "the cluster's users can't be read: check `dwcp status`"
 NOT_ENABLED: Final = "authentication is not enabled"
@@ -94,14 +94,14 @@ class AccountStore:
 
     @property
     def token_key(self) -> bytes:
-        """The public key of the gateway's client. All tokens become invalid when it changes."""
+        """The public key of the gateway's client. If it changes, login tokens become invalid."""
         return self._driver.public_key
 
     def _secret(self) -> bytes:
         key = self._driver.key
-        # After a key rotation, accept no tokens until we have our new key. A thief could forge a
-        # token with the old key. The thief's calls would wait in our client, and would be executed
-        # as soon as the new key arrives.
+        # The secret for login tokens is derived from our client's key. If that key was rotated,
+        # accept no tokens until we have the new key. Otherwise a thief could forge a token with the
+        # old key. Our client would queue the thief's calls, and later send them with the new key.
         if key.is_rotated:
             raise errors.TimedOut(key.problem())
         return self._secret_of(key.signer)
@@ -136,7 +136,7 @@ class AccountStore:
     def current(self) -> Accounts:
         """The current accounts. Raises errors.DWCPError if they are not known."""
         if not self.is_known:
-            # This raises if the client has failed permanently. Report that cause first.
+            # `start` raises if the client has failed permanently. Its error says more than UNKNOWN.
             self._driver.start()
             raise errors.TimedOut(UNKNOWN)
         return self.last_known()
@@ -242,7 +242,7 @@ class AccountStore:
             await wait_at_most(until_next_s(self._limits.accounts_read_s), self._wanted.wait())
 
     async def authenticate(self, name: str, password: str, address: str, lifetime_s: int) -> str:
-        """Check a password, and return a token that ends with the version of the accounts.
+        """Check a password, and return a token. The token's suffix is the version of the accounts.
 
         During an outage, the password is checked against the last known accounts. That is safe,
         because the token is checked again each time it is used. Raises errors.DWCPError.
@@ -273,8 +273,9 @@ class AccountStore:
             signed, _, _ = caller.token.removeprefix("Bearer ").rpartition(".")
             return self.tokens.holder(signed, may_be_expired=may_be_expired)
         user = accounts.users.get(caller.common_name)
-        # Only users from a user file have a `client`. If that file belongs to another gateway, its
-        # users cannot log in here with a certificate: the two gateways may trust different CAs.
+        # Without a token, the caller is identified by its TLS certificate. That is not allowed for
+        # users that another gateway has seeded, because that gateway may trust a different CA. We
+        # recognize seeded users by their `client` field, which only a user file sets.
         if user is not None and (self._file is not None or not user.client):
             return caller.common_name
         # `*` admits everybody only in a user file. In the cluster, it is an ordinary user name.
@@ -336,8 +337,8 @@ class AccountStore:
         self._driver.submit((self._request(serializable=True),), answer, self._timeout_ms)
         answered = await answer
         (response,) = answered.results
-        # A lying member and a member that is cut off from the others could both keep returning the
-        # same old accounts. So distrust an answer if we have already seen a higher revision.
+        # A serializable read could return old accounts forever, if the answering members lie or are
+        # cut off from the others. So distrust an answer if we have already seen a higher revision.
         is_recent = answered.revision >= seen
         if not (is_recent and isinstance(response, AccountsResponse) and self._accept(response)):
             await self._read_newest()

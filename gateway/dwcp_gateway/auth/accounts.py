@@ -3,8 +3,8 @@
 The accounts are stored as one value in the cluster, so that all gateways agree on them. A gateway
 updates that value with compare-and-swap. Names, rules and errors are the same as in etcd.
 
-Users can also come from a gateway's *user file*. Instead of roles, that file gives each user a
-*client*: an identity whose rights are enforced by the cluster's replicas.
+Users can also come from a gateway's *user file*. Such a user has no roles. Instead, the file maps
+the user to a *client*: an identity whose rights are enforced by the cluster's replicas.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ class Accounts(Struct, frozen=True):
     # --- authentication --------------------------------------------------------------------------
 
     def enable(self) -> Accounts:
-        """Enable authentication. The user `root` must exist, so that somebody can disable it."""
+        """Enable authentication. This requires a `root` user, who can turn it off again."""
         if ROOT not in self.users:
             refuse("root user does not exist")
         if ROOT not in self.users[ROOT].roles:

@@ -46,7 +46,7 @@ from dwcp_gateway.auth.tokens import INVALID_TOKEN, Caller
 from dwcp_gateway.auth.user_file import ANYBODY
 
 LISTED_LEASES_MAX: Final = 1000
-"""Limits the leases that a non-root user can list, because each lease costs an extra read."""
+"""The most leases that a non-root user can list. Checking access costs one read per lease."""
 TOO_MANY_LISTED: Final = f"only root can list more than {LISTED_LEASES_MAX} leases"
 
 _Result = TypeVar("_Result")
@@ -57,7 +57,7 @@ class Need(Enum):
 
     ANYONE = auto()
     LAST_KNOWN_USER = auto()
-    """Like USER, but the list of users may be outdated. Status pages need this in an outage."""
+    """Like USER, but accepts an outdated list of users, so that status pages work in an outage."""
     USER = auto()
     ROOT = auto()
 
@@ -126,7 +126,7 @@ class Rights:
     owner: Owner | None = None
     """The caller's user name or address. Operations of different owners take turns."""
     client_name = ""
-    """The name of the client that the gateway's user file assigns to the caller, or ""."""
+    """The client that sends this caller's operations, if the gateway's user file names one."""
 
     def user(self) -> str | None:
         """The caller's name, or None if callers needn't authenticate."""
@@ -156,7 +156,7 @@ class Rights:
                 deny()
 
     def permits_now(self, _operation: Operation) -> bool:
-        """Like `permit`, but returns False instead of waiting."""
+        """Like `permit`, but never waits. False means undecided: call `permit` in that case."""
         self.user()
         return True
 
@@ -184,8 +184,9 @@ class Rights:
 class AccountRights(Rights):
     """The rights of a caller on a server that has users and roles.
 
-    `client` sends the caller's operations. Users who are defined in the gateway's user file have no
-    roles. Each of them has the rights of a client instead, and `client_name` names that client.
+    `client` sends the caller's operations. There are two kinds of users. An ordinary user has
+    roles, as in etcd. A user from the gateway's *user file* has no roles. That file assigns a
+    client (`client_name`) to the user, and the user gets that client's rights.
 
     As in etcd, leases have no owner. To use a lease, a user needs write access to all keys that are
     attached to the lease.

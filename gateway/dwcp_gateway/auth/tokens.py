@@ -31,11 +31,11 @@ from dwcp_runtime.addresses import source_of
 T = TypeVar("T")
 
 TOKEN_S: Final = 420
-"""A token's lifetime: etcd's five minutes, plus two minutes because the agreed time is coarse."""
+"""A token's lifetime. etcd uses five minutes. We add two, because the agreed time is imprecise."""
 SESSION_S: Final = 3600
 """How long a person stays signed in to the console."""
 EXTENDED_MAX: Final = 16_384
-"""The last use is remembered for this many tokens. Other tokens keep their original expiry."""
+"""Using a token extends its lifetime. We remember the extensions of at most this many tokens."""
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
 TOO_MANY_LOGINS: Final = "too many logins are waiting: try again, or use client certificates"
 WAITING_MAX: Final = 64
@@ -46,8 +46,9 @@ A check is expensive, and anyone can trigger it by trying to log in.
 WAITING_SHARED: Final = 1024
 """`WAITING_MAX` is enforced only while at least this many checks are queued in total.
 
-Clients behind a proxy share an address, and they all log in at the same time when another gateway
-fails. We avoid refusing those logins, because etcd's Go client would give up its watches.
+Many logins from one address can be legitimate. Clients behind a proxy share an address, and when
+their gateway fails, they all log in to another gateway at once. If we refused such a login, etcd's
+Go client would give up its watches.
 """
 ADDRESSES_MAX: Final = 256
 THREADS: Final = 2

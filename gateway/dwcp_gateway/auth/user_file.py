@@ -1,4 +1,4 @@
-"""Reads the file of `dwcp gateway --users`, which lists who may use the gateway.
+"""Reads the user file (`dwcp gateway --users`), which lists who may use the gateway.
 
 The cluster's replicas do not know about users. They know only *clients*, each with its own signing
 key and rights. The file assigns a client to each user, and the user gets that client's rights.

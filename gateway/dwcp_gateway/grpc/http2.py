@@ -5,9 +5,9 @@ headers and data. An answer consists of headers, data and trailers. For flow con
 gives the other a *window*: the number of bytes that the other side may send. Each stream has a
 window, and so does the whole connection.
 
-Streams with unsent data take turns, one frame each. The buffers of TLS and the kernel are kept
-small, because data leaves them strictly in order. With large buffers, the answer to a lease renewal
-could wait behind a long list of keys until the lease has expired.
+Streams with unsent data take turns, one frame each. We keep the TLS and kernel buffers small,
+because an urgent frame cannot overtake data that is already in them. With large buffers, the answer
+to a lease renewal could wait behind a huge answer until the lease has expired.
 
 We parse frames ourselves, because no library fits:
 
@@ -143,10 +143,10 @@ class Stream:
     deadline: asyncio.TimerHandle | None = None
     """Cancelled when the stream ends."""
     credit: int = 0
-    """The difference between this stream's send window and `connection.stream_window`.
+    """This stream's send window is `connection.stream_window + credit`.
 
-    We store only the difference, because the client can resize the windows of all streams at once.
-    Such a change then updates just one number.
+    The client can resize the windows of all streams at once. We then need to update only
+    `connection.stream_window`, not every stream.
     """
     unsent: list[memoryview] = field(default_factory=list)
     unsent_bytes: int = 0
@@ -225,9 +225,9 @@ class Stream:
 class _PingAnswers:
     """Answers a connection's pings, with a pause of `PING_GAP_S` after each answer.
 
-    Go's gRPC client uses pings to estimate bandwidth. It sends a ping after each response, but only
-    if its previous ping has been answered. So a delayed answer means fewer pings. Without the
-    delay, a client that makes one call at a time would cause twice as many packets.
+    The pause saves packets. Go's gRPC client estimates bandwidth by sending a ping after each gRPC
+    response, which can double the number of packets. But the client sends no new ping while its
+    last ping is unanswered.
     """
 
     def __init__(self) -> None:
@@ -309,8 +309,8 @@ class Http2Connection(asyncio.Protocol):
         self._turns: OrderedDict[int, Stream] = OrderedDict()
         """The streams that wait for a turn to send data, in round-robin order.
 
-        The project's `FairQueue` is unsuitable here. It would put each new call first, so a long
-        answer might never finish.
+        New streams join at the back. We do not use the project's `FairQueue`, because it serves
+        newcomers first. A steady flow of new calls could then starve a long answer.
         """
         self._have_windows_changed = False
         self._resets = _RecentResets()
@@ -591,8 +591,8 @@ class Http2Connection(asyncio.Protocol):
             elif self.requests_bytes + held_bytes > self.limits.requests_bytes_max:
                 self.reset(number, ENHANCE_YOUR_CALM)
             else:
-                # `int` refuses very long strings, so parse only the last 20 digits. The decoder has
-                # checked the number, so any digits before those are leading zeros.
+                # The decoder has checked that the length fits into 20 digits. But a client can add
+                # so many leading zeros that `int` would raise. So parse only the last 20 digits.
                 length = int(headers.get(b"content-length", b"-1")[-20:])
                 opened = Stream(self, number, headers, held_bytes, length, ended)
                 self._streams[number] = opened
@@ -701,7 +701,7 @@ class Http2Connection(asyncio.Protocol):
             self.reset(stream.number, NO_ERROR)
 
     def _cancel_some(self) -> None:
-        """Cancel calls in small groups. There may be thousands, and each has to clean up."""
+        """Cancel a few calls per loop iteration. Thousands at once would block the event loop."""
         for stream in list(islice(self._streams.values(), _CANCELLATIONS_MAX)):
             self._cancel(stream)
         if self._streams:

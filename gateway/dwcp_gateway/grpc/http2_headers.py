@@ -38,8 +38,9 @@ FRAME: Final = struct.Struct(">HBBBL")
 _CONFIGURATION: Final = ngh2.Configuration(
     max_inbound_header_list_size=HEADERS_BYTES_MAX,
     max_inbound_header_count=FIELDS_MAX,
-    # Turn off nghttp2's flood protection. HeaderDecoder resets every stream, which would look like
-    # an attack. The gateway already limits each connection's processor time.
+    # Turn off nghttp2's flood protection. `HeaderDecoder` (below) resets a stream for each block,
+    # which nghttp2 would take for an attack. The gateway has its own protection: it limits each
+    # connection's processor time.
     stream_reset_rate_limit=(2**32, 0),
     glitch_rate_limit=(2**32, 0),
 )

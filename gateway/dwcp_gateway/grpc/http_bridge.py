@@ -4,8 +4,8 @@ aiohttp handles these requests, but it speaks only HTTP/1. So the bridge makes e
 look like an HTTP/1.0 connection that carries one request. HTTP/1.0 answers are easy to convert
 back: the body is not chunked, and it ends when aiohttp closes the connection.
 
-The gateway's *listener* accepts connections, and limits their memory and processor time. `port` is
-the listener's object for the real HTTP/2 connection.
+The gateway's *listener* accepts connections, and limits their memory and processor time. The
+argument `port` is not a number: it is the listener's object for the real HTTP/2 connection.
 """
 
 from __future__ import annotations

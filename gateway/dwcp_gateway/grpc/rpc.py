@@ -10,9 +10,9 @@ error, a text. (See "gRPC over HTTP2" of the gRPC project.) A call takes one of 
 - A streaming call also runs in a task. The task feeds requests to the handler, and sends the
   handler's answers.
 
-The listener shares processor time and memory among all connections. In this module, `port` is the
-listener's object for one connection. After a caller has authenticated, we call `port.trust()` to
-raise that connection's limits.
+The *listener* (dwcp_runtime.listener) accepts connections, and limits their processor time and
+memory. In this module, `port` is the listener's object for one connection. After a caller has
+authenticated, we call `port.trust()` to raise that connection's limits.
 """
 
 from __future__ import annotations
@@ -74,15 +74,16 @@ _CALL_BYTES: Final = 8192
 _LARGE_BYTES: Final = 48 * 1024
 """The size above which a message counts as large.
 
-`send_list` sends a large message in parts. `_send` drops it if the connection is closing.
+`send_list` sends large messages in parts. `_send` drops large messages on a closing connection.
 
-The chunks of a snapshot must stay below this size. If `_send` dropped them, the snapshot's task
-would never pause for buffer space. A task that never pauses cannot be cancelled.
+etcd's Snapshot call streams the whole store, and its chunks must stay below this size. Its task can
+be cancelled only while it waits for buffer space. If `_send` dropped the chunks, the buffer would
+never fill, and the task would run on after the caller has gone.
 """
 _TASK_S: Final = 0.0001
 """The estimated processor time for a call's task, or for one message of a stream."""
 _AFTER_DEADLINE_MS: Final = 20
-"""A margin for an operation's timeout. A coarse timer could otherwise fire before the deadline."""
+"""Added to a direct call's timeout, so that an imprecise timer cannot end the call too early."""
 
 _Work = Callable[[], Coroutine[Any, Any, None]]
 
@@ -314,7 +315,10 @@ class _Call:
             self._metrics.calls[self._method].handled(code, self._began_s)
 
     def done(self) -> bool:
-        """Return False. The client library never holds a cancelled call: `cancel` withdraws it."""
+        """Return False, to tell the client library that this call still wants its result.
+
+        The library never asks a cancelled call, because `cancel` removes the call from the library.
+        """
         return False
 
     def set_result(self, answered: Answered) -> None:
@@ -494,9 +498,9 @@ def _caller(stream: Stream) -> Caller:
     headers = stream.headers
     token = headers.get(b"token") or headers.get(b"authorization", b"")
     assert isinstance(stream.connection, _RpcConnection), "it was accepted here"
-    # Reuse the connection's cached `Caller` only if `:authority` is the same. The gateway may
-    # advertise that value as its own address, and callers behind a proxy share a connection.
-    # Without this check, one caller could choose the address that the other callers get.
+    # `:authority` is the address that the caller has dialed. The gateway may report this address
+    # in its member list. Callers behind a proxy share a connection, and one caller must not control
+    # the address that another caller sees. So reuse the cached `Caller` only for the same address.
     dialed = headers.get(b":authority", b"").decode("utf-8", "replace")
     peer = stream.connection.without_token
     if peer is None or peer.dialed != dialed:

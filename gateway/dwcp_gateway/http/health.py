@@ -5,8 +5,8 @@
     GET /metrics  Prometheus metrics
 
 These three paths are served on a separate plain HTTP port, because a kubelet has no client
-certificate. This module also answers /health, /livez and /readyz on the gateway's main port, where
-they use etcd's format.
+certificate. The gateway's main port has health checks too: /health, /livez and /readyz. This module
+answers those in etcd's format.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@
 
 The handlers are the same as for gRPC. This module converts their requests and answers to JSON.
 
-Requests from web pages of other origins are refused, and no CORS header is sent. Otherwise any
+The server refuses cross-origin requests from browsers, and sends no CORS header. Otherwise any
 website could use a visitor's browser to write to the store.
 """
 
@@ -79,7 +79,7 @@ HTTP_STATUS: Final[dict[int, int]] = {
 }
 """The HTTP status for each gRPC code. etcd uses the same mapping."""
 _PATHS: Final = PATHS | {path.replace("/v3/", "/v3beta/"): name for path, name in PATHS.items()}
-"""The method of each path. Clients that were written for etcd 3.3 use /v3beta/."""
+"""Maps each URL path to its gRPC method's name. Clients written for etcd 3.3 use /v3beta/."""
 
 _CALLERS_FAULTS: Final = (ConnectionResetError, HttpProcessingError)
 _METRICS: Final = web.AppKey("metrics", GatewayMetrics)
@@ -205,7 +205,10 @@ class JsonServer:
         return self._backends.presence.while_led(answers) if _requires_leader(request) else answers
 
     async def _choose(self, request: web.Request) -> Backend:
-        """Authenticate the caller by its headers, and return its backend. Raises errors.Refused."""
+        """Authenticate the caller, and return a backend that has only the caller's rights.
+
+        This does not read the request's body. Raises errors.Refused.
+        """
         name = _PATHS[request.path]
         if _requires_leader(request):
             self._backends.presence.require_leader()
@@ -266,10 +269,11 @@ def _requires_leader(request: web.Request) -> bool:
 
 
 def _is_cross_origin(request: web.Request) -> bool:
-    """True for a request from a web page that this gateway didn't serve.
+    """True for a request from a web page, unless we are sure that this gateway served the page.
 
-    The origin must match the request's host, and must be an IP address or localhost. A DNS name
-    proves nothing, because an attacker can point their own name at this gateway (DNS rebinding).
+    We are sure only if the page's origin matches the request's host, and that host is an IP address
+    or localhost. A matching DNS name proves nothing: an attacker can serve a page under their own
+    DNS name, and then point that name at this gateway (DNS rebinding).
     """
     origin = request.headers.get("Origin")
     if origin is None:

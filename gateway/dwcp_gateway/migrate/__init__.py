@@ -7,7 +7,7 @@ swaps them again. Clients connect to a proxy in front of both stores.
 | module | what it does |
 |---|---|
 | `endpoints`, `channel`, `stores` | connect to the two stores, and give both the same interface |
-| `authentication` | refuses to move protected keys to a store that requires no login |
+| `authentication` | refuses to copy keys from a store that requires a login to one that does not |
 | `key_copy`, `leases` | make the follower's keys and leases equal to the leader's |
 | `follower` | applies the leader's changes to the follower, with or without a proxy |
 | `proxy`, `roles` | serve etcd's API in front of both stores, and change their roles |

@@ -48,7 +48,8 @@ async def check_cut_over(etcd: EtcdApi, dwcp: EtcdApi) -> None:
 
     Raises MigrationError, DWCPError.
     """
-    # List the users first, because that makes DWCP's gateway refresh its authentication settings.
+    # List the users first. As a side effect, DWCP's gateway reloads its authentication settings, so
+    # the checks below see the current settings.
     in_dwcp = await _users(dwcp)
     await check_protected(etcd, dwcp)
     if not await _needs_login(dwcp):

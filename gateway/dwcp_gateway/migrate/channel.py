@@ -40,7 +40,7 @@ CONNECT_S: Final = 2.0
 CALLS_MAX: Final = 2**29
 """Open a new connection when the stream ids reach this number, so that they never run out."""
 INVALID_TOKEN: Final = "nobody"  # noqa: S105 no store accepts it
-"""A token that fails authentication. A store without authentication ignores it."""
+"""Sent in place of a malformed token. A server rejects it, unless authentication is turned off."""
 
 
 def tls_context(
@@ -109,7 +109,8 @@ class ClientConnection(Http2Connection):
         system.keep_alive(transport)
         self._is_connected = True
         self.transport.write(PREFACE)
-        # Flush now. If connecting is cancelled, uvloop closes the transport without telling us.
+        # Flush now, because a later flush could hit a closed transport. If the connection attempt
+        # is cancelled, uvloop closes the transport without telling us.
         self._flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -136,7 +137,7 @@ class ClientConnection(Http2Connection):
         return call
 
     def send(self, call: Call, data: bytes, *, last: bool) -> None:
-        """Send a part of the request. Data beyond the server's windows is sent later."""
+        """Send a part of the request. Data that flow control holds back is sent later."""
         self.answer(call, b"", data, NO_TRAILERS if last else b"")
 
     def close_call(self, call: Call) -> None:

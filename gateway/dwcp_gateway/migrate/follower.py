@@ -5,11 +5,11 @@ first copies all keys at one revision. Then it watches the leader, and applies e
 
 The *position* is the last revision of the leader that has been copied completely. After a crash,
 copying continues from there. The position is stored in the follower, under the key `POSITION`, in
-the same transaction as the changes. A separate file could end up older or newer than the data.
+the same transaction as the changes. So the position always matches the data, even after a crash.
 
-Nobody else may change the follower. It can happen anyway, for example if a lease expires while this
-program is stopped. We notice such a change because the follower's revision is higher than expected.
-We then compare all keys, and correct the differences.
+Only this program should change the follower. Other changes can still happen: for example, a lease
+may expire while this program is stopped. We notice such a change because the follower's revision is
+higher than expected. We then compare all keys, and correct the differences.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class Follower:
             while True:
                 try:
                     if self._reading is None:
-                        # Keys that are protected by a login must not be copied to an open store.
+                        # If the leader requires a login, the follower must require one too.
                         await check_protected(self._leader, self._follower)
                         if not await self._resume():
                             await self._copy()
@@ -193,7 +193,7 @@ class Follower:
     async def _resume(self) -> bool:
         """Load the stored position. Returns False if all keys have to be compared first."""
         self._cluster = (await header_of(self._leader)).cluster_id
-        # The proxy skips this check at its start if the follower is unreachable then.
+        # `prepare` normally runs at startup, but the follower may have been unreachable then.
         await prepare(self._leader, self._follower)
         stored = await self._follower.call("KV.Range", pb.RangeRequest(key=POSITION))
         position = msgspec.json.decode(stored.kvs[0].value, type=Position)

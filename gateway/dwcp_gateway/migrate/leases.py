@@ -6,9 +6,10 @@ gets a copy with the same id in the follower. Leases cannot be watched, so this 
 A copy must never expire before its original, because the follower would delete keys that still
 exist in the leader. So this module renews each copy as needed, until the original has ended.
 
-When clients switch to the follower, no lease loses any of its remaining time. Most leases gain a
-few seconds. A lease can gain more if it was already old when it was copied, because a copy starts
-with the full TTL. etcd also resets leases to their full TTL after an election.
+When clients switch to the follower, each copy has at least as much time left as its original.
+Usually the copy has a few seconds more. If the original was about to expire when it was copied, the
+difference is larger, because a copy starts with the full TTL. Clients must tolerate this anyway:
+etcd itself resets leases to their full TTL after an election.
 """
 
 from __future__ import annotations

@@ -57,8 +57,8 @@ RESTART_S: Final = 5.0
 UNSEEN_REVISIONS: Final = 100_000
 """How many revisions a roll-back skips if DWCP has failed.
 
-Through their watches, clients may have seen revisions of DWCP that never reached etcd. Skipping
-ahead keeps those clients from seeing the revision decrease.
+Suppose that a client's watch saw revision 105 in DWCP, but only revision 100 had been copied to
+etcd. If the proxy continued at 101 after the roll-back, the client would see the revision decrease.
 """
 BLOCKING: Final = {"Lock.Lock", "Election.Campaign"}
 """These methods can block as long as another client holds a lock."""
@@ -105,7 +105,7 @@ class Proxy:
         if stored.kvs:
             record = msgspec.json.decode(stored.kvs[0].value, type=LeaderRecord)
         if record.leader == "etcd":
-            with suppress(errors.DWCPError):  # clients don't need DWCP yet; the follower retries
+            with suppress(errors.DWCPError):  # start even if DWCP is down; the copying task retries
                 await prepare(self._etcd, self._dwcp)
         self._begin(record)
         return self
@@ -150,7 +150,7 @@ class Proxy:
             answer: Any = None
             if isinstance(asked, pb.RangeRequest) and self.reads.chooses(asked):
                 moved = self.reads.read(roles, self.follower, asked, token)
-                with suppress(errors.Indeterminate):  # a cut-over stops the follower
+                with suppress(errors.Indeterminate):  # the roles have changed, so ask again below
                     answer = await _unless_roles_change(roles, moved)
             if answer is None:
                 answer = await roles.leader.call(method, asked, token)
@@ -277,8 +277,8 @@ class Proxy:
         record = LeaderRecord("DWCP", revisions.offset + last, floor)
         position = Position(cluster, floor)
         recorded = await self._record(record, position)
-        # We expect our write to get the next revision. Otherwise somebody else has just written to
-        # etcd, and DWCP may lack that change.
+        # Clients' writes are paused, so our record should get revision `last + 1`. Any other
+        # revision means that something else has changed etcd, and DWCP may lack that change.
         if recorded != last + 1:
             old = LeaderRecord("etcd", revisions.offset, revisions.floor)
             await self._record(old, Position(0))
@@ -332,9 +332,9 @@ class Proxy:
         await self._stop_following()
         recorded = 0
         record = LeaderRecord()
-        # `record.floor` must be the revision at which the record is written, so we predict that
-        # revision. The prediction is wrong if a delayed write from the copying task reaches etcd
-        # first. In that case, try again.
+        # The record must contain the revision of its own write, in `floor`. We guess etcd's current
+        # revision plus 1. If another write reaches etcd first, such as a delayed copy from DWCP,
+        # the guess is wrong and we try again.
         while recorded != record.floor or not recorded:
             header = await _until_answered(header_of, self._etcd)
             record = LeaderRecord("etcd", offset, header.revision + 1)
@@ -416,7 +416,7 @@ class Proxy:
     ) -> None:
         """Put the roles in `record` into effect, and start copying to the new follower.
 
-        `position` is optional. It names a revision of the leader that the follower already has.
+        If `position` is given, it says up to which revision the follower has the leader's data.
         """
         stores = (self._dwcp, self._etcd) if record.leader == "DWCP" else (self._etcd, self._dwcp)
         self.roles = Roles(*stores, Revisions(record.offset, record.floor))
@@ -430,7 +430,7 @@ class Proxy:
 
     async def _follow(self, follower: Follower, position: Position | None) -> None:
         if position is not None:
-            with suppress(errors.DWCPError):  # without a position, the follower compares all keys
+            with suppress(errors.DWCPError):  # if this fails, copying starts by comparing all keys
                 write = pb.TxnRequest(success=[position.operation()])
                 await self.roles.follower.call("KV.Txn", write)
         while True:
@@ -451,9 +451,9 @@ class Proxy:
 async def _compact(store: EtcdApi, revision: int) -> pb.ResponseHeader:
     """Compact the store that is about to become the leader, and return its newest header.
 
-    This store's old revisions are numbered differently from the revisions that clients have seen.
-    After the compaction, a request for an old revision fails instead of returning wrong data (see
-    revisions.py).
+    Each store numbers its revisions independently, and clients know only the old leader's numbers.
+    If a client asked the new leader for such a revision, it could get the wrong data. After the
+    compaction, the request fails instead (see revisions.py).
     """
     request = pb.CompactionRequest(revision=revision)
     try:

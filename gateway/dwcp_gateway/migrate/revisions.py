@@ -6,7 +6,8 @@ leader must never be mistaken for a revision of the new leader. So two numbers a
 switch:
 
 - `offset` is the last revision that clients have seen. It is added to the new leader's revisions.
-- `floor` is the new leader's own revision at the switch. Earlier revisions are compacted.
+- `floor` is the new leader's own revision at the switch. The migration compacts the new leader's
+  history up to this revision.
 
 For example, if etcd is at revision 500 and DWCP is at 40, then `offset` is 500 and `floor` is 40.
 DWCP's next write gets revision 41, which clients see as 541.
@@ -66,7 +67,7 @@ class Revisions:
         if revision == self.offset:
             return self.floor
         if revision < self.offset:
-            return 1  # this revision is compacted, so the leader refuses it
+            return 1  # the leader has compacted revision 1, so it answers with a "compacted" error
         return revision - self.offset
 
     def for_leader(self, request: Message) -> Message:
@@ -94,9 +95,9 @@ class Revisions:
         for name in ("max_mod_revision", "max_create_revision"):
             asked = getattr(request, name)
             if 0 < asked <= self.offset:
-                # All keys now look newer than this revision, so the answer would be empty. But a
-                # client that waits for a lock uses this filter to find the waiters ahead of it. An
-                # empty answer would make that client think that it holds the lock.
+                # The maximum is from before the switch, so no key would match. Fail instead of
+                # returning an empty answer. A client that waits for a lock uses this filter to find
+                # the waiters ahead of it. If it found none, it would think that it holds the lock.
                 raise errors.Refused(Code.OUT_OF_RANGE, COMPACTED)
             setattr(request, name, max(asked - self.offset, 0))
 

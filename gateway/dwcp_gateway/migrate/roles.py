@@ -47,4 +47,4 @@ class Roles:
     next: Roles | None = None
     """The object that has replaced this one, or None while these roles are current."""
     abandoned: bool = False
-    """True if `leader` was replaced after it failed. Its late answers to writes are ignored."""
+    """True if `leader` failed and was replaced. If it still answers a write, we ignore that."""

@@ -55,7 +55,7 @@ class _Clients(Backends):
         self.health = Health(self._check)
         self.presence = proxy.presence
 
-    async def _check(self, *, serializable: bool) -> Checked:  # noqa: ARG002 one check serves both
+    async def _check(self, *, serializable: bool) -> Checked:  # noqa: ARG002 always linearizable
         try:
             await header_of(self._proxy.roles.leader)
         except errors.DWCPError as error:
@@ -63,7 +63,7 @@ class _Clients(Backends):
         return Checked()
 
     async def choose(self, method: str, caller: Caller) -> Any:  # noqa: ARG002 all methods are alike
-        """Return `caller`. The proxy's handlers take a `Caller` instead of a `Backend`."""
+        """Return `caller` unchanged, for `_call` and `_stream`. The proxy needs no `Backend`."""
         return caller
 
 

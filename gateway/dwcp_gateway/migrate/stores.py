@@ -1,7 +1,7 @@
 """Defines `EtcdApi`, the interface through which a migration talks to both etcd and DWCP.
 
-With one interface, the same code can copy keys in either direction. The migration's proxy also uses
-the interface to forward the calls of etcd's clients.
+With one interface, the same code can copy keys in either direction. During a migration, etcd's
+clients connect to a proxy, which forwards their calls through this interface too.
 
 `RemoteStore` calls etcd or a DWCP gateway over gRPC. `LocalStore` runs the gateway's handlers in
 this process. The helper functions at the end of this module work with either class.
@@ -42,7 +42,7 @@ The migration needs these reports, because a compaction can raise the revision w
 PAGE_BYTES: Final = 4 * 1024 * 1024
 
 OBJECT_BYTES: Final = 16 * 1024
-"""The minimum size that `ResponseQueue` counts for an item. This limits the number of items."""
+"""`ResponseQueue` counts each item as at least this large, so that tiny items fill it up too."""
 
 _Item = TypeVar("_Item")
 
@@ -215,7 +215,7 @@ async def first(store: EtcdApi, method: str, request: Message, token: str | None
 
 
 async def header_of(store: EtcdApi) -> pb.ResponseHeader:
-    """The store's current header. Its revision includes every acknowledged write."""
+    """Get a fresh response header. No acknowledged write is newer than the header's revision."""
     answer = await store.call("KV.Range", pb.RangeRequest(key=FIRST_KEY, count_only=True))
     header: pb.ResponseHeader = answer.header
     return header

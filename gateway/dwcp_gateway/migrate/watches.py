@@ -1,9 +1,10 @@
 """Keeps clients' watches running when a migration's proxy switches between etcd and DWCP.
 
-The proxy relays each watch stream to the *leader*, which is the store that executes writes. When
-the stores swap roles, the old leader first delivers all events up to the swap. Then the proxy
-creates each watch again in the new leader. Usually clients notice only a jump in the revisions.
-There are two exceptions:
+During a migration, etcd and DWCP run side by side. One of these two stores executes the writes, and
+is called the *leader* here. The proxy relays each watch stream to the leader. When the stores swap
+roles, the old leader first delivers all events up to the swap. Then the proxy creates each watch
+again in the new leader. Usually clients notice only a jump in the revisions. There are two
+exceptions:
 
 - If the old leader fails to deliver all events, the watches end with etcd's "compacted" error.
 - A client that has logged in must reconnect, because its token is valid only in the old leader.
@@ -52,8 +53,8 @@ async def watch(
 class _Relay:
     """Relays one client's watch stream to the current leader.
 
-    Clients and stores number revisions differently. The relay keeps each create request with the
-    client's numbers, so that it can translate the request again for the next leader.
+    The proxy translates between the revisions that clients see and each store's own revisions. The
+    relay keeps each create request untranslated, so that it can be translated for the next leader.
     """
 
     def __init__(self, roles: Roles, token: str) -> None:
@@ -75,7 +76,7 @@ class _Relay:
         """Forward the client's requests. During a swap, new watches wait for the new leader."""
         try:
             async for request in requests:
-                # While we don't read, flow control keeps the client from sending too much.
+                # Stop reading while the relay is full. gRPC's flow control then slows the client.
                 while self._is_full():
                     self._progressed.clear()
                     await self._progressed.wait()
@@ -126,8 +127,8 @@ class _Relay:
             header = pb.ResponseHeader(revision=roles.revisions.offset + roles.revisions.floor)
             yield pb.WatchResponse(header=header, watch_id=EVERY_WATCH)
         elif complete:
-            # We cannot ask for the watch id 0, because 0 means "choose an id for me". But a store
-            # starts its ids at 0, so watch 0 keeps its id if we create it first.
+            # Each watch must keep its id. In a request, however, id 0 means "choose an id for me".
+            # So create watch 0 first: the first id that a store chooses is 0.
             for number, create in sorted(self._watches.items()):
                 again = pb.WatchCreateRequest()
                 again.CopyFrom(create)
@@ -228,8 +229,8 @@ class _Relay:
                 return None
             self._progress_asked = False
         if self._roles.moved.is_set() and answer.header.revision > self._roles.last:
-            # Drop the old leader's events from after the swap. They are copies of the new leader's
-            # writes, and the client will get those from the new leader.
+            # After the swap, the new leader's writes are copied to the old leader. Drop the events
+            # for these copies, because the client will get the same events from the new leader.
             old = [event for event in answer.events if event.kv.mod_revision <= self._roles.last]
             if not old and not answer.created and not answer.canceled:
                 return None

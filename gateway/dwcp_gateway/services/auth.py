@@ -3,8 +3,8 @@
 They read and change the *accounts*: the users, the roles, and the flag that enables authentication.
 The accounts are stored in the cluster, so all gateways share them.
 
-Users can also come from a gateway's *user file*. Instead of roles, that file gives each user a
-*client*: an identity whose rights are enforced by the cluster's replicas.
+Users can also be defined in a gateway's *user file*. Such a user has no roles. Instead, the user
+acts as a *client* of the cluster, and the cluster's replicas enforce that client's rights.
 """
 
 from __future__ import annotations
@@ -39,12 +39,13 @@ async def _change(backend: Backend, change: Change) -> int:
     """Apply a change to the newest accounts, if the caller is still root. Returns the revision."""
 
     def checked(newest: Accounts) -> Accounts:
-        # The first permission check used accounts that may be outdated by now. Without this second
-        # check, a user who has just lost the root role could take that role back.
+        # The caller's permission was checked when the request arrived, but the accounts may have
+        # changed since. Check again, so that a user who has just lost root cannot take it back.
         user = backend.rights.user()
         if user is None or newest.is_root(user):
             return change(newest)
-        # A user from a user file has no roles. The replicas check the rights of the user's client.
+        # A user from a user file has no roles, so the root check does not apply. We check only that
+        # the user still acts as the same client. The replicas then enforce that client's rights.
         client = backend.rights.client_name
         if not client or newest.client_of(user) != client:
             deny()
@@ -97,9 +98,9 @@ async def authenticate(
     backend: Backend, request: pb.AuthenticateRequest
 ) -> pb.AuthenticateResponse:
     """Auth.Authenticate: checks a user's password, and returns a token."""
-    # Tokens expire by the cluster's clock. While the gateway is cut off from the cluster, its copy
-    # of that clock falls behind. The copy jumps forward when the gateway reconnects. A longer
-    # lifetime keeps the token from expiring in that jump.
+    # Give the token a longer lifetime (SESSION_S) while the gateway is cut off from the cluster.
+    # Tokens expire by the cluster's clock, and a cut-off gateway's copy of that clock falls behind.
+    # On reconnecting, the copy jumps forward, and a short-lived token could expire at once.
     lifetime_s = SESSION_S if backend.presence.is_lost else TOKEN_S
     token = await log_in(backend, request.name, request.password, lifetime_s)
     return pb.AuthenticateResponse(header=backend.header(backend.newest), token=token)

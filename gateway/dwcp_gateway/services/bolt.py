@@ -105,8 +105,8 @@ class _Writer:
         elements = bytearray()
         data = bytearray()
         for at, (key, value) in enumerate(pairs):
-            # A page has all its fixed-size elements first, and then the keys and values. `offset`
-            # is the distance from an element to its key.
+            # A page starts with one fixed-size *element* per pair. The keys and values come after
+            # all elements. `offset` is the distance from this pair's element to its key.
             offset = (len(pairs) - at) * _ELEMENT_BYTES + len(data)
             elements += _LEAF_ELEMENT.pack(flags, offset, len(key), len(value))
             data += key + value

@@ -4,8 +4,8 @@ The gateway uses this to answer `etcdctl snapshot save`. The snapshot contains a
 revision. The keys are fetched with ordinary range reads, so the replicas' answers are verified as
 usual.
 
-Older revisions are not included. After a restore, etcd sees a store that was compacted at the
-snapshot's revision, and its first write gets the next revision.
+Older revisions are not included. If the snapshot is taken at revision 100, the restored etcd looks
+as if it had been compacted at 100. Its first write gets revision 101.
 """
 
 from __future__ import annotations

@@ -90,9 +90,9 @@ async def grant(backend: Backend, request: pb.LeaseGrantRequest) -> pb.LeaseGran
     now_s = time.monotonic()
     operation = LeaseGrantRequest(request.TTL, request.ID or random_lease_id())
     header, result = await backend.ask(operation, LeaseGrantResponse)
-    # `keep_alive` limits its delay to a fraction of the TTL, but it learns the TTL only from the
-    # first renewal. That first renewal could therefore get the maximum delay. If the TTL is too
-    # short for that, record a TTL of 0, which turns the delay off.
+    # `keep_alive` may delay a renewal in order to batch it. The first renewal of a lease could be
+    # delayed by the full `renewal_wait_s_max`, which is too much for a short lease. So for a short
+    # lease, record a TTL of 0. Its first renewal is then sent at once.
     is_long = result.ttl / WAITS_PER_TTL >= backend.limits.renewal_wait_s_max
     _note_renewal(backend, result.id, now_s, result.ttl if is_long else 0)
     return pb.LeaseGrantResponse(
@@ -112,16 +112,16 @@ def keep_alive(
     """Lease.LeaseKeepAlive: renews a lease for each request. One stream can renew many leases.
 
     Committing a log entry costs as much as executing dozens of renewals. So a renewal may be
-    delayed, to let several renewals share one entry. Besides a fixed maximum, there are three
-    limits:
+    delayed, to let several renewals share one entry. The delay is at most `renewal_wait_s_max`, and
+    has three more limits:
 
     - The delay ends when half of the lease's TTL is used up. If the gateway does not know when that
       will be, there is no delay.
-    - The delay is at most the time since the stream's previous answer, and the first request of a
-      stream is never delayed. So a caller is not slowed down if it renews one lease after another,
-      or if it opens a new stream for each renewal.
-    - The delay is at most a small fraction of the shortest TTL seen on the stream. The caller may
-      be waiting for this answer before it renews its most urgent lease.
+    - The delay is at most the time since the stream's previous answer. So a caller that sends each
+      request right after the previous answer is not slowed down. The first request of a stream is
+      never delayed, because some callers open a new stream for each renewal.
+    - The delay is at most a small fraction of the shortest TTL seen on the stream. Otherwise a
+      short lease could expire while the caller waits for the renewal of a long lease.
     """
     answered_s = inf
     shortest_ttl_s = inf

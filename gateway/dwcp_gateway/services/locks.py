@@ -49,10 +49,10 @@ _Handler = Callable[[Backend, _In], Coroutine[Any, Any, _Out]]
 def join_wait_ms(backend: Backend, operation: Operation, timeout_ms: int) -> int:
     """How long an operation may be delayed, so that it shares a log entry with a lock's release.
 
-    The `Mutex` of etcd's Go client joins the queue with a transaction of a known shape. We delay
-    that transaction if another caller of this gateway is already waiting for the lock. The newcomer
-    has to wait for a release anyway. When each such transaction is batched with a
-    release, a busy lock needs only half as many log entries.
+    The `Mutex` of etcd's Go client joins the queue with a transaction: a put, followed by a read of
+    the oldest key. We delay that transaction if another caller of this gateway is already waiting
+    for the lock. The delay does no harm, because the new caller has to wait for a release anyway.
+    If each join is batched with a release, a busy lock needs only half as many log entries.
 
     Returns 0 for all other operations.
     """
@@ -163,8 +163,8 @@ async def _if_leader(
 async def _new_lease(backend: Backend) -> int:
     """Create a lease for a caller that has none.
 
-    A caller's key in the queue is named after its lease id. With the id 0, all such callers would
-    share one key.
+    A caller's key in the queue is named after its lease id. Without a new lease, all such callers
+    would have the lease id 0, and would share one key.
     """
     request = LeaseGrantRequest(SESSION_TTL_S, random_lease_id())
     _, granted = await backend.ask(request, LeaseGrantResponse)

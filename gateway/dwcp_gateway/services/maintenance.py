@@ -71,8 +71,8 @@ async def alarm(backend: Backend, request: pb.AlarmRequest) -> pb.AlarmResponse:
         enum_name(_ACTIONS, request.action, "action"), enum_name(_ALARMS, request.alarm, "alarm")
     )
     if asked.action == "GET" or asked.alarm == "NONE":
-        # Read the alarms from the status, which every client may see. `etcdctl endpoint health`
-        # lists the alarms, and must work without special rights.
+        # Read the alarms from the store's status, which needs no special rights. Every user must be
+        # able to run `etcdctl endpoint health`, and that command asks for the alarms.
         header, store = await backend.ask(StatusRequest(), StatusResponse)
         active = store.alarms if asked.action == "GET" else ()
         names = tuple(name for name in active if asked.alarm in ("NONE", name))
@@ -173,8 +173,8 @@ async def members(backend: Backend, request: pb.MemberListRequest) -> pb.MemberL
     every endpoint would see each gateway several times.
     """
     if request.linearizable:
-        # `introduce` makes the members send their current lists of gateways. The status request
-        # makes us wait for those lists, because the members send them before they answer it.
+        # `introduce` asks each member for its current list of gateways. Members send that list
+        # before they answer our next request. So we send a status request to wait for the lists.
         backend.presence.introduce()
         await backend.ask(StatusRequest(), StatusResponse)
     answer = pb.MemberListResponse(header=backend.header(0))  # without a revision, as in etcd

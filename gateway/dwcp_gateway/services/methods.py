@@ -88,9 +88,10 @@ _UNARY: Final[dict[str, tuple[Unary, str]]] = {
 
 
 def _checked(name: str, handler: Unary) -> Unary:
-    """Wrap a handler so that it checks the caller's rights again.
+    """Wrap a handler so that it first checks the caller's rights.
 
-    The rights may have changed while the gateway was receiving the request's body.
+    The rights were already checked when the call began. But they may have changed while the gateway
+    was receiving the request's body.
     """
 
     @wraps(handler)
@@ -140,7 +141,7 @@ WRITES: Final = {
     "Election.Proclaim",
     "Election.Resign",
 }
-"""The methods that change keys or leases. Lock and Campaign are omitted, because they block."""
+"""The methods that change keys or leases, except Lock and Campaign, which can wait indefinitely."""
 PATHS: Final = {
     f"/v3/{path}": name
     for name, (_, paths) in (*UNARY.items(), *STREAMS.items())
@@ -150,7 +151,7 @@ PATHS: Final = {
 _KINDS: Final = ("unary", "server_stream", "bidi_stream")
 """The kinds of methods, indexed by `server_streaming + client_streaming`.
 
-Index 1 is unambiguous, because etcd has no method in which only the client streams.
+A sum of 1 always means that the server streams: in no etcd method does only the client stream.
 """
 
 

@@ -18,8 +18,8 @@ from dwcp_gateway.auth.rights import Rights
 AHEAD_MAX: Final = 500
 """The maximum number of requests that one stream can run concurrently.
 
-Requests go to the replicas in batches. This limit is larger than a batch, so that a single stream
-can fill a whole batch.
+The gateway sends requests to the replicas in batches. This limit exceeds the batch size, so that a
+single stream can fill a whole batch.
 """
 SMALL_BYTES_MAX: Final = 2048
 """If a request exceeds this size, we answer it before reading more. This limits memory use."""

@@ -129,9 +129,10 @@ async def _read_pages(
 async def _try_pages(
     backend: Backend, asked: RangeRequest, convert: Callable[[bytes], _Part]
 ) -> _Pages[_Part]:
-    # Each answer must say how many keys the whole range has, even beyond the limit. To save the
-    # members from counting again and again, we cache the number of remaining keys. For example, if
-    # a caller gets the first 100 of 1000 keys, the count for its next call will be 900.
+    # Each answer must include the number of keys in the whole range, regardless of the limit. We
+    # cache counts, so that the members need not count again for each call. Suppose that a caller
+    # gets the first 100 of 1000 keys. Its next call will probably ask for the rest of the range, so
+    # we remember that the rest has 900 keys.
     known = backend.counts.get(_rest_of(asked.key, asked.range_end, asked.revision))
     request = replace(first_page(asked), count=known is None)
     header, page = await backend.ask(request, PageResponse)

@@ -6,12 +6,12 @@ without duplicates. Each watch has a task that puts those events into the stream
 
     subscription --> _deliver (or _deliver_now, for small updates) --> queue --> caller
 
-A caller can also send a *progress request*. The answer is a revision R, and means that every watch
-on the stream has received all its events up to R. The gateway makes sure that R is at least as high
-as every revision that it had returned before the request.
+A caller can also send a *progress request*. The answer is a *progress report* with a revision R. It
+means that every watch on the stream has received all its events up to R. R is never lower than a
+revision that this gateway returned before the request.
 
-The library shares subscriptions among streams. So a watch may get a progress report that another
-stream has asked for. The gateway does not send such a report to the caller.
+The library shares subscriptions among streams. So a subscription may deliver a progress report that
+only another stream has asked for. The gateway does not pass such a report on to the caller.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ _Queued = pb.WatchResponse | Iterable[pb.WatchResponse] | Exception
 async def watch(
     backend: Backend, requests: AsyncIterator[pb.WatchRequest]
 ) -> AsyncGenerator[pb.WatchResponse, None]:
-    """Watch.Watch: runs until the caller disconnects, even after its last request."""
+    """Serve the Watch RPC. It runs until the caller disconnects, even if the requests end first."""
     stream = WatchCall(backend)
     stream.start(stream.read(requests))
     try:
@@ -154,8 +154,8 @@ class WatchCall:
         self._announcing = asyncio.Lock()
         """Keeps a "created" response and a progress report from being queued at the same time.
 
-        The caller assumes that a report covers all watches created so far. So a new watch must not
-        be announced after we have computed a report and before we have queued that report.
+        The caller assumes that a report covers every watch whose "created" response came before it.
+        So no "created" response may slip in between computing a report and queuing it.
         """
         self._notifying: asyncio.Task[None] | None = None
         self._history: tuple[int, int] | None = None
@@ -217,7 +217,7 @@ class WatchCall:
                     self._progress = self.start(self._answer_progress_requests())
 
     async def _put(self, item: _Queued) -> None:
-        """Wait for room, and queue an item. `_putting` keeps `_deliver_now` from jumping ahead."""
+        """Wait for room, and queue an item. `_deliver_now` queues nothing during the wait."""
         self._putting += 1
         try:
             await self._responses.put(item)
@@ -297,9 +297,9 @@ class WatchCall:
 
         The compacted revision is None if there was no need to ask the cluster.
         """
-        # Locks and caches typically read, and then start a watch at the revision of that read. In
-        # that case, we need not ask the cluster again. If the revision has been compacted in the
-        # meantime, the members will report that through the subscription.
+        # Callers often read a key, and then watch from the revision of that read. That revision is
+        # usually the newest that this gateway has seen, so we need not ask the cluster. If the
+        # revision has been compacted in the meantime, the subscription will report the error.
         newest = self._backend.newest
         if newest > 1 and newest <= start_revision <= newest + 1:
             return newest, None
@@ -353,7 +353,7 @@ class WatchCall:
                 if is_wanted and sum(map(size_bytes_of, update.events)) >= LARGE_BYTES:
                     await sent.wait()
         except errors.Refused as refused:
-            # Count only this refusal in our metrics. The members count all other refusals.
+            # The gateway's metrics count only REVISION_TOO_LARGE. The members count other refusals.
             if refused.reason == REVISION_TOO_LARGE:
                 self._backend.watch_quota.on_refusal("too-large", self._caller)
             if isinstance(refused, errors.Compacted):
@@ -388,7 +388,8 @@ class WatchCall:
 
     def _is_wanted(self, entry: _Entry, update: WatchResponse) -> bool:
         """Decide whether the caller gets this update. If so, record the update as sent."""
-        # A watch that starts in the future can report a revision that does not exist yet.
+        # If a watch's start revision is in the future, its progress reports can name a revision
+        # that does not exist yet. Drop those reports.
         if update.revision > self._backend.newest:
             if update.revision < entry.start_revision:
                 return False
@@ -485,9 +486,9 @@ class WatchCall:
             async with self._announcing:
                 entries = self._watches.values()
                 newest = self._backend.newest
-                # Send no report if a watch's start revision is in the future. When etcd's Go client
-                # reconnects, it resumes all watches just after the reported revision. That watch
-                # would then get events from before its start revision.
+                # Send no report if a watch's start revision is in the future. Suppose that a watch
+                # starts at 100, and we report 50. After a reconnect, etcd's Go client would resume
+                # that watch at 51, and would get events that it never asked for.
                 if any(entry.start_revision > newest + 1 for entry in entries):
                     return
                 revision = min([newest, *(entry.revision for entry in entries)])
