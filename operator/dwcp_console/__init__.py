@@ -6,14 +6,14 @@ Kubernetes, the console can also run on its own.
     overview.py   turns the members' reports into the overview that the page draws
     timeline.py   lists recent events, such as leader changes
     history.py    keeps a day of measurements for the charts
-    maintenance.py the messages about backups and certificates
+    maintenance.py defines the API messages about backups and certificates
     monitor.py    polls the members, and updates the connected browsers
     keys.py       browses, edits and watches keys, with the rights of the signed-in user
-    authors.py    who changed a key and when, from the audit trail
-    documents.py  documents that several browser windows edit together
-    users.py      who is signed in; clients, users and roles with their rights
-    evidence.py   proofs that members lied, for the browser to check
-    actions.py    the messages for actions such as scaling the cluster
+    authors.py    looks up in the audit trail who changed a key, and when
+    documents.py  lets several browser windows edit a document together
+    users.py      shows who is signed in, and lists the rights of clients, users and roles
+    evidence.py   serves proofs that members lied, for the browser to check
+    actions.py    defines the API messages for actions such as scaling the cluster
     site.py       the interface to the server that hosts the console
     guard.py      blocks requests from other web sites
     server.py     the routes

@@ -37,8 +37,8 @@ async def authors_of(backend: Backend, key: bytes) -> dict[int, Author | None]:
 
     The author is None if the audit trail no longer covers that revision.
     """
-    # Check the user's permission here. The cluster sees only the client identity that signs our
-    # requests, and that client may have more rights than this user.
+    # The cluster cannot check this user's permission, so we check it here. The cluster sees only
+    # the client that signs the console's requests, and that client may have more rights.
     session = await session_of(backend)
     if not session.audit:
         deny()

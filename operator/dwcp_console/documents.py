@@ -10,7 +10,8 @@ version that it is showing. In the CRDT, each character is an *element* with its
 remember the elements of recent versions, and translate the position into an element. So the edit
 lands in the right place, even if other users have changed the text in the meantime.
 
-Rights on the document NAME are granted as rights on the store key `documents/NAME`.
+To read or write the document NAME, a user needs that right for the key `documents/NAME` in the
+cluster's key-value store.
 """
 
 from __future__ import annotations
@@ -176,8 +177,8 @@ async def _readable(backend: Backend, prefix: str) -> list[tuple[bytes, bytes]]:
 def _name_before(key: bytes) -> str:
     """Return a name that sorts just before the document name in `key`.
 
-    A listing excludes the name at which it starts. Starting at the returned name therefore includes
-    the document itself.
+    `list_documents(after=name)` excludes `name` itself. To include a document in the list, we must
+    pass a slightly smaller name.
     """
     text = key.removeprefix(_key_of("")).decode(errors="replace")
     valid_text, _, _ = text.partition("\ufffd")
@@ -252,8 +253,9 @@ class OpenDocuments:
         watched = [document for document in opened.values() if document and document.windows]
         if len(watched) >= self._open_max // 2:
             raise errors.Busy("too many documents are open in the console: close some windows")
-        # Let the members store pending edits first. The wait is limited, because the members may
-        # never accept an edit. Dropping such an edit is safe: it was never confirmed to its window.
+        # First wait for the cluster to store the pending edits. The wait has a timeout, because the
+        # cluster may never accept some of them. Those edits can be dropped, because no window was
+        # told that they are saved.
         with suppress(TimeoutError, errors.DWCPError):
             async with asyncio.timeout(self._sync_ms / 1000):
                 while unsafe := [
@@ -324,8 +326,8 @@ class OpenDocument:
         """The first version since the document's elements were last renumbered."""
         self._texts: OrderedDict[int, dict[Path, _Seen]] = OrderedDict()
         self._applied: deque[str] = deque(maxlen=VERSIONS_MAX)
-        """The ids of the latest edits, to detect duplicates. Older ids are not needed: such a
-        duplicate refers to a version that we have forgotten, and is refused."""
+        """The ids of the latest edits, to detect duplicates. If an older edit is resent, it is
+        refused anyway, because we no longer remember its version."""
 
     async def versions(self, reader: Backend) -> AsyncIterator[bytes]:
         """Yield the current version and each later one as JSON, while the reader has access."""
@@ -397,9 +399,9 @@ class OpenDocument:
         heads = self.doc.heads
         generation = self.doc.document.generation
         if generation != self._generation:
-            # The elements were renumbered. Each old numbering keeps a copy of the document in
-            # memory. So keep the versions that use the most recent old numbering, and drop all
-            # earlier versions.
+            # A compaction has renumbered the elements, which starts a new *generation*. Keep the
+            # versions of the generation that just ended, and drop all older versions. Each
+            # generation that we keep costs a copy of the document in memory.
             self._texts = OrderedDict(
                 (version, texts) for version, texts in self._texts.items() if version >= self._first
             )
@@ -443,8 +445,8 @@ class OpenDocument:
 def _objects(path: Path, parent: MapObject, view: Any) -> Iterator[tuple[Path, Any, Any]]:
     """Yield (path, CRDT object, value) for each leaf below a map.
 
-    A plain dict can be written as one value. Its fields then have no CRDT objects of their own, and
-    the object is None.
+    A plain value, such as a number or a dict that was assigned as a whole, has no CRDT object. For
+    such a leaf, the second item is None.
     """
     for key, value in sorted(view.items()):
         children = list(parent.kinds(key))

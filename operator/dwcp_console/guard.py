@@ -1,15 +1,15 @@
 """Protects the web console from other web sites, and sets its session cookie.
 
-A browser sends requests with its user's rights, even if a page of another site asks for them. The
-console's server (the gateway) blocks such requests with four rules:
+A page of another site can make the user's browser send requests to the console, with the user's
+rights. The console's server (the gateway) blocks such requests with four rules:
 
-- the Host header must name this gateway. Otherwise another site could point its own name at
-  127.0.0.1 (DNS rebinding), and its page would count as ours;
+- without TLS, the Host header must name this gateway. Otherwise an attacker could point a domain at
+  127.0.0.1 (DNS rebinding), and the browser would treat the console as part of the attacker's site;
 - if the browser sends Origin or Sec-Fetch-Site, these headers must show that the page is ours;
 - requests that change data must carry a header that other sites' pages can't set;
 - the session cookie is SameSite=Strict, and no script can read it.
 
-The page itself may run only its own script and style, and load data from this server only.
+The console's page may run only its own script and style, and load data from this server only.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def refusal(request: web.Request, names: Collection[str]) -> str | None:
         host = urlsplit(f"//{request.host}").hostname or ""
     except ValueError:
         return "the header Host is invalid"
-    # With TLS, DNS rebinding fails already: our certificate doesn't match the attacker's name.
+    # TLS needs no Host check, because our certificate would not match the attacker's domain.
     if not request.secure and not _is_ours(host, names):
         return (
             f"{host or 'this address'} isn't known to the gateway. Open the console by its IP "

@@ -44,7 +44,7 @@ from dwcp_gateway.backend import Backend
 PAGE_MAX: Final = 50
 HISTORY_MAX: Final = 100
 CHANGES_MAX: Final = 100
-"""The maximum number of changes in one watch update. If there are more, only the last are sent."""
+"""The maximum number of changes in one watch update. Earlier changes are left out."""
 LEASES_MAX: Final = 200
 LEASE_KEYS_MAX: Final = 5
 
@@ -88,8 +88,8 @@ class Listing(Struct, frozen=True, rename="camel"):
 class KeyDetails(Struct, frozen=True, rename="camel"):
     """A key's whole value and its changes, newest first. `value` is None for a missing key.
 
-    `more` is true if older changes are left out. A compaction has deleted the changes before the
-    revision `compacted`. That field is 0 if nothing was deleted.
+    `more` is true if `history` leaves out older changes. `compacted` is a revision: a compaction
+    has deleted the changes before it. If nothing was deleted, `compacted` is 0.
     """
 
     key: bytes

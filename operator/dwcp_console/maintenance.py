@@ -1,4 +1,4 @@
-"""The messages with which the web console shows a cluster's last backup and its certificates.
+"""The messages that tell the web console about a cluster's last backup and its certificates.
 
 The cluster's members don't have this information. It comes from the console's host, the process
 that serves the console. The host is either an etcd API gateway or a separate server on Kubernetes.
@@ -19,7 +19,7 @@ class Backup(Struct, frozen=True, rename="camel"):
 
     time: str
     revision: int | None
-    """The store's revision in the backup. It is None if no trial restore has been run."""
+    """The store's revision in the backup. It is None until the backup is tested by restoring it."""
     size_bytes: int
 
 

@@ -130,8 +130,8 @@ class Monitor:
         asked = {member.name: tasks.create_task(self._ask(http, member)) for member in members}
         self._asking |= asked
         if asked:
-            # If no browser is connected, wait longer for slow members. The next update is then
-            # several seconds away, and a late answer would be stale by that time.
+            # If no browser is connected, wait longer for slow members. Updates are then several
+            # seconds apart, so an answer that missed this update would be stale by the next one.
             is_urgent = self._watchers or self.newest is None
             await asyncio.wait(asked.values(), timeout=PATIENCE_S if is_urgent else ASK_S_MAX)
 

@@ -33,8 +33,7 @@ unknown: its first poll has not ended yet
 TEXT_CHARS_MAX: Final = 300
 VERSION_CHARS_MAX: Final = 32
 MEASURED_MAX: Final = 3_600_000_000
-"""A reported duration above this number is ignored as a lie. The same limit is used for values in
-microseconds and in milliseconds."""
+"""A reported duration above this number is ignored as a lie, whatever the duration's unit."""
 _SUSPICIONS: Final = {
     "unheard": "the other members have never heard from it",
     "silent": "the other members hear nothing from it",
@@ -202,8 +201,8 @@ def _is_plausible(measured: float | None) -> bool:
 
 def _suspected(record: EpochRecord, reports: Sequence[StatusView]) -> dict[str, str]:
     """Find the members whose votes do not reach their peers. Returns the reason for each name."""
-    # Believe a complaint only if f+1 members make it. Here f includes members that may be down, not
-    # only liars: an honest member that is cut off also complains about everybody.
+    # An honest member that is cut off complains about everybody. So here, f is the number of
+    # members that may lie or be cut off. Believe a complaint only if f+1 members make it.
     f = faulty_max(len(record.members), record.trust)
     claims = (
         claim

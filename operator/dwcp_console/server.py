@@ -163,7 +163,7 @@ class Console:
             if failure is None:
                 raise
             code, message = failure
-            if code == Code.UNAVAILABLE:  # the etcd-style message would not say what to do
+            if code == Code.UNAVAILABLE:  # the error's own text is more helpful than `message`
                 message = str(error)
             return _problem(STATUS.get(code, 503), message.removeprefix("etcdserver: "))
 

@@ -47,7 +47,7 @@ class ConsoleHost(Protocol):
     documents: OpenDocuments
 
     def host_names(self) -> Collection[str]:
-        """The host names by which the console may be opened without TLS."""
+        """The host names that a browser may use to open the console without TLS."""
 
     async def run(self) -> None:
         """Do background work until cancelled."""

@@ -1,6 +1,6 @@
 """Runs the web console as a server of its own. `dwcp console` uses this on Kubernetes.
 
-Elsewhere, the console is part of a gateway, the server that offers the etcd API.
+Outside Kubernetes, the console runs inside a gateway (the server that offers the etcd API).
 """
 
 from __future__ import annotations

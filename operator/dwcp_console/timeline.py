@@ -1,9 +1,10 @@
 """Builds the web console's list of a cluster's recent events. It does no I/O.
 
-An epoch is one configuration of the cluster. Each has a signed record, and events about epochs come
-from those records. So even a very short epoch is not missed. Events about leaders, modes and
-members come from comparing each `Overview` with the previous one. An overview is the result of one
-poll of the members.
+An *epoch* is one configuration of the cluster, and has a signed record. Events about epochs come
+from these records, so even a very short epoch is not missed.
+
+Each poll of the members produces an `Overview`. Events about leaders, consensus modes and members
+come from comparing each overview with the previous one.
 """
 
 from __future__ import annotations
@@ -86,7 +87,8 @@ class Timeline:
     def _of_epoch(self, before: EpochRecord, record: EpochRecord) -> Iterator[TimelineEvent]:
         first = before.epoch + 1
         last = record.epoch - 1
-        # The list can skip epochs. A skipped epoch never changed the members or clients.
+        # The records between `before` and `record` may be missing. A record is left out only if
+        # its epoch kept the same members and clients.
         if first <= last:
             which = f"Epoch {first}" if first == last else f"Epochs {first} to {last}"
             yield TimelineEvent(self._began_ms.get(first), "epoch", f"{which} had the same members")

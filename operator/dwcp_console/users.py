@@ -1,11 +1,11 @@
-"""Provides the web console with access rights: those of the signed-in user, and everybody else's.
+"""Tells the web console which access rights the signed-in user and all other users have.
 
 A *client* is an identity with a signing key. The cluster itself enforces a client's rights. *Users*
 and *roles* belong to the etcd API. Their rights are enforced by the gateway, which serves that API
 and connects to the cluster as a client. A gateway can also read its users from a *user file*, which
 maps each user to a client.
 
-The page hides actions that its user may not take. Only administrators see the names, public keys
+The console hides actions that the user may not take. Only administrators see the names, public keys
 and rights of others, and nobody sees a password's hash.
 """
 
@@ -45,8 +45,8 @@ class Right(Struct, frozen=True, rename="camel"):
 class UserSession(Struct, frozen=True, rename="camel"):
     """The signed-in user, and the client through which the user accesses the cluster.
 
-    `rights` is None if the user has all rights. `signs_in` is True if users must sign in. If it is
-    False, anyone who can reach the gateway has the rights of the gateway's client.
+    `rights` is None if the user has all rights. `signs_in` is True if users must sign in. Without
+    sign-in, anyone who can reach the gateway has the gateway's own rights.
     """
 
     cluster: str

@@ -62,7 +62,7 @@ async def reconcile_backup(namespace: str, name: str, memo: kopf.Memo, **_: Any)
 
 @for_each(kopf.index, *RESOURCES, *OWNED)
 async def owned(body: kopf.Body, memo: kopf.Memo, **_: Any) -> dict[Name, str]:
-    """Add the object's version to the index, under the DWCPCluster or DWCPBackup that owns it."""
+    """Build a kopf index that maps each DWCPCluster or DWCPBackup to its objects' versions."""
     await memo.first_lists.wait()
     owner = ownership.owner_of(body)
     return {} if owner is None else {owner: ownership.version_of(body)}

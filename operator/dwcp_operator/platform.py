@@ -4,10 +4,10 @@ The package `kube` implements it with Pods, volumes and Secrets. The package `lo
 with processes and files. Any action may raise ActionError. The loop then reports the error, and
 tries again later.
 
-A replica is a server process with its volume. A member is a replica that is listed in the newest
-epoch record. Epoch records form a signed chain, with one record for each change of members or
-settings. The first record is the genesis. The operator publishes the records by giving clients a
-copy.
+A *replica* is a server process with its volume. An *epoch record* is a signed list of the cluster's
+members and settings. Each change adds a new record, and the first record is the *genesis*. A
+replica is a *member* if the newest record lists it. To *publish* the records means to give clients
+a copy.
 
 A cluster can span several sites. Each site has its own operator, which runs some of the members.
 """
@@ -187,9 +187,9 @@ class Platform(SecretStore, Protocol):
     ) -> None:
         """Start the member.
 
-        With `published=False`, the member gets a one-time token, which the operator needs to enroll
-        it in the cluster. If members are being added, `next_members` is the complete future list of
-        members. `place` is where a new member must run.
+        `published` is False if the member has yet to be enrolled in the cluster. The member then
+        gets a one-time token for the enrollment. If members are being added, `next_members` is the
+        complete future list of members. `place` is where a new member must run.
         """
 
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
@@ -205,7 +205,7 @@ class Platform(SecretStore, Protocol):
         """
 
     def resting_zones(self) -> frozenset[str | None]:
-        """The zones where moves are paused, because the last move there had no lasting effect."""
+        """The zones whose members must not be moved for now, because the last move did not help."""
 
     async def stop_member(self, name: str) -> bool:
         """Stop the member and keep its volume. Returns False if there was nothing to stop."""
@@ -213,8 +213,8 @@ class Platform(SecretStore, Protocol):
     async def allow_drain(self, *, is_allowed: bool) -> bool:
         """Allow or forbid the drain of a node that runs one of this site's members.
 
-        Returns True if a temporary permission is now in force. The caller must then check again
-        soon, and withdraw the permission if a drain is no longer safe.
+        Returns True if a drain is now allowed. The caller must then check again soon, and forbid
+        the drain if it is no longer safe.
         """
 
     # --- genesis ---------------------------------------------------------------------------------

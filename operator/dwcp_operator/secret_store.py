@@ -48,7 +48,7 @@ class Secret:
 
 
 class SecretStore(Protocol):
-    """One cluster's secrets. The store never returns, changes or deletes another owner's secret."""
+    """One cluster's secrets. The store never returns, changes or deletes any other secret."""
 
     def secret(self, name: SecretId) -> Secret:
         """The secret as it was last read or written."""
@@ -58,9 +58,9 @@ class SecretStore(Protocol):
     ) -> None:
         """Durably replace the secret's content with `files`. Raises ActionError or OSError.
 
-        After a crash, each file has either its old or its new content. The store writes all of
-        `files` first. Only then does it remove other files and store `request`. A crash therefore
-        loses no key. At worst, the operator repeats a rotation.
+        A crash must never lose a key. So the store first writes each of `files` atomically. Only
+        then does it remove the secret's other files, and store `request` (see `Secret.request`).
+        If a crash happens before `request` is stored, the operator may rotate the key once more.
         """
 
     async def delete_secret(self, name: SecretId) -> None:

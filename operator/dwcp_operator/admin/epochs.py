@@ -36,8 +36,9 @@ async def newest_chain(
 ) -> RecordChain:
     """Like `fetch_chain`, starting from the records in a directory. Raises AdminError.
 
-    Some epochs only switch the consensus protocol, and the directory does not keep all of their
-    records. With `with_recent`, the recent records of this kind are fetched from the members.
+    Some records only switch the consensus protocol, and the directory may lack some of them. With
+    `with_recent`, we ignore the stored records of this kind, and fetch the recent ones from the
+    members instead.
     """
     known = load_records(data_dir, warn)
     trust = load_trust(data_dir)

@@ -83,15 +83,15 @@ class Archiver:
             return self._location.archive_id(create=True), 0
         ((_, committed),) = checked.content.executed
         assert isinstance(committed, audit.ArchiveCommitted), "no other kind is accepted"
-        # Restore the id from the receipt. The id file may have been lost. It may also be wrong, if
-        # two runs tried to create the archive at the same time.
+        # Rewrite the file that holds the archive's id, using the id in the receipt. That file may
+        # be missing. It may also be wrong, if two runs created the archive at the same time.
         self._location.repair_id(committed.archive.id)
         return committed.archive.id, committed.archive.parts
 
     def _forgotten(self) -> ArchiveError:
         """The error for an archive that the members have forgotten.
 
-        The run must stop, because it would overwrite the archive's only valid receipt.
+        The run must stop. If it continued, it would overwrite the archive's only valid receipt.
         """
         return ArchiveError(
             f"the members have forgotten the archive in {self._location.url}: name a new "
@@ -105,8 +105,8 @@ class Archiver:
             if archive is not None and archive.trees:
                 self._location.part(archive.trees[-1])
         except RefutedError as error:
-            # The newest part is missing or wrong, so this may be an outdated copy of the archive.
-            # If we added parts here, no copy would have all parts.
+            # The newest part is missing or wrong, so this location may hold an outdated copy of the
+            # archive. Adding parts here would split the archive between two incomplete copies.
             raise ArchiveError(
                 f"{error}. Put back that file, use the newest copy of this archive, or name a new "
                 "location"

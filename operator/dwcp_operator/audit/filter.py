@@ -26,8 +26,8 @@ class Filter:
     def takes(self, request: Request, change: TrailChange) -> bool:
         """True if the row matches. A row about a range of keys matches each key in that range."""
         prefix = self.prefix
-        # A revision or time of 0 means "unknown". Such a row must not match an upper bound,
-        # although 0 is below every bound.
+        # A row's revision or time is 0 if it is unknown. The `0 <` checks keep such a row from
+        # matching `to_revision` or `until_ms`.
         return (
             (self.key is None or change.concerns(self.key))
             and (prefix is None or change.key.startswith(prefix) or change.concerns(prefix))

@@ -79,10 +79,10 @@ class History:
     records: Sequence[EpochRecord] = ()
     archive: Archive | None = None
     revision: int = 0
-    """Every change up to this revision is in the rows, unless `gaps` reports it as missing."""
+    """The rows cover all changes up to this revision, except for those in `gaps`."""
     is_offline: bool = False
     gaps: dict[Log, Span] = field(default_factory=dict)
-    """The wanted times and revisions for which rows are missing.
+    """The spans of time and revisions in which rows are missing. Only wanted spans are listed.
 
     The trail has a separate `Log` for each client and kind of row. The gaps of one log are merged
     into one span.
@@ -119,7 +119,7 @@ class History:
         self.finding = Finding(Verdict.PROVEN, reason)
 
     def read_receipt(self, trusted: TrustedHistory) -> None:
-        """Get the archive's hashes without a cluster."""
+        """Get the archive's hashes from its receipt, without contacting the cluster."""
         assert self.location is not None, "only an archive has a receipt"
         assert trusted.genesis is not None, "the user has named a cluster"
         self.location.archive_id()  # raises a clear error if the location or the key is wrong

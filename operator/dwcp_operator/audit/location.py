@@ -9,8 +9,9 @@ the trail, and has these files:
 
 GENESIS is the hash of the cluster's first configuration, and identifies the cluster.
 
-The files are not trusted. The parts form binary trees, in which a part contains the hashes of its
-two children. The caller gets the hashes of the roots from the members or from a verified receipt.
+The files are not trusted, so each part is checked against its hash. The parts form binary trees, in
+which a part contains the hashes of its two children. The caller supplies the hashes of the roots,
+which it gets from the members or from a verified receipt.
 
 A reader can compute every file name, so it never has to list a folder. A part's name includes its
 hash, so that two writers cannot overwrite each other's parts. For example, a restored cluster and
@@ -82,12 +83,12 @@ class Location:
         self._write(receipt_name(genesis), receipt)
 
     def part(self, tree: PartTree) -> Part:
-        """Read the root part of a trusted tree. Raises RefutedError if it is missing or wrong."""
+        """Read the root part of `tree`. Raises RefutedError if the part is missing or wrong."""
         name = part_name(tree)
         try:
             data = self._read(name)
         except ArchiveError as error:
-            # The encryption key is right, because it worked for the id file. So the part is bad.
+            # Blame the part, not the encryption key: the same key has already opened the id file.
             raise RefutedError(str(error)) from None
         if data is None or part_hash(data) != tree.hash:
             fault = "is missing" if data is None else "is not the part that the members vouch for"
@@ -105,8 +106,8 @@ class Location:
             if not is_wanted(tree.span):
                 continue
             part = self.part(tree)
-            # Check that the tree is balanced. This limits the recursion and the work, even if
-            # former members have forged the tree.
+            # Check that the tree is balanced. Otherwise a forged tree could cause a very deep
+            # recursion and unlimited work.
             half = tree.parts // 2
             shape = [(tree.number - 1 - half, half), (tree.number - 1, half)] if half else []
             if [(child.number, child.parts) for child in part.children] != shape:

@@ -104,9 +104,9 @@ def rows(history: History) -> Iterator[Fields]:
     wanted = history.wanted
     restores = history.archive.restores if history.archive else ()
     first_revision = restores[-1].first_revision if restores else 0
-    # Keys under an append-only prefix cannot be changed, and auditors need to know when that
-    # protection began. To get a row for the initial prefixes too, compare the first record with a
-    # copy that has no such prefixes.
+    # Auditors need to know when each key prefix became append-only. Rows show only differences
+    # between records, so prefixes that were append-only from the start would get no row. We
+    # therefore prepend a copy of the first record that has no append-only prefixes.
     no_rule = replace(records[0].settings, append_only=()).encoded()
     steps = deque(pairwise((replace(records[0], encoded_settings=no_rule), *records)))
     revision = 0
@@ -186,8 +186,8 @@ def _differences(old: EpochRecord, new: EpochRecord) -> dict[str, list[str]]:
     after = sites_of(new)
     policy = []
     if after and not (before and before.policy == after.policy):
-        # The policy is the shared configuration of a cluster with several sites. Ignore the
-        # settings in it here, because they get their own row.
+        # If several organizations (*sites*) run the cluster, the *policy* is their shared
+        # configuration. Do not compare the policy's settings, because settings get their own row.
         base = before.policy if before else replace(after.policy, sites=(), prefixes=())
         base = replace(base, encoded_settings=after.policy.encoded_settings)
         policy = [f"version {after.policy.version}", *differences(base, after.policy)]
@@ -213,7 +213,7 @@ def _changed(
 
 
 def _names_and_keys(record: EpochRecord) -> list[ClientIdentity]:
-    """The clients without their rights, so that new rights don't look like a new key."""
+    """The clients' names and keys. Rights are left out, because they get their own row."""
     return [ClientIdentity(client.name, client.key) for client in record.clients]
 
 

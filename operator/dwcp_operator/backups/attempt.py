@@ -8,8 +8,8 @@ are listed in the epoch's signed *record*. We try three methods, starting with t
    small file called the *tip* says where the chain ends (chain_tip.py).
 2. Add an incremental backup, and test the whole chain. This is required for a chain's first and
    last incremental backups. It is also required at regular intervals, and in each new epoch.
-3. Start a new chain with a full backup, and test it. This is required, for example, if the old
-   chain's signers are no longer members.
+3. Start a new chain with a full backup, and test it. This is required, for example, if the members
+   that signed the old chain have left the cluster.
 
 Members may lie. If a download fails its checks, we download again from another member. Old backups
 are deleted only after a successful test.
@@ -172,8 +172,8 @@ class Attempt:
         if not incremental or (tip := self._tip_file.load()) is None:
             return None
         if tip.number < incremental and not tip.is_test_due(time.time()):
-            # After an error, the caller falls back to a tested backup. If the error persists, it is
-            # reported there.
+            # Ignore errors here. The caller falls back to a tested backup, which reports the error
+            # if it happens again.
             with suppress(BackupError, NotTakenError, OSError):
                 if tip.matches(self._catalog):
                     return self._store_untested(self._fetch_increment(tip))
@@ -213,8 +213,8 @@ class Attempt:
     def _confirmed(self, marks: ResultMarks, others: list[Member], after: int) -> ResultMarks:
         """Return only the marks that are confirmed by enough other members.
 
-        Marks describe the results of the user's state machine. They are not signed, so one member
-        could forge them. A site needs no confirmation, because it trusts its own member.
+        A *mark* is a hash of the results of the user's state machine. Marks are not signed, so the
+        sender could forge them. A site needs no confirmation, because it trusts its own members.
         """
         record = self._record
         needed = 0 if record.has_sites else liars(len(record.members), record.trust)
@@ -256,7 +256,7 @@ class Attempt:
         if not chains or not (incremental or has_increments):
             return self._full(timeout_s)
         if max(chains[-1].files) < incremental:
-            # After an error, the code below tries again, and reports a second failure.
+            # Ignore errors here. The code below takes a full backup, and then retries this chain.
             with suppress(BackupError, NotTakenError, OSError):
                 verified = self._fetch(chains[-1])
                 if verified.finding.is_proven:
@@ -274,7 +274,8 @@ class Attempt:
     def _note_test(self, chain: Chain, verified: Verified, incremental: int) -> None:
         """Save a tip, so that the next backup can skip the test.
 
-        If this test gave a warning, no tip is saved. An untested backup would omit that warning.
+        If this test gave a warning, no tip is saved. The next backup is then tested too, so the
+        user keeps seeing the warning.
         """
         number = max(chain.files) + 1
         if number < incremental and not verified.warning:
@@ -326,7 +327,7 @@ class Attempt:
         The documents' edits and compactions are verified against the state. So the state must be
         newer than the documents, and is downloaded last.
         """
-        if chain is not None:  # the stored files are checked against the newest records too
+        if chain is not None:  # we need the newest epoch records to verify the stored chain
             asyncio.run(self._follow())
         epoch = self._record.epoch
         replay = None if chain is None else self._replay(chain)
@@ -372,8 +373,9 @@ class Attempt:
         if self._is_padded(replay.importer.used_bytes - used_bytes):
             raise BackupError(f"{sender.name}: it is much larger than its content")
         verified = self._add_documents(replay, files)
-        # Require current signing keys only from members, not from clients. Otherwise one member
-        # could block all backups by including an edit that was signed by a former client.
+        # Check that the members who signed the backup are still in the cluster. Do not check the
+        # same for the clients who signed document edits. Otherwise a lying member could block all
+        # backups by sending an edit from a former client.
         finding = replay.importer.signers.judge_members(self._trusted)
         # A site skips this check, because the state comes from its own trusted member.
         if is_full and not self._record.has_sites and not finding.is_proven:
@@ -416,7 +418,7 @@ class Attempt:
 
         Returns:
         - the newest epoch record
-        - the downloaded files, by the sender's public key
+        - a dict from each member's public key to the file with that member's documents
         - the members that can send the state
         - the log index that the backup must reach
         """
@@ -430,10 +432,10 @@ class Attempt:
             others = [member for member in record.members if member not in sources]
             down = down_max(len(record.members), record.trust)
             self._other_sites = await self._downloader(http).witnesses(others, folder, down)
-            # If there are other sites, fetch the members' statuses now, before the documents. If we
-            # did it afterwards, a malicious site could delay its answer and get a document
-            # compacted in the meantime. The state would then no longer match our copy of the
-            # document, and our own members are too few to vouch for that copy.
+            # If there are other sites, ask for the members' statuses before downloading documents.
+            # We must not wait for another site between the downloads of documents and state. A
+            # malicious site could stall us there until a document is compacted. Our copy of that
+            # document would then not match the state, and could not be verified.
             early = await download.members_of(http, records, self._trust) if others else None
             asked = replace(record, members=tuple(sources.values()))
             try:
@@ -460,8 +462,8 @@ class Attempt:
         own = [member for member, key in keys.items() if Ed25519Verifier.check(key, *signed)]
         if not own:
             raise BadCluster(f"this site has no member in the cluster. {_USE_VOLUMES}")
-        # A permit file is used in place of the site's signing key. In that case, we are not on the
-        # site's host, and must use the members' normal URLs.
+        # `inside_url` works only on the site's own host. A permit file means that we run somewhere
+        # else, so use the members' normal URLs.
         if self._permit_file is not None:
             return {member: member for member in own}
         return {member: replace(member, client=inside_url(member.client)) for member in own}

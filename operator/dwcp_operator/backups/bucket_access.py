@@ -2,8 +2,9 @@
 
 We access buckets with the library obstore. It uses the first credentials that it finds: static
 keys, then a ServiceAccount's token, then the identity of the machine. That suits the command line,
-but is unsafe in a Pod. Any user who can create a DWCPBackup could act with the node's cloud
-identity. A token could also be sent to the wrong endpoint.
+but is unsafe in a backup Pod. If the Pod had no credentials of its own, obstore would fall back to
+the node's cloud identity. Any user who can create a DWCPBackup resource could then act with that
+identity, or have its token sent to the wrong endpoint.
 
 So the operator sets an environment variable that tells the Pod which source of credentials to use.
 The Pod checks that this source is fully configured before it sends any request.
@@ -73,8 +74,8 @@ def _check_identity(cloud: Cloud) -> None:
         has_identity = _are_set(_AZURE_IDENTITY)
         advice = "enable Workload Identity, and annotate it with azure.workload.identity/client-id"
     else:
-        # Without Workload Identity, the node's metadata server answers at the same address, and
-        # would give us the node's token. So check which server answers.
+        # With Workload Identity, GKE's own metadata server answers the Pod. Otherwise the node's
+        # metadata server answers, and would give us the node's token. So check the server's name.
         has_identity = _metadata_server_name() == "GKE Metadata Server"
         advice = "enable Workload Identity on the node pool"
     if not has_identity:
@@ -105,8 +106,8 @@ def reason_of(error: BaseException) -> str:
     """Return an error's text with credentials removed, so that it is safe to show in a status."""
     message, _, _ = str(error).partition("Debug source:")
     text = " ".join(message.split())
-    # Amazon's XML error quotes the request, including the session token. A URL's query string can
-    # contain a signature.
+    # Keep only the code and message of Amazon's XML error, because the rest can quote the session
+    # token. Also remove a URL's query string, which can contain a signature.
     request, _, document = text.partition("<")
     request = re.sub(r"\?\S+", "", request)
     request = re.sub(r" in [0-9.]+.?s\b.*? - ", ": ", request)  # the durations and retries

@@ -157,9 +157,11 @@ class Catalog:
     ) -> list[str]:
         """List the files that should be deleted.
 
+        We keep the newest `keep` chains, and all chains that cover the last `days` days.
+        `incremental` is the planned number of incremental backups in a chain.
+
         Within each chain, the newest file comes first. So if the deletion is interrupted, the rest
-        of the chain is still usable. `incremental` is the planned number of incremental backups in
-        a chain.
+        of the chain is still usable.
         """
         chains = self.chains(cluster)
         # A chain without its full backup cannot be restored, so it does not count towards `keep`.
@@ -168,7 +170,8 @@ class Catalog:
         oldest_s = min(starts[-keep:], default=0)
         # To restore the state of `days` days ago, we need the last chain that began before then.
         if days:
-            # If the clock was ever ahead, the times in the names can be too late (see `next_name`).
+            # `next_name` may have put a future time into the name, to keep the names in order. In
+            # that case, use the time at which the file was written.
             times = [min(chain.began_s(cluster), chain.files[0].written_s) for chain in whole]
             ages = _ages_s(times, now_s)
             before = [
@@ -177,7 +180,8 @@ class Catalog:
             oldest_s = min(oldest_s, max(before, default=0))
         old = [chain for chain in chains if chain.began_s(cluster) < oldest_s]
         # If incremental backups keep failing, a new chain may start every minute. These short
-        # chains would soon push out all older backups. So also keep one chain per day.
+        # chains would soon push out all older backups. So if a recent chain has ended early, also
+        # keep the longest chain of each day, for up to `keep` days.
         if any(max(chain.files) < incremental for chain in whole[-keep:-1]):
             spared = _longest_of_each_day(whole, cluster)[-keep:]
             old = [chain for chain in old if chain not in spared]
@@ -198,9 +202,9 @@ def _is_etcd_snapshot(path: Path) -> bool:
 def _ages_s(times: list[float], now_s: float) -> list[float]:
     """Estimate each chain's minimum age, so that a wrong clock cannot make all chains expire.
 
-    We add up the intervals between consecutive backups, starting at the chain. If the clock has
-    jumped forward, one of these intervals is too long. So we ignore the newest interval, and
-    replace any unusually long interval by the median.
+    A chain's age is the sum of the intervals from its start to the next chain's start, and so on.
+    If the clock has jumped forward, one of these intervals is too long. To be safe, we leave out
+    the newest interval, and replace any unusually long interval by the median interval.
     """
     gaps = [max(0.0, later - earlier) for earlier, later in pairwise(times)]
     usual_s = median_low(gaps or [0.0])

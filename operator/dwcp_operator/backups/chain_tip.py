@@ -46,7 +46,7 @@ class ChainTip(Struct, frozen=True, array_like=True):
     record_hash: bytes
     log: LogEnd
     versions: dict[bytes, Versions]
-    """The document versions that are already backed up, by the sending member's public key."""
+    """Maps each member's public key to the document versions already backed up from that member."""
     tested_number: int
     tested_s: float
 
@@ -54,7 +54,7 @@ class ChainTip(Struct, frozen=True, array_like=True):
     def after_test(
         cls, stem: str, number: int, file_digest: bytes, verified: Verified, now_s: float
     ) -> ChainTip:
-        """The tip of a chain that was just restored as a whole."""
+        """Create the tip for a chain that has just passed its test."""
         origin = verified.origin
         log = LogEnd(origin.index, origin.entry, verified.end)
         versions = _stored_versions(verified)
@@ -73,7 +73,7 @@ class ChainTip(Struct, frozen=True, array_like=True):
         return not is_recent or self.number + 1 - self.tested_number >= TEST_EVERY_BACKUPS
 
     def matches(self, catalog: Catalog) -> bool:
-        """True if the tip's file is intact and still ends the chain.
+        """True if the backup file that the tip points to is intact, and is still the chain's last.
 
         Raises BackupError, OSError.
         """
@@ -131,6 +131,6 @@ class TipFile:
         self._catalog.storage.write(self._name, pieces)
 
     def discard(self) -> None:
-        """Delete the tip. Errors are ignored, because the tip expires when its next test is due."""
+        """Delete the tip, and ignore errors. A leftover tip is used only until a test is due."""
         with suppress(OSError):
             self._catalog.storage.delete(self._name)

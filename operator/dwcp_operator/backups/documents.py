@@ -144,9 +144,9 @@ def _receive(document: Document, holding: Holding) -> None:
     for operation in holding.operations:
         if document.receive(operation).reason in FORGED:
             if not any(holding.versions):
-                # This holding comes from a backup (see `split`), not directly from a member. The
-                # document may have been deleted and recreated, so a refused edit does not prove a
-                # lie.
+                # A holding without versions was copied from an earlier backup (see `split`). The
+                # document may have been deleted and recreated since then, which makes its old edits
+                # invalid. So the refusal does not prove that the member lied.
                 return
             raise BackupFaultError("an edit is forged")
 
@@ -164,10 +164,13 @@ def _next_image(holding: Holding, frontier: Frontier, rules: Rules) -> bytes | N
 
 
 def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[BackupPart]:
-    """Build the backup parts that add the documents in `files` to `replay`.
+    """Merge the documents in `files`, and return them as parts for a new backup.
 
-    `other_sites` has the files from other organizations that share the cluster. We use only the
-    witnesses in those files. Their edits could exceed the quota, which would make a restore fail.
+    `replay` is the state that is already backed up. Data that it contains is left out.
+
+    `other_sites` has the files from other organizations that share the cluster. From those files we
+    take the witnesses, but no edits. The extra edits could make the backup exceed the storage
+    quota, and a restore would then fail.
     """
     documents = replay.importer.documents
     store = union([(key, partial(read_holdings, file)) for key, file in files], replay)

@@ -90,11 +90,12 @@ class Downloader:
     async def documents(
         self, record: EpochRecord, folder: Path, known: Mapping[bytes, Versions] | None = None
     ) -> dict[bytes, Path]:
-        """Download the shared documents from all members. Return the files by member key.
+        """Download the shared documents from all members. Return each member's file by public key.
 
-        The first quorum of answers is not enough. An edit may be stored only on a slow member and
-        on a liar that hides it. `known` lists the document versions that we already have, so that
-        the members do not send them again.
+        We do not stop when a quorum has answered. Suppose that only a slow member and a liar store
+        an edit. If the liar hides the edit, we can get it only from the slow member.
+
+        `known` lists the document versions that we already have. The members do not send those.
         """
         down = down_max(len(record.members), record.trust)
         files, problems = await self._save_all(
@@ -109,12 +110,12 @@ class Downloader:
     ) -> dict[bytes, Path]:
         """Ask other sites' members which document versions they have.
 
-        Returns the files by member key. `down` is the number of members that may be unavailable. If
-        too few members answer, the finished backup carries a warning.
+        Returns each member's file by public key. `down` is the number of members that may be
+        unavailable. If too few members answer, the finished backup carries a warning.
         """
         whole = msgspec.msgpack.decode(self.permit, type=Permit)
-        # The permit has two signatures. Blank `sig`, which grants full access, because other sites
-        # could use it to download our members' data. The second signature is enough here.
+        # The permit has two signatures. `witness_sig` is enough to ask for versions. Erase `sig`:
+        # it grants full access, so other sites could use it to download our members' data.
         shown = msgspec.msgpack.encode(msgspec.structs.replace(whole, sig=bytes(64)))
         files, _ = await replace(self, permit=shown)._save_all(members, down, "witness", folder, {})
         return files
@@ -129,8 +130,8 @@ class Downloader:
     ) -> tuple[dict[bytes, Path], list[str]]:
         """Download from all members in parallel. Return the files and the error messages.
 
-        A deadline starts when only `down` members are still missing. They get three times the
-        elapsed time, plus `stragglers_s`.
+        The last `down` members get a deadline. For example, if the other members have finished
+        after 10 s, we wait for another 3 * 10 s + `stragglers_s`.
         """
         began_s = time.monotonic()
         bytes_max = WITNESS_BYTES_MAX if what == "witness" else DOCUMENTS_BYTES_MAX

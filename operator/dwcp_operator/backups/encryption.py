@@ -74,15 +74,16 @@ def decrypt(pieces: Iterable[bytes], key: bytes | None) -> Iterator[bytes]:
         yield head
         yield from chunks
         return
-    # With a key, refuse plain data: anyone with write access to the storage could supply it.
+    # If a key was given, refuse an unencrypted file. Anyone with write access to the storage could
+    # have planted that file.
     if not head.startswith(MAGIC) or len(head) < HEAD_BYTES:
         raise BackupError("it is damaged, or it is not encrypted and needs no key")
     if head[8:16] != _key_id(key):
         raise BackupError("it was encrypted with another key")
     state = sodium.crypto_secretstream_xchacha20poly1305_state()
     sodium.crypto_secretstream_xchacha20poly1305_init_pull(state, head[16:], key)
-    # A truncated file fails here. `_chunks` always ends with a short chunk, and only the genuine
-    # final chunk can be decrypted at that size.
+    # We need not check for the `_FINAL` tag to detect a truncated file. Such a file ends with a
+    # partial or empty chunk (see `_chunks`), and decrypting that chunk fails.
     for chunk in chunks:
         try:
             plain, _tag = sodium.crypto_secretstream_xchacha20poly1305_pull(state, chunk)

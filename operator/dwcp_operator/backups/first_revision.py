@@ -1,11 +1,11 @@
 """Chooses the first revision of a restored cluster.
 
 The *revision* is the store's counter of writes. Clients remember revisions, so a restored cluster
-must never reuse a revision. It cannot simply continue from the backup's last revision. The old
-cluster kept writing after the backup, and the same backup may have been restored before.
+must never reuse a revision. The revisions just after the backup may already have been used: by the
+old cluster, or by an earlier restore of the same backup.
 
-So we compute the first revision from the current time, at 50,000 revisions per second. That rate is
-several times higher than any cluster's write rate.
+So we compute the first revision from the current time, at 50,000 revisions per second. No cluster
+writes nearly that fast, so the result is higher than any revision used so far.
 
 A much higher rate would make the numbers too long. Lua's JSON library keeps only 14 digits. With a
 longer revision, every compare-and-put from a Lua client would fail.
@@ -39,8 +39,8 @@ def revision_at(time_s: float) -> int:
 def first_revision(last: int, proposed: int | None = None) -> int:
     """Choose an unused revision. `last` is the newest revision in the backup.
 
-    `proposed` replaces the revision that is computed from this machine's clock. Organizations that
-    share a cluster use it, because they must all start at the same revision.
+    If `proposed` is given, it is used instead of this machine's clock. Several organizations that
+    restore one cluster together pass the same value, so that they all start at the same revision.
     """
     if proposed is None:
         proposed = revision_at(time.time())

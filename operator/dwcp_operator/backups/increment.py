@@ -8,8 +8,8 @@ data. Up to f members may lie, and these rules prevent them from corrupting the 
   that they are *final*, which means that they can never be undone.
 - *Marks* describe the results of the user's state machine, and are not signed. The caller keeps a
   mark only if f+1 members have sent it.
-- An *image* is the compacted form of a shared document. A new image needs the signatures of f+1
-  members, which are called *witnesses*.
+- An *image* is the compacted form of a shared document. Each member acts as a *witness*: it signs
+  a list of its document versions. A new image is accepted only if f+1 witnesses list it.
 - Each edit of a document must be signed by a current client. We cannot check here whether the edit
   can be applied. A restore skips invalid edits (see `BackupWitnesses.is_unmerged`).
 
@@ -129,8 +129,8 @@ def _lamport_of(operation: Operation) -> int:
 class NewDocuments:
     """Collects and checks the new document edits that the members have sent.
 
-    `other_sites` has the files from other organizations that share the cluster. Their members count
-    as witnesses, but their edits are not used.
+    `files` has the downloads from our own members. `other_sites` has the downloads from members
+    that other organizations run. Those members count as witnesses, but we don't use their edits.
     """
 
     def __init__(
@@ -150,7 +150,7 @@ class NewDocuments:
 
     @property
     def versions(self) -> dict[bytes, Versions]:
-        """The document versions that are now backed up, by the sending member's public key."""
+        """Maps the public key of each of our members to the document versions that it has sent."""
         return {source.witness.key: source.versions for source in self._sources}
 
     def parts(self) -> list[BackupPart]:
@@ -191,8 +191,8 @@ class NewDocuments:
         image = next(iter(images), None)
         if image is not None:
             digest = image_digest(image)
-            # The witnesses must also agree on the image's metadata. During a restore, a witness
-            # with wrong metadata would be ignored.
+            # Count only witnesses that also agree on `incarnation` and `compactions`. A restore
+            # ignores a witness that got these fields wrong, and could then lack f+1 witnesses.
             claims = Counter(
                 (held.incarnation, held.compactions)
                 for held in versions

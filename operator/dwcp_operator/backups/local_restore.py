@@ -64,9 +64,9 @@ def prepare_restore(
         spec = spec_of(record)
         spec = spec.model_copy(update={"append_only": verified.origin.append_only or None})
         if sources.at is not None and (machine := verified.origin.machine):
-            # Use the version of the user's state machine that ran at the requested time. The
-            # backup's newest configuration may have a later version. That version would migrate the
-            # data again, although the user may be restoring to undo that migration.
+            # For a point-in-time restore, use the version of the user's state machine that ran at
+            # that time. The user may be restoring to undo a data migration by a later version.
+            # Starting with the later version would repeat that migration.
             spec = spec.model_copy(update={"machine": MachineSpec(**asdict(machine))})
         # Do not copy the manifest's annotations. They are requests to the old cluster.
         if wanted is not None:
@@ -106,7 +106,7 @@ def commit(
     manifest: Path,
     loss: str = "",
 ) -> None:
-    """Give the draft its final name, and write the manifest `tree` with a reference to it."""
+    """Rename the draft to `BACKUP_FILE`, add its path to `tree`, and write `tree` to `manifest`."""
     machine = _machine_of(verified, trusted)
     ignore_data_directory(draft.parent.parent)
     file = draft.replace(draft.parent.with_name(BACKUP_FILE)).absolute()

@@ -58,11 +58,13 @@ def prepare_recovery(
     machines: Iterable[str] = (),
     accepts_unproven: bool = False,
 ) -> tuple[Verified, Path]:
-    """Write a backup and the old signing keys to `new_dir`. Return the backup and the manifest.
+    """Write a backup and the old signing keys to `new_dir`.
 
-    `shared` is the backup that the sites have chosen. By setting `volumes.until`, the user accepts
-    the loss of all entries after that index. `client_keys` are the key files to keep, relative to
-    `data_dir`.
+    Returns the backup, and the path of the new cluster's manifest.
+
+    `shared` is the backup that the sites have chosen. `volumes.until` is an optional log index. By
+    setting it, the user accepts the loss of all later entries. `client_keys` are the key files to
+    keep, relative to `data_dir`.
 
     Raises AdminError, BackupError, OSError, QuorumAliveError.
     """
@@ -77,8 +79,8 @@ def prepare_recovery(
         raise BackupError("--backup is only for sites: leave it out, or use `dwcp backup restore`")
     load_admin_key(data_dir, chain.current)  # fail early if this key is missing
     asyncio.run(_check_no_quorum(chain))
-    # At a site, the user must still edit the manifest to add spec.policy, the agreement between the
-    # sites. So write the manifest next to the new directory instead of inside it.
+    # With sites, the manifest is only a draft, so write it outside the new directory. The user must
+    # still add spec.policy, the agreement between the sites.
     manifest = (
         Path(f"{new_dir.absolute()}.recovered.yaml") if has_sites else new_dir / "manifest.yaml"
     )
@@ -128,7 +130,7 @@ def _compare(
 def _copy_client_keys(
     data_dir: Path, new_dir: Path, key_files: Iterable[Path], chain: RecordChain
 ) -> None:
-    """Copy the clients' keys. Skip revoked keys, which the new cluster would accept again."""
+    """Copy the clients' keys. Skip revoked keys, or they would work again in the new cluster."""
     for key_file in key_files:
         try:
             key = Ed25519Signer.load(data_dir / key_file).public_key
@@ -150,14 +152,15 @@ def _copy_owner_key(data_dir: Path, new_dir: Path, owner_key: str) -> None:
 def _manifest(data_dir: Path, *, has_sites: bool) -> dict[str, Any]:
     tree: dict[str, Any] = yaml.safe_load((data_dir / "manifest.yaml").read_text())
     # Drop DWCP's annotations. They are requests to the old cluster, for example to replace a
-    # member. The exception is APPLIED_ANNOTATION, which stores the last applied manifest. Without
-    # it, `dwcp up -f` would revoke all clients that were added from the command line.
+    # member. But keep APPLIED_ANNOTATION, which stores the last applied manifest. With it,
+    # `dwcp up -f` can tell which clients were added from the command line instead of by a manifest.
+    # Without it, those clients would be revoked.
     annotations = tree["metadata"].get("annotations", {}).items()
     tree["metadata"]["annotations"] = {
         k: v for k, v in annotations if "dwcp.dev/" not in k or k == APPLIED_ANNOTATION
     }
     tree["spec"].pop("policy", None)
-    if has_sites:  # the user will apply this manifest instead of the previous manifest
+    if has_sites:  # the user starts over from this manifest, so forget the last applied one
         tree["metadata"]["annotations"].pop(APPLIED_ANNOTATION, None)
     else:  # cancel any unfinished conversion to several sites
         tree["spec"].pop("site", None)

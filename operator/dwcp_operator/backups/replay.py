@@ -6,12 +6,12 @@ taken, verified or restored. It checks signatures against the *records*, which a
 signed configurations. The first record is the *genesis*.
 
 To restore a point in time, we execute log entries until we find an entry with a later time. If
-there is no such entry, we fail, because the chain may end too early. For the remaining entries in
-the file, we keep only the headers. The members' certificate signs the last entry, and the hashes in
-the headers link that entry to the executed entries.
+there is no such entry, we fail, because the chain may end too early. The remaining entries in the
+file are not executed, but we keep their headers as proof. The members have signed the file's last
+entry, and the headers form a hash chain from that entry back to the executed entries.
 
 Most document edits bypass the log and have no timestamp. So the documents come from the last backup
-before the requested time. A later edit is restored only if it went through the log.
+before the requested time. An edit made after that backup is restored only if it is in the log.
 
 If several organizations share a cluster, each organization's part is called a *site*.
 """
@@ -95,7 +95,7 @@ class Verified:
 
     @property
     def accepted_loss(self) -> str:
-        """The loss in a fixed notation for the new genesis, which must be equal at all sites."""
+        """Describe the loss for the new cluster's genesis. All sites must produce the same text."""
         others = (f"{loss.reason}={loss.value}" for loss in self.losses)
         return " ".join((f"writes-after={self.origin.index}", *others))
 
@@ -163,7 +163,7 @@ class Verified:
         chain = known if known and known.current.epoch > own.origin.epoch else held.chain
         log = self.lacking(own.origin, chain, own.importer.checkpoint)
         edits = self.importer.documents.lacking(holdings_of(held.store))
-        # Report both. A user who agrees to lose one entry must know if documents are lost too.
+        # Report missing entries and missing edits together, so that the user sees the whole loss.
         if problem := " and ".join(filter(None, (log, edits))):
             raise BackupError(
                 f"compared with this site's volumes, the backup {problem}: join the backups of "
@@ -190,8 +190,9 @@ class Verified:
 class Replay:
     """Restores backup files up to the time `at_ms`, and copies the restored parts to `out`.
 
-    The files are checked against `trusted`. If `starts_cluster` is True, the restored store jumps
-    to a revision that no cluster has used. The caller can propose that number in `revision`.
+    The files are checked against `trusted`. Set `starts_cluster` if a new cluster will start from
+    the result. The store's revision then jumps ahead, so that the new cluster does not reuse the
+    old cluster's revisions. The caller can propose the new number in `revision`.
 
     Methods raise BackupError if the data is invalid, or if the monotonic clock has passed `ends_s`.
     After an error, the object cannot be used again.
@@ -207,7 +208,7 @@ class Replay:
         starts_cluster: bool = False,
         revision: int | None = None,
     ) -> None:
-        records = LmdbRecords.temporary()  # the state is not encrypted, so it must not stay on disk
+        records = LmdbRecords.temporary()  # temporary, because the restored state is not encrypted
         weakref.finalize(self, records.close)
 
         def jump(last: int) -> int:
@@ -216,7 +217,7 @@ class Replay:
         self.importer = Importer(records, SHARED_VERIFIER, trusted, jump)
         self._skips_documents = False
         self.document_lists = 0
-        """The number of document lists read so far. Every stored file must have such a list."""
+        """How many lists of documents (`BackupWitnesses`) were read. Each stored file has one."""
         self._trusted = trusted
         self._at_ms = at_ms
         self._cut = None if at_ms is None else TimeCut(at_ms)
@@ -250,7 +251,7 @@ class Replay:
         return self
 
     def take_stored(self, label: str, pieces: Iterable[bytes]) -> None:
-        """Restore one stored file. Unlike a member's download, it must list the documents."""
+        """Like `take`, but for a finished backup file, which must include a list of documents."""
         before = self.document_lists
         self.take(label, pieces)
         if self.document_lists == before:
@@ -344,8 +345,8 @@ class Replay:
     def _split(self, entries: tuple[Entry, ...], cut: TimeCut) -> Iterator[BackupPart]:
         after = list(entries)
         if not self._reached:
-            # If earlier entries were reduced to headers, we do not know their times. They could
-            # contain writes from before `at_ms`.
+            # Fail if the backup has already skipped some entries or commands. They could include
+            # writes from before `at_ms`.
             if self.is_cut:
                 raise BackupError("entries are missing")
             before, after = cut.split([(entry, batch_of(entry)) for entry in entries])

@@ -16,7 +16,7 @@ from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_runtime.wire.volume import MIB, VOLUME_PER_QUOTA
 
 NOT_IN_A_BACKUP: Final = ("gateway", "replaceAfter", "storage", "tls", "tracing")
-"""These spec fields are not stored in an epoch record. Kubernetes-only fields are not listed."""
+"""The spec fields that an epoch record lacks, in addition to the Kubernetes-only fields."""
 _OWNED_BY_SITES: Final = ("clients", "logRetention")
 _DEFAULT_VOLUME_MIB: Final = 1024
 
@@ -28,8 +28,8 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
     log_mib = math.ceil(settings.log_retention_bytes / MIB)
     volume_mib = max(_DEFAULT_VOLUME_MIB, VOLUME_PER_QUOTA * quota_mib) + log_mib
     fields: dict[str, Any] = {
-        # If several organizations (sites) shared the cluster, it may have had fewer members than
-        # the minimum for `replicas`.
+        # Raise the member count to the minimum that the spec allows. A cluster can be smaller than
+        # that if it was shared by several organizations (sites).
         "replicas": max(len(record.members), SIZES[record.trust][0]),
         "trust": record.trust,
         # Keep the order, because commands and the gateway act as the first client by default.

@@ -1,7 +1,7 @@
 """Runs `dwcp backup create` and `dwcp archive create` repeatedly, and saves their results.
 
 With --every, these commands keep running. On Kubernetes, the operator starts a Pod for each run
-instead. It passes a file name with --result, and learns the outcome from that file.
+instead. The command then writes its outcome for the operator, to the file named by --result.
 """
 
 from __future__ import annotations

@@ -24,10 +24,10 @@ from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
 def prepare_backup(
     sources: Sources, names: tuple[str, ...], compare: tuple[str, ...], file: Path
 ) -> Origin:
-    """Verify and join the named sources into `file`, which must be in a temporary directory.
+    """Verify the backup sources in `names`, and combine their data into `file`.
 
-    The sources in `compare` are only a cross-check: fail if they have data that is missing from
-    `file`. Raises BackupError, AdminError, OSError.
+    `file` must be in a temporary directory. The sources in `compare` are only a cross-check: this
+    function fails if they have data that `file` lacks. Raises BackupError, AdminError, OSError.
     """
     verified = sources.assemble(names, file)
     # The sources in `compare` need not be proven genuine, because their data is never served.

@@ -44,7 +44,8 @@ class Sources:
 
     - `key`: the encryption key of stored backups
     - `at`: the point in time to restore
-    - `revision`: the new cluster's first revision, if several organizations have agreed on it
+    - `revision`: the new cluster's first revision. It is given if several organizations restore a
+      shared cluster, because all of them must start at the same revision.
     - `tls`: a directory with the certificates for connecting to a backup server
     - `accepts_unproven`: whether the user accepts data that was signed only by former members
     """
@@ -85,8 +86,9 @@ class Sources:
             parts = (*documents.joined_parts(files, replay), replay.end)
             replay.take("the joined documents", map(framed, parts))
             joined = replay.finish()
-            # Report any edits that could not be merged. This happens if a source has compacted a
-            # document, but the longest log does not contain that compaction.
+            # Report any edits that could not be merged. Suppose that a source has replaced a
+            # document's old edits with a snapshot, but the longest log has no entry for that
+            # snapshot. The snapshot then cannot be verified, and its edits may be lost.
             held = (holding for _, file in files for holding in documents.read_holdings(file))
             if problem := replay.importer.documents.lacking(held):
                 loss = Loss("unmerged-backup", 1, f"the result {problem}")

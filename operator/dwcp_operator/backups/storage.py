@@ -97,8 +97,8 @@ class Bucket:
         from obstore.store import from_url
 
         bucket_access.check_credentials(self._cloud)
-        # Plain HTTP is used only for an http:// endpoint. The timeout is long, because a backup is
-        # verified while it is being downloaded.
+        # `allow_http` matters only if the endpoint starts with http://. The total timeout is long,
+        # because we verify a backup while we download it, and that slows the download.
         options: ClientConfig = {"allow_http": True, "timeout": "6h", "read_timeout": SILENCE_MAX}
         if authority := os.environ.get(AUTHORITY_VARIABLE):
             options["root_certificate"] = authority

@@ -4,12 +4,12 @@ Each log entry has two times. `wall_ms` is the leader's wall clock, which may ha
 `stamp_ms` is the *agreed time*, a clock that advances only while the cluster runs.
 
 We call the requested time the *target*. Normally, the restore stops at the first entry whose wall
-clock is later than the target. But the wall clock may have jumped past the target while the agreed
-time has hardly moved. Then either the cluster was down, or the leader's clock was wrong. Such
-entries stay *undecided* until one of two things happens:
+clock is later than the target. But suppose that the wall clock jumps past the target while the
+agreed time hardly moves. Then either the cluster was down, or the leader's clock is wrong. The
+entries after the jump stay *undecided* until one of two things happens:
 
 - The wall clock falls back below the target. The jump was an error, so the entries are restored.
-- The agreed time passes the target too. The entries really are too late, so they are left out.
+- The agreed time also advances far enough to pass the target. The entries are then left out.
 """
 
 from __future__ import annotations

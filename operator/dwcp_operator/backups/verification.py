@@ -4,8 +4,9 @@ A *chain* is a full backup plus its incremental backups. Each chain is restored 
 file. The result also says when each chain was last written, so that a monitor can check for a
 recent backup.
 
-A genuine chain gets the verdict `proven`, and a damaged or forged chain gets `refuted`. A chain is
-`unproven` if its signers are no longer members, because their signing keys may have leaked.
+Backups carry signatures of the cluster's members. A genuine chain gets the verdict `proven`, and a
+damaged or forged chain gets `refuted`. If the signers have since left the cluster, the verdict is
+`unproven`, because the keys of former members may have leaked.
 """
 
 from __future__ import annotations
@@ -86,8 +87,9 @@ def judge_recent(chains: list[RestorableChain], trusted: TrustedHistory) -> Find
 def is_excused(finding: Finding, newest: RestorableChain, data_dir: Path) -> bool:
     """True if a backup is unproven, but the cluster's configuration changed after it was taken.
 
-    Replacing members can make a good backup unproven before the next backup is due. That should not
-    make a scheduled check fail. The caller applies this exception only to recent backups.
+    Suppose that the members are replaced just after a good backup. That backup becomes unproven,
+    and the next one is not due yet. A scheduled check should not fail for this reason. The caller
+    excuses only recent backups.
     """
     if finding.is_proven or not finding.needs_consent:
         return False

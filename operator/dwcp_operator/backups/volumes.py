@@ -80,8 +80,8 @@ class Volumes:
         best = keep_newest(self._read_all(genesis, trusted, draft), draft, file)
         draft.unlink(missing_ok=True)
         stuck = self._stuck
-        # If a volume got stuck beyond the end of `best`, that volume has newer entries. Don't drop
-        # them silently.
+        # `stuck` names an entry that could not be executed. If that entry comes after the end of
+        # `best`, the backup would lack it. Fail, so that no entries are dropped silently.
         if stuck is not None and stuck.index > (0 if best is None else best.origin.index):
             raise BackupError(f"{stuck}. {self._way_around(stuck)}")
         if best is None:
@@ -95,7 +95,8 @@ class Volumes:
                 "add other members' "
                 f"volumes, or {self._how_to_end} {best.origin.index}"
             )
-        # Only warn here. If we failed, one malicious volume could prevent the backup.
+        # `best` includes the entry at which another volume got stuck, so only warn. If we failed,
+        # one malicious volume could prevent the backup.
         if stuck is not None:
             self.warn(f"a volume is not used, because its {stuck}")
             checkpoint = best.importer.checkpoint
@@ -137,8 +138,9 @@ class Volumes:
             try:
                 with replacing(draft) as out:
                     verified = self._read(volume, genesis, trusted, out)
-                # Equal logs can end at different revisions if commands are skipped. In that case,
-                # the replay relies on each volume's own notes about when the store was full.
+                # With `skip_commands_from`, the same log can give different revisions. The replay
+                # then cannot compute when the store was full and refused writes. It takes that
+                # information from the volume, and volumes may disagree.
                 revision = revisions.setdefault(verified.origin.index, verified.revision)
                 if revision != verified.revision:
                     self.warn(
@@ -230,8 +232,8 @@ class Volumes:
         index = entry.header.index
         if self.until is not None and index > self.until:
             replay.take_part(BackupLinks((entry.header,)))
-        # Reading `replay.index` verifies the loaded state, which can be slow. It happens here,
-        # before the entry's time limit starts.
+        # The first access to `replay.index` verifies the loaded state, which can be slow. So access
+        # it here, before the entry's time limit starts.
         elif index == replay.index + 1:
             machine = replay.importer.record(entry.header.epoch).settings.machine
             is_skipped = self.skip_commands_from is not None and index >= self.skip_commands_from

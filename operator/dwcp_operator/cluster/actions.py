@@ -72,7 +72,7 @@ def change_of(action: Action) -> ClusterChange:
 
 
 def offers_of(now: Resource) -> list[ActionOffer]:
-    """List the actions that change the resource. An action that is impossible now has a reason."""
+    """List the console's actions. If an action is impossible right now, its offer says why."""
     sizes = tuple(map(str, SIZES[now.spec["trust"]]))
     replicas = now.spec["replicas"]
     mode = now.spec.get("policy", now.spec).get("mode", "Auto")
@@ -135,9 +135,9 @@ class ClusterView:
         now_ms = time.time_ns() // 1_000_000
         asked = desired(after, rollout(after, self.status), now_ms, self._members)
         if (site := after.spec.site) is not None:
-            # A site is one of several operators that share a cluster under a common policy. The
-            # forecast can only model an operator that manages a cluster alone. The steps are the
-            # same in both cases, so pretend that there is no policy.
+            # Several operators (*sites*) can share a cluster under a common policy. `forecast`
+            # cannot model such a policy. This operator's steps are the same with or without the
+            # policy, so pretend that there is none.
             count = len(self.observed.own(self._members)) if after.spec.policy else asked.count
             rule = SiteRule(site.name, slot_urls(site.address), has_policy=False, turn=None)
             asked = replace(asked, site=rule, count=count)

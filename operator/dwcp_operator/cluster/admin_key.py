@@ -9,8 +9,8 @@ A rotation takes these steps:
 
     store the new key --> order the change --> wait for the record --> erase the old key
 
-Each reconcile continues from the stored keys, so the operator may be killed at any step. A stored
-new key is never discarded, because the members may still execute an order to switch to it.
+Each reconcile continues from the stored keys, so it is safe to kill the operator at any step. Once
+the new key is stored, it is never discarded: the order to switch to it may already be on its way.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ class AdminKey:
         self._own: deque[_Own] = deque(maxlen=4 * CLIENTS_MAX)
         """Everything that the operator has asked for recently.
 
-        Old items are kept, because the members may execute an order after the manifest has changed.
+        An item stays here even if the user removes it from the manifest, because the members may
+        still execute our order for that item.
         """
         self._first_seen: tuple[int, float] | None = None
         """The first epoch that this process saw, and the monotonic time at that moment."""
@@ -143,16 +144,17 @@ class AdminKey:
 
     def _is_own_client(self, client: ClientIdentity, old: EpochRecord) -> bool:
         """True if the client is the same as in `old`, or if we may have ordered the change."""
-        # Check the key separately from the rights. If an attacker has replaced a client's key,
-        # `wanted_clients` may return the attacker's key. So trust only the previous record and the
-        # keys that we have stored.
+        # The client's key must be in `old`, or be a key that we have stored. The rights are checked
+        # separately, because they come from `wanted_clients`. We cannot trust that method for keys:
+        # it may copy an attacker's key from the current record.
         had_key = any((known.name, known.key) == (client.name, client.key) for known in old.clients)
         if not had_key and ClientIdentity(client.name, client.key) not in self._own:
             return False
         if client in old.clients or (client.name, client.rights) in self._own:
             return True
-        # The operator may have just restarted. The previous process may have ordered these rights
-        # for an earlier version of the manifest. Accept them until such an order has expired.
+        # We don't remember ordering these rights. But a restart clears `_own`, so the previous
+        # operator process may have ordered them. Such an order expires after `VALID_MS`. Until
+        # then, accept the rights, unless `old` is newer than the first epoch that we saw.
         assert self._first_seen is not None, "set with the first status"
         first_epoch, since_s = self._first_seen
         has_expired = time.monotonic() - since_s > VALID_MS / 1000
@@ -164,8 +166,9 @@ class AdminKey:
         is_new = all(
             record.member_named(name) is None for record in records if record.epoch <= epoch
         )
-        # The replica's name may have been dropped from the status while the order was in progress.
-        # Its volume still shows that the operator created it.
+        # `_own` gets the names of joining replicas from the status. A name can be missing if it
+        # left the status before the order was executed. So also look for the replica's volume,
+        # which shows that the operator created the replica.
         has_volume = self._platform.member(name).volume is Volume.PRESENT
         return is_new and (name in self._own or has_volume)
 

@@ -8,7 +8,8 @@ Two rules keep concurrent changes from undoing each other:
 
 - A patch is saved only if the resource has not changed since it was read. Local commands ensure
   this with a lock. On Kubernetes, the patch includes the `resourceVersion`.
-- A change is done only when the status shows its effect. An idle operator is not enough.
+- A change is done only when the status shows its effect. It is not enough that the operator has
+  finished its work, because another user may have overridden the change.
 
 A *site* is one of several operators that share a cluster. The *mode* selects the consensus
 protocol.
@@ -87,7 +88,7 @@ class Resource:
     def is_settled(self) -> bool:
         """True if the operator has no work left that a command should wait for.
 
-        The operator may still be waiting for other sites or for a mode switch. Both can take days.
+        A command does not wait for other sites or for a mode switch, because both can take days.
         """
         doing = self.condition("Progressing")
         long_waits = (WaitReason.SITES, Reason.SWITCHING_MODE)
@@ -157,7 +158,7 @@ class Scale(ClusterChange):
     replicas: int
 
     def check(self, now: Resource) -> None:
-        """Refuse if several sites share the cluster. The resource's schema checks the number."""
+        """Refuse if several sites share the cluster. The CRD's schema validates `replicas`."""
         super().check(now)
         _check_no_policy(now)
 
@@ -205,7 +206,10 @@ class ReplaceMembers(ClusterChange):
     names: tuple[str, ...]
 
     def check(self, now: Resource) -> None:
-        """Refuse without a quorum, because a long-delayed change would surprise the user."""
+        """Refuse if the cluster has lost its quorum.
+
+        The change would otherwise stay pending, and surprise the user when the quorum returns.
+        """
         super().check(now)
         _check_own(now, self.names)
         if (available := now.condition("Available"))["reason"] == Reason.QUORUM_LOST:
@@ -375,7 +379,8 @@ def backup_store(backup: Tree) -> Tree:
 def common_backup_store(cluster: str, in_namespace: Iterable[Tree]) -> Tree:
     """The storage and key that all DWCPBackups of this cluster use. Raises ChangeError."""
     backups = [backup for backup in in_namespace if backup["spec"]["cluster"] == cluster]
-    # Skip audit archives. Auditors can read their storage, and must not see the stored values.
+    # Skip DWCPBackups that archive the audit trail. Auditors can read the storage of these
+    # archives, so a full backup in that storage would reveal the cluster's data to them.
     backups = [backup for backup in backups if "auditClient" not in backup["spec"]]
     if not backups:
         advice = "name a PersistentVolumeClaim with --claim, or create a DWCPBackup for a bucket"

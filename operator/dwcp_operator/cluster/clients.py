@@ -73,7 +73,7 @@ class Clients:
         try:
             changed = await self._genesis.publish()
         except ActionError as error:
-            # Raise the error only at the end, so that it cannot delay the revocation of a client.
+            # Raise the error only at the end. `order` must still run, as it may revoke a client.
             failure = error
         # If several operators share the cluster, site.py changes the clients instead.
         if votes and self._genesis.is_admin:
@@ -99,8 +99,8 @@ class Clients:
                 await self._keyring.replace_client(name)
             elif self._keyring.is_rotating(name):
                 if self._genesis.is_admin:
-                    # This call raises if the admin key is missing. Without the admin key, we could
-                    # not register the new client key, so we must keep the old client key.
+                    # Raise if the admin key is missing, before we overwrite the client's old key.
+                    # We need the admin key to sign the order that registers the new key.
                     self._genesis.admin_key()
                 await self._keyring.replace_client(name)
 
@@ -120,7 +120,7 @@ class Clients:
         stored = self._platform.state.genesis
         if not self._genesis.published or known is None or stored is None:
             return
-        # This happens, for example, if the operator restarts while all members are stopped.
+        # We may not know the current record, e.g. if we restarted while all members were stopped.
         if not known.is_current:
             if stored.published is None or self._keyring.missing(tokens=False):
                 advice = "restore them, or start the members so that they can be repaired"

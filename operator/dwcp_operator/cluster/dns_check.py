@@ -3,10 +3,10 @@
 Such an outage is invisible at first, because connections stay open and processes remember
 addresses. But new clients cannot connect, and neither can a member that restarts.
 
-The operator regularly sends a test request to the cluster, and looks up all members to do so. This
-check reuses those results, so it sends no extra DNS queries while the cluster is healthy. It skips
-members that do not answer, because a stopped Pod has no DNS name. It also skips members that are
-run by other operators, because we don't control their DNS names.
+The operator already looks up all members regularly, when it sends test requests to the cluster.
+This check reuses those lookups, so it sends no extra DNS queries while the cluster is healthy. It
+skips members that do not answer, because a stopped Pod has no DNS name. It also skips members that
+are run by other operators, because we don't control their DNS names.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ class AgreedSettings:
             self._task = asyncio.create_task(self._apply(settings))
 
     def is_pending(self, settings: DocumentSettings) -> bool:
-        """True while these settings are waiting to be applied. False after a success or failure."""
+        """True if these settings are not applied yet. Always False if the last attempt failed."""
         return self._applied != settings and not self.problem
 
     async def close(self) -> None:

@@ -4,8 +4,8 @@ A failed step does not stop the other steps. Its error is kept for the cluster's
 round of the reconcile loop observes the cluster again and makes a new plan.
 
 An *epoch* is a period with fixed members, who are listed in a signed *record*. The first record is
-the *genesis*, and all members sign it. An *order* tells the members to begin a new epoch. It is
-signed with the cluster's *admin key*. A *site* is one of several operators that share a cluster.
+the *genesis*, and all members sign it. An *order* tells the members to begin a new epoch. Orders
+are signed with the cluster's *admin key*. If several operators share a cluster, each is a *site*.
 """
 
 from __future__ import annotations
@@ -65,9 +65,12 @@ class Executor:
         """True if the last round changed the clients' files, which must then be read again."""
 
     async def round(self, seen: Situation, target: Rollout) -> None:
-        """Reconcile the supporting objects, run each step, then reconcile the clients.
+        """Run the planned steps, along with the routine work of every round.
 
-        The caller must have read the platform's state in this round. Raises LeaseLostError.
+        Before the steps, we reconcile the admin key and supporting objects such as Services. After
+        the steps, we reconcile the clients.
+
+        The caller must have refreshed `platform.state` in this round. Raises LeaseLostError.
         """
         self.failures = {}
         self.files_changed = False
@@ -96,7 +99,7 @@ class Executor:
         return not had_genesis and self._genesis.signed is not None
 
     async def store_history(self, every_s: float) -> None:
-        """Save the latest verified log position, if it is time to do so (history.py)."""
+        """Save how far the members' log has advanced, if a save is due (see history.py)."""
         self.failures.pop("verified position", None)
         await self._try("verified position", self._observer.history.store(every_s))
 
@@ -255,8 +258,8 @@ def _why(seen: Situation) -> str:
 class MemberChanges:
     """Sends the HTTP requests that change a cluster's members.
 
-    Every request is safe to repeat. A new replica authenticates with a one-time token that it got
-    from the operator. The members check the admin key's signature on every order.
+    Every request is safe to repeat. A new replica and the operator authenticate each other with a
+    one-time token. The members check the admin key's signature on every order.
     """
 
     def __init__(self, platform: Platform, genesis: Genesis, observer: Observer) -> None:
@@ -285,8 +288,8 @@ class MemberChanges:
     async def send_order(self, names: tuple[str, ...], *, is_learning: bool = False) -> None:
         """Send all current members an order that lists `names` as the next members.
 
-        With `is_learning`, the order only announces the new replicas, so that they may copy the
-        data. Raises MemberError if no member accepts the order.
+        With `is_learning`, the members do not change yet. The order only allows the new replicas to
+        copy the data. Raises MemberError if no member accepts the order.
         """
         present = {member.name: member for member in self._chain.current.members}
         members = [present.get(name) or self._new(name) for name in names]

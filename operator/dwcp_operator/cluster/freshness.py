@@ -17,7 +17,7 @@ from typing import Any, Final
 
 RENEW_EVERY_S: Final = 30
 STALE_AFTER_S: Final = 90
-"""A status is stale at this age. That leaves a standby operator enough time to take over."""
+"""A status is stale at this age. The value is high enough to outlast a failover of the operator."""
 
 
 def is_renewal_due(stored: str | None, observed: str) -> bool:

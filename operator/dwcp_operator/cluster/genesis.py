@@ -93,10 +93,10 @@ class Genesis:
             self.signed = signed
             self.chain = chain
             self.published = False
-        # Somebody may have deleted the published copy of the genesis. The cluster would then look
-        # new, and the planner updates a new cluster by restarting all members at once. To prevent
-        # that, also check `status.adminKey`, which is set only after the genesis has been
-        # published.
+        # The genesis still counts as published if somebody has deleted the published copy. We can
+        # tell from `status.adminKey`, which is set only after publishing. Without this check, the
+        # cluster would seem to have no clients yet, and an update would restart all members at
+        # once.
         is_ours = status is not None and status.genesis_hash == signed.record.hash().hex()
         was_published = is_ours and status is not None and status.admin_key is not None
         self.published = self.published or was_published or stored.published is not None
@@ -176,7 +176,7 @@ class Genesis:
         return signer.public_key
 
     def held(self) -> GenesisHeld | None:
-        """The state of the genesis, for the planner."""
+        """The state of the genesis, for the planner, which chooses the operator's next steps."""
         if self.signed is None or self.chain is None:
             return None
         members = self.chain.current.members
@@ -299,8 +299,9 @@ class Genesis:
         another admin key.
         """
         problem = self._foreign(signed.record)
-        # A lying member can forge a valid genesis with an admin key of its own. But it cannot put
-        # our admin key into a record, because that requires a signature made with our key.
+        # Require our own admin key in the first or the newest record. A lying member can forge a
+        # valid genesis, but only with a different admin key. To put our key into a record, the liar
+        # would need a signature made with our key.
         admins = (signed.record.admin, chain.current.admin)
         if problem is None and not any(map(self._keyring.admin().find, admins)):
             problem = "another admin key signed it"
@@ -315,9 +316,9 @@ class Genesis:
         await self._store(signed, chain or RecordChain(signed.record, Ed25519Verifier()))
 
     async def _store(self, signed: SignedGenesis, chain: RecordChain) -> None:
-        # Some fields of the spec must not change after the genesis. Kubernetes enforces that as
-        # soon as this hash is in the status. If the resource has changed since we read it, this
-        # write fails.
+        # First write the genesis hash to the status. From then on, Kubernetes refuses changes to
+        # the spec's immutable fields. The write fails if the resource has changed since we read it,
+        # so we never store a genesis that was built from an outdated spec.
         status = self._platform.state.status or ClusterStatus()
         founded = status.model_copy(update={"genesis_hash": signed.record.hash().hex()})
         if not await self._platform.write_status(founded):

@@ -6,8 +6,9 @@ position consists of a log entry and an *epoch record*, which is a signed versio
 configuration. This module stores the position outside the members' volumes, so that a restore
 cannot change it.
 
-An outdated position causes no false alarm. At worst, a restarted operator misses a small loss. So
-normal progress is stored only occasionally, but a detected loss is stored at once.
+The stored position may lag behind the log. That causes no false alarm. At worst, a restarted
+operator fails to notice that the newest entries were lost. So normal progress is stored only
+occasionally, but a detected loss is stored at once.
 """
 
 from __future__ import annotations
@@ -84,8 +85,9 @@ class HistoryKeeper:
         if known.went_back:
             message = loss_message(known, [member.name for member in observed.members])
             return replace(observed, lost_history=message, protected=known.protected)
-        # The lost entries are back. Any epoch records that we fetched in the meantime may belong to
-        # the wrong history, so discard them.
+        # If the previous check found a loss, the members have now regained the lost entries.
+        # Discard the epoch records that we fetched during the loss. They came from rolled-back
+        # members, and may contradict the regained entries.
         if before.went_back:
             self._genesis.forget_unpublished_records()
             return replace(observed, membership=self._genesis.membership())

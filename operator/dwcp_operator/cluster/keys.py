@@ -10,7 +10,7 @@ They are stored in Kubernetes Secrets, or in files for a local cluster. There ar
 The public keys are listed in the *genesis*, the cluster's first signed configuration. So a lost key
 cannot simply be generated again: the cluster would not accept the new key.
 
-This module caches nothing. That ensures that a key is never used before it is stored.
+This module reads every key from storage and caches nothing, so an unsaved key is never used.
 `admin_key.py` and `clients.py` decide when a key is replaced.
 """
 
@@ -35,8 +35,8 @@ TOKEN_BYTES: Final = 32
 class AdminKeys:
     """The stored admin key, and its successor during a rotation.
 
-    Users request a rotation by setting an annotation. `request` is the annotation's value at the
-    time when the newest key was created.
+    Users request a rotation by giving an annotation a new value. `request` is the last value for
+    which a key was created.
     """
 
     key: Ed25519Signer
@@ -92,8 +92,8 @@ class Keyring:
         published = [name for name in clients if self._copy(name).valid_key()]
         was_founded = published or state.is_adopted or (state.status and state.status.membership)
         if was_founded:
-            # The cluster is not new: we have only lost our copy of its genesis. A new key would
-            # have no rights in that cluster.
+            # The cluster already exists, and would not accept a newly generated key. So the user
+            # must restore the keys of the admin, the first client, and clients that are in use.
             for secret in missing:
                 if secret.name == ADMIN or secret.name.owner in (clients[0], *published):
                     raise StoreError(
@@ -138,7 +138,10 @@ class Keyring:
         await self._platform.put_secret(ADMIN, files, request)
 
     async def promote_admin(self) -> None:
-        """Replace the admin key with the new key. A crash may leave the new key in both files."""
+        """Replace the admin key with its successor.
+
+        The two keys are in separate files. After a crash, both files may hold the successor.
+        """
         secret = self._platform.secret(ADMIN)
         files = dict(secret.files)
         files[ADMIN.file] = files.pop(NEXT_ADMIN_FILE)
@@ -181,6 +184,6 @@ class Keyring:
             await self._platform.report(EventReason.SECRET_RESTORED, note)
 
     async def remove_client(self, client: str) -> None:
-        """Erase the key of a revoked client, and its published files."""
+        """Erase the key of a revoked client, including the client's own copy."""
         await self._platform.delete_secret(SecretId("published", client))
         await self._platform.delete_secret(SecretId("client", client))

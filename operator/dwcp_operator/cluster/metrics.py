@@ -21,7 +21,11 @@ _BUCKETS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 
 
 class OperatorMetrics:
-    """The operator's metrics. Only the gauges for alerts have resource names as labels."""
+    """The operator's metrics.
+
+    The gauges for alerts have labels that name a cluster or backup. The other metrics describe the
+    whole process.
+    """
 
     def __init__(self) -> None:
         self._registry = new_registry()

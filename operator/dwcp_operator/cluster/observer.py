@@ -134,10 +134,10 @@ class Observer:
     async def observe(self) -> Observed:
         """Observe the cluster.
 
-        The state of the genesis is read last, because the members' answers may add signatures to
-        it.
+        The members' answers may supply signatures that our copy of the genesis lacks. So the
+        members are asked first, and the result describes the updated copy.
         """
-        # Lasting problems will be found again. Problems of former members must disappear.
+        # Forget the old problems. This round will find each one again if it still exists.
         self.problems.clear()
         self.history.load()
         status = self._platform.state.status
@@ -164,7 +164,8 @@ class Observer:
             self.problems["backup"] = backup.problem
         dns_problem = self._dns.problem(members, time.monotonic())
         if dns_problem is not None:
-            # Don't time out the learners. Without DNS, their replacements would fail too.
+            # Reset the learners' timeouts, so that the planner does not replace them. Without DNS,
+            # new learners would fail too.
             self._silent.clear()
         observed = Observed(
             dns_problem=dns_problem,
@@ -289,7 +290,7 @@ class Observer:
         # Take the addresses from the platform, because our records may not list the newest members
         # yet.
         def connect(_: object) -> Iterable[Probe]:
-            # If all members were replaced at once, only their successors still answer.
+            # Ask the learners too. They may already have replaced all the members that we know.
             names = dict.fromkeys((*self._members, *self._platform.state.joining))
             return filter(None, map(self.probe, names))
 
@@ -338,8 +339,8 @@ class Observer:
         name = member.name
         if name in self._asking and time.monotonic() - self._asked_s[name] > self.answer_s_max:
             self._asking.pop(name).cancel()
-            # The rounds are so far apart that a late answer would always be too old. So give the
-            # member the full waiting time again.
+            # The previous round's request is too old to use. With rounds this far apart, an answer
+            # is useful only in its own round. So wait the full `patience_s` for this member again.
             self._late.discard(name)
         if name not in self._asking:
             self._asked_s[name] = time.monotonic()
@@ -371,7 +372,7 @@ class Observer:
                 if (probe := self.probe(name)) is not None:
                     why = await probe.why_not_ready()
                     return f"{error}; it says: {why}" if why else str(error)
-            return None  # the member is starting or gone, and the platform reports both
+            return None  # the member is starting or gone, which the platform already reports
 
     async def _ask(self, name: str) -> _Shown:
         """A running member's key, genesis and report. Raises MemberError."""
@@ -393,9 +394,9 @@ class Observer:
         if member_genesis is not None:
             seen = GenesisSeen(member_genesis.record.hash(), is_complete(member_genesis))
         if seen is not None and signed is None:
-            # We have lost our copy of the genesis, and perhaps also the token that authenticates
-            # this member. Skip the identity check: the genesis is authenticated by its own
-            # signatures.
+            # The member has a genesis, so we must have lost our copy. We may also have lost the
+            # secret token for the identity check below, so skip that check. The member's genesis
+            # can be verified by its signatures alone.
             return _Shown(genesis=seen)
         token = self._keyring.token(name)
         shown = await probe.identity(token, known_key)
@@ -405,8 +406,10 @@ class Observer:
     async def genesis_of(self, name: str) -> SignedGenesis | None:
         """Fetch a member's genesis. If the operator has no genesis, also check the member's volume.
 
-        A member serves its genesis only after all members have signed it. We must also find a
-        partly signed genesis, to avoid creating a second genesis. Raises MemberError.
+        A member serves its genesis only after all members have signed it. Before that, we can find
+        the genesis only on the volume. If we missed it, the operator would create a second genesis.
+
+        Raises MemberError.
         """
         probe = self.probe(name)
         served = None if probe is None else await probe.genesis()

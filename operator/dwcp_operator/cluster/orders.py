@@ -24,8 +24,8 @@ async def post_order(genesis: Genesis, observer: Observer, **changes: object) ->
     """
     assert genesis.chain is not None, "there is a genesis"
     admin = genesis.admin_key()
-    # The time must come from a quorum. A single member could report a time far in the future, and
-    # the order would then never expire.
+    # The expiry is based on the cluster's clock, as reported by a quorum. If we trusted a single
+    # member, it could report a time far in the future, and the order would never expire.
     if observer.clock_ms is None:
         raise ActionError("the order waits until a quorum of the members answers")
     order = signed_order(genesis.chain, admin, expires_ms=observer.clock_ms + VALID_MS, **changes)

@@ -11,8 +11,8 @@ one signed version of the configuration. The first record is the *genesis*.
 In each round, each of the other sites is in one of three states:
 
     state     when                                       what we do
-    SIGNING   the policy that we ask for needs a new     poll often, and check the ports of the
-              signed list of members from the site       members in that list
+    SIGNING   we ask for a new policy, for which the     poll often, and check the ports of the
+              site must sign a list of its members       members in that list
     SETTLED   we ask for no new policy, and the site's   poll rarely, because nothing is urgent
               notice matches our newest record
     WATCHED   otherwise                                  poll often
@@ -90,8 +90,8 @@ class OtherSites:
     async def hear(self, standing: Standing) -> dict[bytes, Heard]:
         """Poll the sites that are due, and return each site's latest answer by its public key."""
         if self._last_pending is None and standing.pending is not None:
-            # We have just applied a new policy, so wait for fresh answers. With old answers, `dwcp
-            # up` could claim to be waiting for a site that has already applied the policy.
+            # Our site has just asked for a new policy, so wait for fresh answers. With old answers,
+            # `dwcp up` could tell the user to wait for a site that has already agreed.
             self._polls.wait_longer(NEW_POLICY_PATIENCE_S)
         self._last_pending = standing.pending
         questions = {}
@@ -148,15 +148,15 @@ class OtherSites:
         if state is _SiteState.SIGNING or listed is None:
             return [self._probe(last_url)] if last_url else []
         probes = [remote_probe(self._http, entry.member, self._recent) for entry in listed.members]
-        # Prefer the member that answered the previous poll. If we asked all members, the first
-        # answer would cancel the other requests and close their connections.
+        # If possible, ask only the member that answered the previous poll. Asking all members
+        # wastes connections: we cancel the slower requests, which closes their connections.
         answered_last = [probe for probe in probes if probe.url == last_url]
         return answered_last or probes
 
     async def _with_records(self, standing: Standing, heard: Heard) -> Heard:
         """Add the site's newer records, if its notice shows a different configuration from ours."""
-        # This may be our only source of records. All the members known to us may have been replaced
-        # while our site was down.
+        # Records normally come from the members that we know. But all those members may have been
+        # replaced while our site was down, so we also ask the member that served the notice.
         record = standing.record
         notice = heard.notice
         if record and notice and notice.configuration not in (None, record.configuration):
@@ -165,7 +165,7 @@ class OtherSites:
         return heard
 
     async def _with_port_check(self, standing: Standing, heard: Heard, last: Heard) -> Heard:
-        """Check the ports of the members in the site's list, unless the last check succeeded."""
+        """Check the ports of the site's listed members, unless they have already passed a check."""
         offered = heard.notice.listed if heard.notice else None
         if offered is None or names_problem(standing.cluster, offered):
             return heard

@@ -5,9 +5,9 @@ operator polls the other sites' members. It keeps using each answer for several 
 few lost packets cause no alarm. In a partition, however, these old answers would make the cluster
 look healthy.
 
-Our own members notice a partition sooner, because they stop getting heartbeats. They may report
-that they have not heard from a quorum for longer than the cluster's request timeout. The operator
-then ignores all answers that are older than that timeout.
+Our own members notice a partition sooner, because they stop getting heartbeats. They report how
+long ago they last heard from a quorum. If that time exceeds the cluster's request timeout, the
+operator stops using the other sites' old answers. *Old* means older than the same timeout.
 
 A false alarm is unlikely, because both the heartbeats and the polls would have to stall. A lying
 member cannot cause a false alarm either, because fresh answers from other sites are always used.
@@ -24,13 +24,13 @@ from dwcp.wire.records import Trust
 from dwcp_operator.plan.observation import MemberObserved
 
 PATIENCE_MS_MIN: Final = 2000
-"""The minimum timeout. Even a healthy member's answer can be a second old if it is far away."""
+"""The minimum timeout. The latest answer of a distant but healthy member can be a second old."""
 NEAR_MS: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class QuorumSilence:
-    """The time since any of our members last heard from a quorum, and the limit for that time."""
+    """How long none of our members has heard from a quorum. `patience_ms` is the limit."""
 
     silence_ms: int = 0
     patience_ms: int = PATIENCE_MS_MIN
@@ -46,7 +46,7 @@ class QuorumSilence:
         return abs(self.silence_ms - self.patience_ms) < NEAR_MS
 
     def without_old_report(self, member: MemberObserved) -> MemberObserved:
-        """Return a remote member, and drop its report if the report is old and we are cut off."""
+        """Return `member` without its report if the report is old and our site is cut off."""
         is_old = member.report is not None and member.report.age_ms > self.patience_ms
         if is_old and self.is_over_limit:
             return replace(member, report=None)

@@ -21,7 +21,7 @@ V = TypeVar("V")
 
 PATIENCE_S: Final = 0.2
 FIRST_PATIENCE_S: Final = 3.0
-"""How long the first `ask` waits. It is longer, because `dwcp status` calls `ask` only once."""
+"""The first `ask` waits this long for answers, because `dwcp status` never asks a second time."""
 REST_S: Final = 5.0
 """How often a question is repeated if its answer is not urgent."""
 
@@ -70,7 +70,10 @@ class Polls(Generic[K, V]):
         }
 
     def wait_longer(self, patience_s: float) -> None:
-        """Let the next questions take up to `patience_s`. Use this if old answers would mislead."""
+        """Wait up to `patience_s` the next time that `ask` starts questions.
+
+        Call this when you need fresh answers.
+        """
         self._patience_s = max(self._patience_s, patience_s)
 
     async def _ask(self, key: K, question: Callable[[], Awaitable[V]], asked_s: float) -> None:

@@ -48,7 +48,7 @@ from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, NOTICE_PAT
 from dwcp_runtime.wire.rekey import NextKey, next_key_fault, request_key
 
 NEARBY_S_MAX: Final = 2.0
-"""The timeout for the operator's own replicas. It is short, because the reconcile loop waits."""
+"""The timeout for our own site's replicas. It is short, because probes delay the reconcile loop."""
 ROUND_TRIP_US_MAX: Final = 60_000_000
 
 
@@ -68,15 +68,15 @@ class Probe(MemberClient):
     ) -> Report | None:
         """Return the member's verified status, or None if the member is still starting.
 
-        The member's public key is taken from `record`, the newest known epoch record. The default
-        is the genesis. Raises MemberError.
+        The member's public key is taken from `record`, the newest known epoch record. If `record`
+        is None, `genesis` is used. Raises MemberError.
         """
         record = record or genesis
         number = record.member_named(self.name)
         try:
-            # If the replica is not in the record, we don't know its key. Ask anyway, because it may
-            # answer that it is still starting. `NO_ADMIN` is a dummy key that rejects every
-            # signature.
+            # If the replica is not in the record, we don't know its key. Ask anyway, because the
+            # answer "still starting" needs no signature. `NO_ADMIN` serves as a dummy key, for
+            # which no signature is valid.
             key = NO_ADMIN if number is None else record.members[number].identity
             status = await self.status(genesis, key, query)
         except StartingError:
@@ -143,7 +143,8 @@ def remote_probe(
 ) -> Probe:
     """Return a probe for a member of another site.
 
-    The other site chose the address, so the probe checks the member's TLS certificate.
+    The other site chose the member's address, and could point it at any server. So the probe
+    accepts only the member's own TLS certificate.
     """
     return Probe(http, member.name, member.client, pinned(member), recent=recent)
 

@@ -12,8 +12,8 @@ are two kinds of round:
   starts again as a full round.
 
 The *genesis* is the cluster's first signed record of its members, clients and settings. Each change
-begins a new *epoch* with a new record. A *site* is one of several operators that share a cluster
-under an agreed *policy*.
+begins a new *epoch* with a new record. Several organizations, called *sites*, can share a cluster.
+Each site runs its own operator. The rules that the sites have agreed on are the *policy*.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ LONG_WAITS: Final = frozenset(
 TROUBLE_ROUNDS_SHOWN: Final = 5
 """An error that lasts this many rounds is not transient, and appears in the status."""
 STARTING_S: Final = 10.0
-"""How long invalid answers from a starting member are kept out of the status."""
+"""The status reports a starting member's invalid answers only if they continue for this long."""
 LAST_LOOK_S_MAX: Final = 0.5
 USED_NAMES_MAX: Final = 64
 
@@ -354,8 +354,8 @@ class Reconciler:
         """
         standing = self._genesis.standing
         if standing is not None and self._platform.state.refusals:
-            # The platform removes a refused policy from the spec. Put the agreed policy in its
-            # place, so that the status doesn't claim that the user removed the policy.
+            # If the policy in the spec is refused, the platform drops it, and `wanted` is None. Use
+            # the agreed policy then. Otherwise the status would say that the user removed it.
             standing = replace(standing, wanted=standing.wanted or standing.agreed)
         of_site = site_concerns(standing, was_listed=self._site.was_listed) if standing else ()
         others = (*self._platform.concerns(seen), *self._executor.clients.concerns())
@@ -424,7 +424,7 @@ class Reconciler:
         return self._failure_clock.adjusted(status, now, time.monotonic()), now
 
     async def _with_request(self, seen: Situation, *, full: bool) -> Situation:
-        """Add the result of a test request. Test sooner if an honest member reports a stall."""
+        """Add the result of a test request to `seen`. Test sooner if members report a stall."""
         if len(seen.good) < seen.quorum and seen.may_have_quorum and not seen.hibernates:
             return await self._with_proof(seen)
         await self._proof.close()
@@ -434,8 +434,8 @@ class Reconciler:
         ill = sum(bool(report.illness) for report in reports)
         activities = (report.activity for report in reports)
         activity = agreed_highest(activities, seen.down_max, (0, False))
-        # Broken links can stop writes even while all members vote, so they trigger a test. Require
-        # two witnesses, so that a single liar cannot trigger tests.
+        # A broken link triggers a test, because it can stop writes even while all members vote. Two
+        # members must report the link as broken, so that a single liar cannot trigger tests.
         cuts = [ends for ends, witnesses in seen.agreed.cuts.items() if len(witnesses) > 1]
         hidden = set(seen.good) - seen.agreed.good
         self._check.start_if_due(
@@ -509,8 +509,9 @@ class Reconciler:
         if self._is_drainable:
             return BUSY_S
         if self._failed_rounds:
-            # A site must not back off for long. It would miss its turns to restart members, and the
-            # answers from other sites' members would become too old to use.
+            # In a shared cluster, keep the backoff short. The sites take turns to restart members,
+            # and we would miss our turn. Also, what we know about the other sites' members would
+            # become too old to use.
             delay_s_max = RESYNC_S if self._genesis.standing is None else IDLE_S
             return min(AFTER_FAILURE.wait_s(self._failed_rounds - 1), delay_s_max)
         if self._unconfirmed or self._observer.silence.is_near_limit:
@@ -604,7 +605,7 @@ class Reconciler:
         }
         status = status.model_copy(update=update)
         if (chain := self._genesis.chain) is not None:
-            first = chain.genesis  # this round may have created it after observing
+            first = chain.genesis  # `seen` lacks the genesis if this round has just created it
             ids = {"cluster_id": first.cluster_id.hex(), "genesis_hash": first.hash().hex()}
             status = status.model_copy(update={**ids, "cluster_version": chain.current.version})
             status = status.model_copy(update=machine_status(chain.current, seen))
@@ -615,7 +616,8 @@ class Reconciler:
             status = status.model_copy(update={"policy": policy})
         expiring = certificate_concerns(certificates, time.time())
         lost = self._losses(seen)
-        # With a policy, the status of the sites already reports a mismatch of the state machine.
+        # Check that the members can switch to the spec's state machine. A cluster with a policy
+        # needs no such check, because the status of its sites already reports a mismatch.
         misfit = None if seen.desired.has_policy else machine_problem(state.cluster, status)
         refusals = filter(None, (*state.refusals, misfit))
         refused = [Concern(EventReason.SPEC_REFUSED, "Spec refused", r) for r in refusals]

@@ -8,7 +8,7 @@ A check is too costly to run every few seconds. It also tells us little while ot
 successfully, or while nobody tries to write. So regular checks are rare. An extra check runs when
 the clients' writes stop, or when requests begin to queue up.
 
-The opposite also happens: requests succeed although the members' reports show no quorum. Some
+Requests can also succeed while the members' status reports suggest that there is no quorum. Some
 members may be lying, or may be unreachable only for the operator. `QuorumProof` detects this case.
 
 If several operators share a cluster, each is called a *site* and runs its own checks.
@@ -35,7 +35,10 @@ This request goes through the log like a write, but needs no write permission.
 """
 RETRY: Final = Backoff(500, 5000)
 QUIET_S: Final = 0.9
-"""How long a change must last to cause a check. This is just under one reconcile interval."""
+"""How long the observed state must stay unchanged before it triggers a check.
+
+This is just under one reconcile interval.
+"""
 FEW_SITES_MAX: Final = 6
 FEW_SITES_PAUSE_S: Final = 30.0
 PAUSE_PER_SITE_S: Final = 10.0
@@ -53,9 +56,9 @@ Without it, a cluster with only occasional writes would be checked after every w
 
 def site_pause_s(site_count: int) -> float:
     """Return the minimum time between a site's regular checks, or 0 if there are no sites."""
-    # With n sites, one check causes about n * n messages, because every member sends its vote to
-    # every other member. All n sites run checks, so the traffic would grow with n cubed. In a large
-    # cluster, the pause therefore grows with n, which keeps the total rate of checks constant.
+    # Each site runs its own checks. With many sites, the pause grows with their number, so that the
+    # cluster's total rate of checks stays constant. Checks are costly in a large cluster, because
+    # every member sends its vote to every other member.
     if site_count > FEW_SITES_MAX:
         return site_count * PAUSE_PER_SITE_S
     return FEW_SITES_PAUSE_S if site_count else 0.0
@@ -96,14 +99,14 @@ class RequestCheck:
     ) -> None:
         """Start a check if the regular interval has passed, or if `activity` has stopped changing.
 
-        `activity` is any value that changes while clients write.
+        `activity` is a value that changes when clients write, or when requests begin to queue up.
         """
         now_s = time.monotonic()
         if activity != self._activity:
             self._activity = activity
-            # Don't check if the activity is back at the value that we last checked. In an idle
-            # cluster, another site's check briefly looks like a stuck request. If we reacted to it,
-            # the sites would trigger each other's checks forever.
+            # Skip the extra check if `activity` has returned to the value that it had at our last
+            # check. Another site's check can cause such a brief change while its request is queued.
+            # If we reacted, the sites would trigger each other's checks forever.
             self._activity_s = None if activity == self._checked_activity else now_s
         if self._task is not None:
             if not self._task.done():
@@ -165,7 +168,7 @@ class RequestCheck:
 
 
 class QuorumProof:
-    """Tests whether there is a quorum although the members' reports show none.
+    """Sends test requests when the members' reports suggest that there is no quorum.
 
     A successful request proves a quorum. The proof is discarded as soon as the observed members
     change, so that an earlier success cannot hide the loss of another member. Call `close` at the
@@ -200,7 +203,8 @@ class QuorumProof:
 def as_proof(result: RequestResult | None) -> RequestResult | None:
     """Mark a successful result as proof of a quorum.
 
-    The caller must have sent the request after observing the members.
+    The caller must observe the members first, and then send the request. A success from before
+    the observation proves nothing, because the quorum may have been lost since.
     """
     return RequestResult(proves_quorum=True) if result == RequestResult() else result
 

@@ -156,7 +156,10 @@ class SiteAgent:
     # --- deciding --------------------------------------------------------------------------------
 
     async def observe(self, desired: Desired, observed: Observed) -> tuple[WaitFor, ...]:
-        """Prepare this site's notice and orders, and return its waits. Raises StoreError."""
+        """Prepare this site's notice and orders, and return what the site is waiting for.
+
+        Raises StoreError.
+        """
         standing = self._genesis.standing
         self._orders = []
         if standing is None:
@@ -178,7 +181,8 @@ class SiteAgent:
             self._unreported_s = time.monotonic()
         waits: list[WaitFor] = []
         if standing.listed and standing.is_founded:
-            # Keep the members as they are for now. The site's clients can still change.
+            # Keep the listed members if we must sign a new policy first, or if our next members are
+            # not known yet. The site's clients can still change.
             if standing.must_sign or not members:
                 members = standing.listed.members
                 is_learning = False
@@ -246,14 +250,15 @@ class SiteAgent:
         return replace(notice, approval=approval.signed(standing.genesis, key))
 
     async def _members(self, standing: Standing, names: tuple[str, ...]) -> tuple[SiteMember, ...]:
-        """Return the entries for these replicas in our list.
+        """Build an entry of this site's list for each replica in `names`.
 
         The result is empty until every replica has proven that it holds its private key.
         """
         listed = standing.listed.members if standing.listed else ()
         known = {entry.member.name: entry for entry in listed}
         if standing.is_admin and standing.pending and standing.record:
-            # Records from before the first policy contain no proofs, so ask the members.
+            # The cluster is getting its first policy. Its record does not contain the members'
+            # proofs of their keys yet, so ask the members for those proofs.
             for member in standing.record.members:
                 if member.name in names and (probe := self._observer.probe(member.name)):
                     with suppress(MemberError):
@@ -265,7 +270,7 @@ class SiteAgent:
         return tuple(known[name] for name in names) if known.keys() >= {*names} else ()
 
     def _clients(self, standing: Standing) -> Iterator[SiteClient]:
-        """Yield the entries for our clients in our list.
+        """Yield an entry of this site's list for each of our clients.
 
         Each entry needs a proof that is signed with the client's key. If we have lost that key, we
         reuse the proof from the previous list.
@@ -327,8 +332,8 @@ class SiteAgent:
             order = SitesOrder(policy, (own.approval,), lists, replace(change, sig=sig))
             problem = self._prepare(notices, order)
         text = "; ".join(filter(None, (pending_text(notices), problem)))
-        # We are also stuck if other sites keep reporting a problem. For example, only they can see
-        # that our firewall blocks them.
+        # The change is stuck if a person at another site must act, or if sites keep reporting a
+        # problem. For example, the other sites may report that our firewall blocks them.
         is_stuck = notices.needs_people() or time.monotonic() - self._unreported_s > STALE_REPORT_S
         yield WaitFor(WaitReason.SITES if is_stuck else WaitReason.SETTINGS, (text,))
 

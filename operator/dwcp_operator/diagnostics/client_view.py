@@ -102,7 +102,7 @@ class ClientView:
         record = self._chain.current
         seen = situation_of(self._genesis, record, by_name, None)
         if not seen.has_quorum:
-            self._checked_until_s = 0.0  # an earlier request proves nothing now
+            self._checked_until_s = 0.0  # stop reusing the result of the last test request
         request = as_proof(await self._check(record)) if seen.may_have_quorum else None
         return status_of(self._genesis, record, by_name, request)
 

@@ -55,7 +55,7 @@ def local_files(data: Path) -> Iterator[tuple[str, str]]:
     """Yield the report's files for a local cluster, as (name, text)."""
     try:
         manifest = yaml.safe_load((data / "manifest.yaml").read_bytes())
-    except yaml.YAMLError:  # its message would quote the file
+    except yaml.YAMLError:  # omit the error's message, which could quote a secret from the file
         manifest = "It is not valid YAML."
     yield "manifest.yaml", yaml.safe_dump(_without_values(manifest), sort_keys=False)
     yield "events.txt", (data / "supervisor.log").read_text()
@@ -138,7 +138,7 @@ def _versions() -> str:
 
 
 def _without_values(node: object) -> object:
-    """Return a copy of a Kubernetes object without the fields in which users can write any text.
+    """Return a copy of a Kubernetes object, with its free-text fields blanked out.
 
     Examples are command lines and the values of environment variables. We remove every such value,
     because a variable's name does not show whether its value is a secret.

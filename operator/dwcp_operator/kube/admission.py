@@ -37,7 +37,8 @@ ACCOUNT_LABEL: Final = "dwcp.dev/allow-pod-templates"
 TEMPLATE_BYTES_MAX: Final = 32 * 1024
 """The size limit for a Pod template.
 
-The cluster's status holds a copy of the members' template, and is written every few seconds.
+Templates must be small, because the members' template is copied into the cluster's status. The
+operator writes that status every few seconds.
 """
 
 
@@ -129,8 +130,8 @@ class PodPolicy:
 
     def _require_job_account(self) -> None:
         """Refuse a job that would use a bucket with the rights of the default ServiceAccount."""
-        # Cloud providers grant roles to a ServiceAccount by name, so the default account may have
-        # access to the bucket. But nobody has allowed this user to use that access.
+        # A cloud provider may have granted access to the bucket to any ServiceAccount with the
+        # default account's name. A user must not get that access just by creating a cluster.
         template = self._spec.job_pod_template or PodOverrides()
         if "serviceAccountName" not in (template.spec or {}):
             raise RefusedError(
@@ -206,8 +207,8 @@ class PodPolicy:
 
     async def _default_account(self) -> None:
         """Refuse the default ServiceAccount if it belongs to somebody else."""
-        # The account is named after the cluster. A user could choose the cluster's name so that
-        # the Pods get an existing account.
+        # The default account is named after the cluster. Without this check, a user could gain the
+        # rights of somebody else's account by choosing a matching name for the cluster.
         subject = self._subject
         labels = None if self._owns_account else await self._labels(ACCOUNT, subject.account)
         if labels is not None and labels.get(CLUSTER_LABEL) != subject.name:

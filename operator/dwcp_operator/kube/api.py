@@ -32,8 +32,8 @@ from dwcp_operator.resource.cluster import API_VERSION, KIND
 REQUEST_TIMEOUT_S: Final = 4.0
 """The timeout of each request.
 
-It must be short, so that our requests end before another operator process can become the leader.
-See process/elector.py.
+It must be short. If this operator process loses the leadership, its pending requests must end
+before another process takes over. See process/elector.py.
 """
 IN_CLUSTER: Final = "KUBERNETES_SERVICE_HOST"
 """An environment variable that Kubernetes sets in every Pod."""
@@ -131,9 +131,8 @@ class KubeApi:
     """One connection pool to the API server; use it in `async with`. Methods raise ApiError."""
 
     def __init__(self, configuration: Configuration) -> None:
-        # With `trust_env`, aiohttp starts every request by searching the environment for a proxy
-        # and the home directory for a password. These searches run in a thread, and make up a fifth
-        # of the cost of a request.
+        # Turn `trust_env` off, and look up the proxy only once. Otherwise aiohttp would look for a
+        # proxy and a .netrc password before every request. That is a fifth of a request's cost.
         configuration.client_session_kwargs = {"trust_env": False}
         configuration.proxy = configuration.proxy or proxy_for(configuration.host)
         self._client = ApiClient(configuration)
@@ -355,8 +354,8 @@ class KubeApi:
         **query: str | None,
     ) -> bytes:
         """Send one request, and return the body of the answer."""
-        # We avoid DynamicClient, which formats a stack trace for each missing object. With many
-        # new clusters, that took a seventh of the operator's time.
+        # We avoid the package's DynamicClient, because it formats a stack trace for each 404. When
+        # many clusters were being created, the formatting took a seventh of the operator's time.
         headers = {**self._headers, "Content-Type": content_type}
         parameters = [(name, value) for name, value in query.items() if value is not None]
         request = await self._client.param_serialize(

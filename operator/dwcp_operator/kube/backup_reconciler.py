@@ -7,8 +7,8 @@ A *round* is one pass of the reconcile loop. It reads the resource and its Pods,
     the Pod has ended            -->  write its result into the status; delete the permit and Pod
 
 The Pod does not get the cluster's admin key. It gets a *permit*: a token that is signed with the
-admin key and allows backups for 15 minutes. We renew the permit while the Pod runs. If one permit
-covered the whole attempt, an attacker could replay it for hours.
+admin key and allows backups for 15 minutes. We renew the permit while the Pod runs. An attempt can
+take hours, but a stolen permit is useful only for minutes.
 
 The Pod also gets the *genesis*, the cluster's signed initial configuration. The Pod needs the
 genesis to verify the data from the members. A later restore verifies the backup file again, and
@@ -98,7 +98,7 @@ class BackupReconciler:
         """Do nothing. There is no cache to invalidate, because each round reads all objects."""
 
     async def close(self) -> None:
-        """Do nothing. The metrics stay, because alerts need them if this loop has crashed."""
+        """Do nothing. The metrics are kept, so that alerts still work if this loop has crashed."""
 
     async def report_failure(self, problem: str) -> None:
         """Report in the resource's status that reconciling keeps failing."""
@@ -156,7 +156,8 @@ class BackupReconciler:
                 overdue_s = since_s  # no backup will come
             deadline_s = overdue_s + build.DEADLINE_S
             self._metrics.show_backup(self._metrics.backup_deadline, labels, deadline_s)
-        # Do this even while archiving is suspended, because audit rows can still be lost.
+        # Export when the archive was last found to lack rows (a gap). Do this even while archiving
+        # is suspended, because audit rows can still be lost.
         if spec.audit_client is not None:
             archive = _archive_of(last)
             found_s = _unix_s(archive.gap_found_at) if archive.gap_found_at else 0
@@ -327,8 +328,8 @@ class BackupReconciler:
         if attempt.backup.spec.from_volume is None:
             key = await self._key(subject, status)
         else:
-            # Any key will do. Only members check the permit, and a backup from a volume does not
-            # contact the members.
+            # This backup reads a member's volume directly. No running member checks the permit, so
+            # we can sign it with a throwaway key.
             key = Ed25519Signer.generate()
         secret = await self._writer.create(_permit(attempt, key, status))
         try:
@@ -396,7 +397,7 @@ class BackupReconciler:
 
         `complete` is the new value of the `Complete` condition. None keeps the old value.
 
-        `problem` replaces the `Ready` condition, and sets the `Stalled` condition.
+        If `problem` is given, it becomes the `Ready` condition, and `Stalled` becomes true.
 
         `is_over` means that no further attempt is planned. The status then gets no `lastSeen`
         timestamp. Finished DWCPBackups pile up, and renewing all their timestamps would cost many
@@ -513,8 +514,8 @@ def _archive_fields(outcome: dict[str, Any], before: BackupTaken | None) -> dict
     # missed an earlier report. We treat each restore of the cluster as a gap too, because a restore
     # drops the audit trail, including rows that were not yet archived.
     gaps = int(outcome["gaps"]) + int(outcome["restores"])
-    # If the storage was emptied or the cluster was recreated, a new archive begins. It reports no
-    # gaps, although rows are missing. We detect this case by comparing the ids.
+    # If the storage was emptied or the cluster was recreated, a new archive begins. The new archive
+    # reports no gaps, although it lacks the old rows. So a changed id also counts as a new gap.
     is_same_archive = known.id in (NO_ARCHIVE, outcome["archive"])
     is_same_cluster = before is None or before.genesis_hash == outcome["genesis"]
     is_continued = is_same_archive and is_same_cluster and gaps <= known.gaps

@@ -84,8 +84,8 @@ def _for_cronsim(text: str) -> str:
     if len(fields) != 5:
         raise ValueError("it needs five fields")
     minute, hour, day, month, weekday = fields
-    # If both the day and the weekday are restricted, cron runs when either matches. A CronJob
-    # treats */2 as a restriction, but cronsim needs an explicit range for that.
+    # If neither the day nor the weekday is a wildcard, only one of the two has to match. cronsim
+    # counts `*/2` as a wildcard, but a CronJob does not. So we rewrite the day `*/2` as `1-31/2`.
     day = _STAR_WITH_STEP.sub("1-31", day)
     weekday = _STAR_WITH_STEP.sub("0-6", weekday)
     return f"{minute} {hour} {day} {month} {weekday}"

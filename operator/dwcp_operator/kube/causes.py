@@ -7,9 +7,9 @@ We put no counters or timestamps into our messages. A message then stays the sam
 and the status can group the Pods that have the same problem.
 
 In a cloud, a healthy Pod may wait minutes for a new node or for its disk. Kubernetes reports such
-delays just like failures. We mark them with `may_pass`, which means that the problem may go away by
-itself. They become failures when the Pod is older than `spec.upgrade.stepDeadline`. A missing
-object, such as a Secret, is a failure from the start.
+delays just like failures. So we set `Cause.may_pass` if a problem may go away by itself. Once the
+Pod is older than `spec.upgrade.stepDeadline`, we treat the delay as a failure. A missing object,
+such as a Secret, is a failure from the start.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ def why_not_gone(pod: Object) -> str | None:
 
 
 def is_being_provisioned(claim: Object) -> bool:
-    """True for a new claim whose volume is being created without waiting for a Pod."""
+    """True if the claim is new, and a provisioner has already been asked to create its volume."""
     annotations = claim["metadata"].get("annotations") or {}
     is_pending = claim.get("status", {}).get("phase") == "Pending"
     has_begun = "volume.kubernetes.io/storage-provisioner" in annotations
@@ -152,8 +152,8 @@ def is_being_provisioned(claim: Object) -> bool:
 def age_s(resource: Mapping[str, Any]) -> float:
     """The age of an object.
 
-    If a wrong clock has put the creation time in the future, we return the distance to that time.
-    With a negative age, a caller's timeout might never be reached.
+    A wrong clock can put the creation time in the future. The age would then be negative, and a
+    caller's timeout might never expire. So we return the absolute value.
     """
     created = resource["metadata"].get("creationTimestamp")
     return abs(time.time() - datetime.fromisoformat(created or "2000-01-01T00:00:00Z").timestamp())
@@ -188,8 +188,8 @@ def _of_exit(container: Object) -> Iterator[Cause]:
     name = container.get("name")
     state = container.get("state", {})
     ended = state.get("terminated") or container.get("lastState", {}).get("terminated")
-    # The member exited because it rejected the user's custom state machine. Report this even if the
-    # member is running again: it may replay its log for a while, and then exit again.
+    # EXIT_MACHINE means that the member rejected the user's custom state machine. Report this even
+    # if the member is running again: it may replay its log for a while, and then exit again.
     if ended and (name, ended.get("exitCode")) == (CONTAINER, EXIT_MACHINE):
         yield machine_cause(ended.get("message") or "")
     if not ended or container.get("started"):

@@ -7,8 +7,8 @@ A gateway's certificate is renewed 30 days before it expires. The authority's ow
 renewed a year before it expires. The authority keeps its key and name, so clients that trust its
 old certificate continue to work.
 
-Every certificate is valid from a fixed date in the past, not from the time when it was issued. So
-clients accept it even if the operator's clock was ahead.
+Every certificate is valid from a fixed date in the past. If we used the current time and the
+operator's clock were ahead, clients would reject a new certificate as not yet valid.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from dwcp_runtime.expiry import Validity, validity_of
 
 
 def as_secret(subject: Subject, name: SecretId, held: Object | None) -> Secret:
-    """Convert the Kubernetes Secret `held` to our own `Secret` type. Pass None if it is missing."""
+    """Convert a Kubernetes Secret to our own type. `held` is None if the Secret is missing."""
     place = f"the Secret {subject.secret(name)}"
     if held is None:
         return Secret(name, place, {}, problem=MISSING)

@@ -143,9 +143,9 @@ class Gateways:
                 yield self._authority(snapshot)
                 yield self._certificates(snapshot, asked)
             yield self._service(snapshot, asked)
-            # A single edit of the spec can both restrict a client's rights and assign that client
-            # to the gateways. The gateways must not get the client's key before the restriction
-            # applies.
+            # Delay the Deployment while a change to one of the gateways' clients is pending.
+            # Suppose that one edit of the spec restricts a client's rights, and assigns the client
+            # to the gateways. Without the delay, the gateways would briefly have the old rights.
             is_early = any(name in pending_clients for name in build.clients(subject, asked))
             if not is_early or subject.cluster.spec.hibernate:
                 yield self._deployment(snapshot, asked)
@@ -269,9 +269,8 @@ class Gateways:
 
 def _key_annotations(snapshot: KubeSnapshot, asked: Gateway) -> dict[str, str]:
     """Annotations with the public keys of the gateways' clients. Empty if any key is missing."""
-    # `secret_in` also checks who owns the Secret, because two clusters can want the same name. For
-    # example, cluster "web" uses "web-client-client" for a client called "client". Cluster
-    # "web-client" uses that name for its first client.
+    # `secret_in` ignores a Secret that belongs to another cluster. This matters because a Secret's
+    # name is built from the names of cluster and client, and two clusters can get the same result.
     clients = build.clients(snapshot.subject, asked)
     mounted = {client: secret_in(snapshot, SecretId("published", client)) for client in clients}
     if not all(secret.valid_key() for secret in mounted.values()):

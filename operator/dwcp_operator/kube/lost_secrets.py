@@ -1,10 +1,12 @@
 """Finds Secrets that are missing or damaged, and reports those that cannot be repaired.
 
-The operator has no permission to watch Secrets, so it polls each one by name. Only the user can
-restore the following Secrets. Their loss is shown in the cluster's status, as a `Concern`.
+The operator has no permission to watch Secrets, so it polls each one by name.
+
+Only the user can restore the following Secrets. If one is lost, the operator shows a warning (a
+`Concern`) in the cluster's status.
 
 - The admin key, which signs changes to the cluster's configuration.
-- The site key, which replaces the admin key if several operators each run a part of the cluster.
+- The site key, which is used instead of the admin key if several operators share the cluster.
 - Any Secret that the user has provided, such as a TLS certificate.
 
 The operator can recreate the other Secrets. See platform.py for the Secrets that clients mount,
@@ -112,7 +114,7 @@ def is_being_issued(snapshot: KubeSnapshot, certificate: str) -> bool:
     tls = spec.tls if is_members or spec.gateway is None else spec.gateway.tls
     if tls is None or tls.issuer is None:
         return False
-    if asked is None:  # the operator creates the Certificate when it first processes this spec
+    if asked is None:  # the Certificate is still to come if the operator has not processed the spec
         return snapshot.status is None or snapshot.status.observed_generation < snapshot.generation
     return age_s(asked) < ISSUING_S_MAX
 

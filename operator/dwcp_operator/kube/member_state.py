@@ -63,8 +63,8 @@ class Ages:
     Timestamps come from the clocks of other machines, and any wall clock can jump. So we compare a
     timestamp with our wall clock only when we first see it, and use the monotonic clock afterwards.
 
-    We also limit that first estimate. If the field still had a different value 5 s ago, then the
-    new timestamp is at most 5 s old.
+    An earlier reading can correct that comparison. Suppose that a timestamp looks 60 s old, but the
+    field still had a different value 5 s ago. We then take 5 s as the age.
     """
 
     def __init__(self) -> None:
@@ -140,16 +140,16 @@ def is_discarded(snapshot: KubeSnapshot, name: str, node: NodeState | None = Non
     There are two reasons to delete a blank claim. Either the replica is no longer needed, or it
     needs a new claim with a different storage class, node or size.
 
-    We keep any claim that could still work. Its PersistentVolume may have been created by hand, and
-    such a volume cannot be bound to a second claim.
+    We avoid replacing a claim that could still work. If its PersistentVolume was created by hand, a
+    new claim could not reuse that volume, and might get no volume at all.
     """
     subject = snapshot.subject
     claim = snapshot.find(CLAIM, subject.claim(name))
     if claim is None or (generation := blank_generation(claim)) is None:
         return False
-    # The mark alone is not enough. A claim may have been backed up while it was blank, then used,
-    # and then restored with the old mark. So we also check the cluster's membership history: this
-    # replica must never have been a member.
+    # Keep the claim if this replica has ever been a member, or if we cannot tell. The "blank" mark
+    # can be wrong: restoring the claim object from an old backup brings the mark back, even though
+    # the volume now holds data.
     is_founded = (
         subject.present is not None
         or subject.adopted_id is not None
@@ -189,8 +189,8 @@ def _may_be_to_blame(cause: Cause) -> bool:
 def member_state(snapshot: KubeSnapshot, name: str, ages: Ages, *, begun: bool) -> MemberObserved:
     """Describe a member's Pod and volume. `begun` is True if the cluster has been bootstrapped.
 
-    While the Pod or the claim is terminating, we report that the member's process has just exited.
-    The planner then waits instead of starting a second Pod.
+    While the Pod or the claim is terminating, we report one failed start (`attempts=1`). The
+    planner then backs off instead of starting a second Pod.
     """
     if is_discarded(snapshot, name):
         return MemberObserved(name=name, volume=Volume.PRESENT, attempts=1)
@@ -227,7 +227,7 @@ def _with_pod(member: MemberObserved, pod: Object, age_ms: _Age) -> MemberObserv
         why = condition_of(pod, "DisruptionTarget")
         evicted = deleted is not None and why.get("reason") == "EvictionByEvictionAPI"
         return replace(member, unready_for_ms=age_ms("pod", deleted), evicted=evicted)
-    # A Pod whose annotation was removed must still take part in updates.
+    # If someone removed the annotation, report "unknown", so that the Pod still gets updated.
     revision = metadata.get("annotations", {}).get(SPEC_HASH) or "unknown"
     since_ms = age_ms("pod", ready.get("lastTransitionTime") or metadata.get("creationTimestamp"))
     if ready.get("status") == "True":
@@ -265,7 +265,7 @@ def _with_claim(
         volume_bytes=requested_bytes,
         growing=is_growing,
         storage_class=claim.get("spec", {}).get("storageClassName"),
-        # If the Pod is newer than the pending resize, the restart has already happened.
+        # Restart only once. A Pod that was created during the wait needs no further restart.
         needs_restart=waits and GROWS_ONLINE_MS <= waited_ms < pod_age_ms,
     )
 

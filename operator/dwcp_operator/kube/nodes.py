@@ -30,7 +30,7 @@ AGE_S_MIN: Final = 5.0
 NODES_PER_S: Final = 10
 """Limits how many nodes we read per second, on average.
 
-The more nodes there are, the longer we cache the list: with 1,000 nodes, for 100 s.
+The more nodes there are, the longer we cache the list. A list of 1,000 nodes is cached for 100 s.
 """
 
 

@@ -7,7 +7,7 @@ knows whether the Pod fits there, so we find out by trying:
 1. `pinned` restricts the member's first Pod to the place, with node affinity.
 2. If the Pod cannot start in time, `update` marks the place as *refused*. The place's nodes
    are left out of `usable` for a while.
-3. `located` then reports the Pod as ended, so the operator replaces it.
+3. `located` then reports the member as not running, so the operator replaces the Pod.
 
 Refusals are kept only in memory. After a restart, the operator tries each place once more.
 
@@ -44,8 +44,10 @@ ROOM_WAIT_S: Final = 15
 """How long a pinned Pod may wait for a node.
 
 This is long enough for the cluster autoscaler to notice the pending Pod. If the autoscaler's new
-node arrives too late for this Pod, we move a member there afterwards. Karpenter ignores Pods that
-avoid nodes by name. It adds a node only after we have replaced the Pod with an unpinned one.
+node arrives too late for this Pod, we move a member to that node later.
+
+The Karpenter autoscaler ignores a pinned Pod that lists nodes to avoid. Karpenter adds a node only
+after this wait, when we have replaced the pinned Pod with an unpinned one.
 """
 START_WAIT_S: Final = 300
 """How long we wait for a pinned Pod to start, if it has been assigned to a node."""
@@ -180,13 +182,13 @@ class Places:
             return None
         node = pod["spec"].get("nodeName")
         if node in self._nodes and self._zone(self._nodes[node].labels) != place.zone:
-            # The zones in the spec overlap, and the Pod's node is counted in another zone than we
-            # intended. Trying this place again would have the same result.
+            # The Pod's node matches several zones of the spec, and `_zone` assigns it to a zone
+            # other than `place.zone`. Trying this place again would have the same result.
             return place
         is_late = age_s(pod) >= (START_WAIT_S if node else ROOM_WAIT_S)
         cause = snapshot.causes.get(name)
         if cause is None or (cause.may_pass and cause.reason is not CauseReason.UNSCHEDULABLE):
-            return None  # a slow disk would be just as slow in another place
+            return None  # another place would not cure a temporary delay, such as a slow disk
         return place if is_late else None
 
     def located(self, snapshot: KubeSnapshot, member: MemberObserved) -> MemberObserved:
@@ -232,7 +234,8 @@ class Places:
     def pinned(self, pod: Object, member: MemberObserved, place: Place | None) -> Object:
         """Return a copy of the Pod that can run only in `place`.
 
-        If `place` is None, the Pod is only restricted to the zones in spec.placement.
+        A destination from `send` overrides `place`. If there is no destination and no place, the
+        Pod is restricted only by the zones in spec.placement.
         """
         pod = deepcopy(pod)
         place = self._destinations.pop(member.name, place)

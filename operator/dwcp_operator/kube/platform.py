@@ -100,7 +100,7 @@ from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_operator.status.readiness import unusable
 
 EPOCHS_BYTES_MAX: Final = 950_000
-"""A Secret is limited to one megabyte."""
+"""The size limit for the epoch records. They must fit into a Secret, which holds one megabyte."""
 EPOCHS_WARNING_BYTES: Final = 700_000
 
 
@@ -207,8 +207,8 @@ class KubePlatform:
         Raises ApiError if a request fails, and UnreadableError if the resource cannot be used.
         Raises UndecidedError if the user must decide what to do with an earlier cluster's volumes.
         """
-        # Optional objects may be left over from an older spec. Look for them in the first round,
-        # and keep looking while any optional objects exist.
+        # Optional objects, such as those for monitoring, may be left over from an older spec. Look
+        # for them in the first round, and keep looking while any of them exist.
         extras = self._snapshot is None or has_optional_objects(self._snapshot)
         api = self._writer.api
         before = self._snapshot
@@ -455,9 +455,10 @@ class KubePlatform:
             await self._writer.merge(claim, storage.growth_patch(subject, claim))
 
     async def keep_volume(self, name: str) -> None:
-        """Mark the claim as used, so that it is no longer deleted as an empty claim.
+        """Mark the claim as used. This protects it from the cleanup of empty claims.
 
-        This changes the claim's resourceVersion, so a delete request that is still in flight fails.
+        The patch also defeats a delete request that is already in flight. Such a request requires
+        the claim's old resourceVersion, so it fails.
         """
         claim = self._current.find(CLAIM, self._subject.claim(name))
         if claim is not None and storage.blank_generation(claim) is not None:
@@ -510,8 +511,9 @@ class KubePlatform:
         try:
             self._remember(self._current.with_object(await self._writer.create_pod(body)))
         except ApiError as error:
-            # Members in `_refused_pods` are not replaced, because the replacement's Pod would be
-            # refused too. That is not true of a name conflict, since a replacement gets a new name.
+            # Remember the failure, so that the operator does not try to replace this member. The
+            # replacement's Pod would fail in the same way. The exception is a name conflict: there,
+            # a replacement helps, because it gets a new name.
             if not error.is_conflict:
                 self._refused_pods.add(name)
             if error.is_refusal:
@@ -556,15 +558,15 @@ class KubePlatform:
             if not fits_without(error.message, existing):
                 raise ActionError(with_advice(str(error), "spec.resources")) from None
         if self._subject.has_other_sites:
-            # A site's disruption budget normally forbids evictions. If we relaxed it for this
-            # restart, a node drain could stop a second member. So delete the Pod instead.
+            # Delete the Pod, because a site's disruption budget normally forbids evictions. If we
+            # relaxed the budget instead, a node drain could use the chance to stop a second member.
             await self._writer.delete(existing)
         else:
             await self._writer.evict(existing)
         return True
 
     async def note_move(self, name: str, place: Place | None) -> None:
-        """Record that the member is moving, and restrict its next Pod to `place`."""
+        """Record that the member is moving to another node. Restrict its next Pod to `place`."""
         if place is not None:
             self._places.send(name, place)
         moves = self._moves()
@@ -578,7 +580,7 @@ class KubePlatform:
             await self.report(EventReason.LAST_MOVE, note, kind="Warning")
 
     def resting_zones(self) -> frozenset[str | None]:
-        """The zones whose members must not move yet, because the last move there was undone."""
+        """The zones where moves are paused, because the last move there had no lasting effect."""
         return self._moves().resting_zones()
 
     def _moves(self) -> Moves:
@@ -662,7 +664,7 @@ class KubePlatform:
     # --- genesis ---------------------------------------------------------------------------------
 
     def _genesis(self) -> StoredGenesis | None:
-        """Read the genesis from the ConfigMap, and its copy from the first client's Secret."""
+        """Return the genesis from memory or from the ConfigMap, along with its published copy."""
         subject = self._subject
         kept = self._current.find(CONFIG_MAP, subject.genesis_map)
         if self._records is not None:
@@ -721,8 +723,8 @@ class KubePlatform:
         if epochs_bytes > EPOCHS_BYTES_MAX:
             del shared[EPOCHS_FILE]
         changed = await self._keep_records(files[GENESIS_FILE], shared.get(EPOCHS_FILE))
-        # Write the first client's Secret last. When `_genesis` finds the genesis in that Secret, it
-        # assumes that all clients' Secrets have been written.
+        # Write the first client's Secret last. `_genesis` checks only that Secret to tell whether
+        # the genesis has been published to all clients.
         for client in reversed(clients):
             key = self.secret(SecretId("client", client))
             copy = self.secret(SecretId("published", client))

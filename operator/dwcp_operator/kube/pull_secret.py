@@ -2,9 +2,9 @@
 
 The copy is needed because a Pod can use only Secrets in its own namespace.
 
-All of the operator's pull secrets are merged into one copy with a fixed name, for two reasons.
-First, an existing Pod's list of pull secrets cannot be changed. Second, the operator has no
-permission to list Secrets, so it could not find old copies under other names.
+All of the operator's pull secrets are merged into one copy. The copy's name never changes, for two
+reasons. First, Pods refer to the copy by name, and that reference cannot be edited. Second, the
+operator has no permission to list Secrets, so it could not find and delete copies with old names.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ class PullSecret:
         elif not is_ours(subject, copy):
             raise TakenError(SECRET.kind, subject.pull_secret)
         elif copy.get("data") != wanted["data"] or controller_of(copy) is None:
-            # A copy from an earlier DWCPCluster has no owner. Set the owner, so that the
-            # credentials are deleted together with the cluster.
+            # If an earlier DWCPCluster left this copy behind, the copy has no owner reference. Set
+            # the reference, so that the credentials are deleted together with the current cluster.
             version = {"resourceVersion": copy["metadata"]["resourceVersion"]}
             metadata = {**version, "ownerReferences": [subject.owner()]}
             await self._writer.merge(copy, {"metadata": metadata, "data": wanted["data"]})

@@ -1,7 +1,7 @@
 """Starts the Pods that serve a new cluster's initial data.
 
 The new members download their data from the *restore Pod*. That Pod reads either a backup or the
-volumes of an earlier cluster. The second case is called a *recovery*.
+volumes of an earlier cluster. Starting from the old volumes is called a *recovery*.
 
 The old volumes are usually in different zones, so no single Pod can mount them all. Each volume
 therefore gets a *reader*: a Pod that serves the volume's content in the format of a backup.
@@ -79,9 +79,10 @@ async def _check_not_stuck(writer: Writer, namespace: str, names: list[str]) -> 
 
 
 async def _records_map_of(writer: Writer, namespace: str, genesis_hash: str) -> str | None:
-    """Find the ConfigMap with the membership history of the backup's original cluster.
+    """Find the ConfigMap with the membership history of the cluster that was backed up.
 
-    If there are several, return the name of the most up-to-date one. If there is none, return None.
+    `genesis_hash` identifies that cluster. Returns the ConfigMap's name, or None. If several
+    ConfigMaps match, the one with the longest history is chosen.
     """
     epochs: dict[str, int] = {}
     for kept in await writer.api.list(CONFIG_MAP, namespace, {MANAGER_LABEL: MANAGER}):
@@ -129,7 +130,7 @@ async def _url(writer: Writer, claim: str, pod: Object) -> str:
     """The reader's URL, or "" if the reader is still starting. Raises ActionError."""
     url = pod_url(pod, SERVE_PORT)
     if url and container_status(pod, backup.CONTAINER).get("ready") and not is_terminating(pod):
-        return f"{url}/backup#{claim}"  # the fragment puts the claim's name in error messages
+        return f"{url}/backup#{claim}"  # with `#claim`, errors that quote the URL name the volume
     if problem := why_not_gone(pod):
         raise ActionError(problem)
     cause = await fault_of(writer.api, pod)

@@ -48,7 +48,8 @@ def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Await
         if subject.adopted_id is None and snapshot.find(POLICY, subject.restore_name):
             yield "removal of the restore", _remove(writer, subject)
         return
-    # Members mount this Secret long after the restore, and cannot start if a file is missing.
+    # Keep the Secret with the TLS keys complete, even after the restore. The members' Pods still
+    # mount it, and cannot start if one of its files is missing.
     held = snapshot.find(SECRET, subject.restore_secret)
     if held is None:
         yield "keys of the restore", writer.create(new_secret(subject))

@@ -7,8 +7,8 @@ by a backup tool such as Velero. A new resource with the same name then has thre
 - It recovers the data into a new cluster.
 - It starts an empty cluster.
 
-A member may continue only on its original volume. A copy may lack the member's latest votes, so the
-member could vote twice.
+A member may continue only on its original volume. A copy of the volume, such as a restored backup,
+may lack the member's latest votes, so the member could vote twice.
 
 This module collects the facts, and plan/adoption.py chooses the option. The operator stores that
 decision in the labels of every object that it creates for the resource. As soon as one such object
@@ -83,8 +83,8 @@ class _Decision(NamedTuple):
 
 
 def id_in(status: Mapping[str, Any]) -> str | None:
-    """The value of the objects' cluster-id label, according to the resource's status."""
-    # A site creates its objects before it learns the cluster's id, so it has an id of its own.
+    """Read from the resource's status which id its objects carry in their cluster-id label."""
+    # A site creates its objects before it learns the cluster's id, so it labels them with `siteId`.
     policy = status.get("policy") or {}
     cluster_id: str | None = policy.get("siteId") or status.get("clusterId")
     return cluster_id
@@ -95,7 +95,7 @@ async def identify(
 ) -> Subject:
     """Decide which cluster the resource stands for, and return `subject` with that cluster's id.
 
-    `objects` are all objects whose cluster label has the resource's name.
+    `objects` are the Kubernetes objects that are labelled with the resource's name.
 
     Raises ApiError, and UndecidedError if the user has to decide.
     """
@@ -107,15 +107,15 @@ async def identify(
         if cluster_id and (controller_of(resource) == own.uid or cluster_id == own.cluster_id):
             decisions[_Decision(cluster_id, label(resource, RECOVERED_LABEL))] += 1
     if decisions:
-        # The labels disagree only if somebody has edited them. Believe the status first, and then
-        # the majority.
+        # The labels disagree only if somebody has edited them. Prefer the decision that matches the
+        # resource's status. If none matches, take the most common decision.
         best = max(decisions, key=lambda ids: (ids.cluster_id == id_in(status), decisions[ids]))
         return bound(subject, best.cluster_id, best.recovered_from)
     if subject.cluster_id == own.cluster_id and status.get("genesisHash"):
         return own
-    # A backup tool may restore Secrets before claims, so a Secret may be the only sign of an
-    # earlier cluster. We have no permission to list Secrets, but we can fetch the first client's
-    # Secret by name.
+    # A backup tool may restore Secrets before volume claims, so a Secret may be the only sign of an
+    # earlier cluster. We have no permission to list Secrets, so we fetch one whose name we know:
+    # the Secret of the first client in the spec.
     first_client = own.cluster.spec.client_names[0]
     secret = await api.get(SECRET, own.namespace, own.client_secret(first_client))
     if secret is not None and label(secret, CLUSTER_LABEL) == own.name:
@@ -126,7 +126,8 @@ async def identify(
     for resource in filter(is_left, objects):
         groups[label(resource, CLUSTER_ID_LABEL) or ""].append(resource)
     if subject.cluster_id != own.cluster_id:
-        groups.setdefault(subject.cluster_id, [])  # the status may be this cluster's only trace
+        # The status names an earlier cluster. Consider that cluster even if it has left no objects.
+        groups.setdefault(subject.cluster_id, [])
     groups.pop("", None)
     described = [
         await _describe(api, replace(own, adopted_id=cluster_id), groups[cluster_id])
@@ -141,7 +142,8 @@ async def identify(
 
 def bound(subject: Subject, cluster_id: str, recovered_from: str | None) -> Subject:
     """Return a copy of `subject` with the given decision."""
-    if cluster_id != subject.cluster_id:  # the status was restored, and is about another cluster
+    # A status that was restored from a backup may describe another cluster. Forget its members.
+    if cluster_id != subject.cluster_id:
         subject = replace(subject, present=None, joining=())
     adopted_id = None if cluster_id == subject.uid.replace("-", "") else cluster_id
     return replace(subject, adopted_id=adopted_id, recovered_from=recovered_from)
@@ -206,7 +208,7 @@ def _has_lost_history(kept: Object) -> bool:
     try:
         return msgspec.json.decode(genesis.history_in(kept) or b"", type=VerifiedHistory).went_back
     except msgspec.DecodeError:
-        return False  # after the adoption, the status reports a damaged file
+        return False  # a damaged history is reported later, in the adopted cluster's status
 
 
 def member_claims(old: Subject, claims: Sequence[Object]) -> dict[str, Object]:
@@ -223,8 +225,8 @@ def member_claims(old: Subject, claims: Sequence[Object]) -> dict[str, Object]:
 async def check_format(api: KubeApi, raw: Object) -> None:
     """Raise UnreadableError if the cluster's state was stored in an incompatible format.
 
-    Call this before validating the spec. Otherwise the user might be asked to correct the spec,
-    which would not help. Also raises ApiError.
+    Call this before validating the spec, so that the user is not asked to fix the spec of a cluster
+    that cannot run anyway. Also raises ApiError.
     """
     metadata = raw["metadata"]
     cluster_id = id_in(raw.get("status") or {}) or metadata["uid"].replace("-", "")
@@ -314,8 +316,8 @@ def _mounted(pod: Object) -> set[str]:
 def refilled_by(resource: Object) -> set[str]:
     """If Velero uses this Pod to restore files, return the names of the Pod's claims.
 
-    Velero restores files even into original claims. Such a claim keeps its UID, so it still looks
-    like the original. But its member's latest votes are lost.
+    Velero may overwrite an original volume with older files, which erases the member's latest
+    votes. The volume's claim does not reveal this, because the claim keeps its UID.
     """
     if resource["kind"] != POD.kind or not (label(resource, RESTORED_LABEL) and is_left(resource)):
         return set()

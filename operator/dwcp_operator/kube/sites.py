@@ -44,8 +44,8 @@ async def prepared(writer: Writer, snapshot: KubeSnapshot) -> KubeSnapshot:
     records = records_in(snapshot.find(CONFIG_MAP, subject.genesis_map))
     shown_policy = snapshot.status.policy if snapshot.status else None
     if (records and records[-1].has_sites) or (shown_policy and shown_policy.version):
-        # A policy with this site's public key is already in effect. Don't replace a lost key,
-        # because the cluster would not accept the new one.
+        # The site is not new: the cluster's policy already lists its public key. Even if the
+        # signing key is lost, don't create another, because the cluster would not accept it.
         return snapshot
     if snapshot.find(SECRET, subject.site_secret) is None and not subject.cluster.paused:
         with suppress(TakenError):  # `_public_key` below raises a more helpful error
@@ -64,7 +64,7 @@ def _public_key(snapshot: KubeSnapshot) -> bytes:
 
 
 def client_url(snapshot: KubeSnapshot, member: str) -> str:
-    """The URL for the member's entry in the epoch record. Empty if none is assigned yet."""
+    """The URL at which clients reach the member. Empty if no URL is assigned yet."""
     subject = snapshot.subject
     if not subject.is_exposed(member):
         return subject.client_url(member)

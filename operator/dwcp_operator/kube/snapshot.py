@@ -5,8 +5,8 @@ which objects really belong to this cluster (`is_ours`). The right name is not e
 could be a leftover of a deleted cluster, a copy from a backup, or part of another application.
 
 The snapshot's `subject` is the parsed DWCPCluster, together with the cluster's id and members. It
-provides the name of each object. A new DWCPCluster can also continue an earlier cluster, or recover
-that cluster's data: see retained.py.
+provides the name of each object. A new DWCPCluster can also take over the volumes of a deleted one,
+or recover the data from them: see retained.py. A *claim* is a PersistentVolumeClaim.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class KubeSnapshot:
 
     @property
     def retained(self) -> dict[str, str]:
-        """The claims of replicas that are neither members nor joining, by the replica's name."""
+        """Replica name -> claim name, for the replicas that are neither members nor joining."""
         names = sorted(name for kind, name in (*self.objects, *self.taken) if kind == CLAIM.kind)
         subject = self.subject
         suffix = self.subject.claim("")
@@ -253,8 +253,8 @@ async def _unlisted(
 ) -> list[Object]:
     """Fetch the objects that we expect, but that are missing from `listed`.
 
-    Such an object may only have lost its label. If we wrongly treated a claim as deleted, the
-    operator would replace the claim's member.
+    Such an object may still exist, but without its label. We must check, because the operator
+    replaces a member whose claim seems to be deleted.
     """
     kinds = {kind.kind: kind for kind in _LISTED}
     expected = {_key(resource) for resource in earlier if resource["kind"] in kinds}
@@ -350,10 +350,12 @@ def is_ours(
     cluster's id in its labels.
 
     To check a Pod, pass the cluster's claims in `others`. `known` has the UIDs of objects that
-    belonged to the cluster before. For these objects, we ignore the labels.
+    belonged to the cluster before. An object in `known` needs no labels.
     """
     if resource["kind"] == CLAIM.kind and not is_original(subject, resource):
-        return False  # a copy may lack recent votes, so its member could vote twice
+        # The claim is a restored copy, which may lack the member's latest consensus votes. A member
+        # that ran on it could vote twice.
+        return False
     if (controller := retained.controller_of(resource)) is not None:
         return controller == subject.uid
     if resource["kind"] == POD.kind and retained.runs_on_a_copy(subject, resource, others):
@@ -381,7 +383,7 @@ def is_recovered(snapshot: KubeSnapshot) -> bool:
 
 
 def storage_size(snapshot: KubeSnapshot) -> str | None:
-    """The size of the largest member volume. A volume that is being expanded has its old size."""
+    """The size of the largest member volume. An expansion counts only once it has finished."""
     claims = (
         snapshot.find(CLAIM, snapshot.subject.claim(member)) for member in snapshot.subject.members
     )

@@ -6,8 +6,9 @@ the new DWCPCluster continues the earlier cluster, and this module acts on the r
 user can decide, the function `wait` puts the question into the resource's status.
 
 A member must never run on a copy of its volume. The copy may lack recent votes, so the member could
-vote twice. The operator therefore *stamps* each original claim: it writes the claim's UID into an
-annotation. A copy gets a new UID, so its stamp does not match. Pods that run on a copy are stopped.
+vote twice. The operator therefore *stamps* each original claim (PersistentVolumeClaim): it writes
+the claim's UID into an annotation. A copy has the same annotation but a new UID, so the operator
+can recognize it. Pods that run on a copy are stopped.
 """
 
 from __future__ import annotations
@@ -52,8 +53,10 @@ Actions = Iterator[tuple[str, Awaitable[object]]]
 def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
     """Give the leftovers an owner, so that Pods keep running and Services keep their address.
 
-    A Pod, Secret or Deployment is deleted instead if it belongs to another cluster, because it
-    gives access to that cluster's private keys. A Pod that runs on a copied volume is deleted too.
+    Two kinds of leftovers are deleted instead:
+
+    - Pods, Secrets and Deployments of another cluster. They give access to its private keys.
+    - Pods that run on a copied volume.
     """
     subject = snapshot.subject
     if subject.adopted_id is not None and not (snapshot.status and snapshot.status.cluster_id):
@@ -82,8 +85,8 @@ def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
 
 async def _remove(writer: Writer, leftover: Object) -> None:
     """Delete a leftover. Keep a Pod that Velero is still using to restore files."""
-    # If Velero has overwritten a Pod's volumes, first mark their claims as copies. Once the Pod is
-    # deleted, nothing else shows that they were overwritten.
+    # Velero can use a Pod to restore old files into an original volume, which must then count as a
+    # copy. That Pod is the only sign of the restore, so mark its claims before deleting it.
     for name in refilled_by(leftover):
         claim = await writer.api.get(CLAIM, leftover["metadata"]["namespace"], name)
         if claim is not None and (patch := copy_patch(claim)) is not None:

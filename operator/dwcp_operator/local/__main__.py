@@ -2,7 +2,7 @@
 
 The supervisor starts a local cluster's members and keeps them running. The parent process has
 already locked the cluster's directory, and this process inherits the open lock file. The directory
-is never unlocked in between, so a second supervisor cannot take it. Standard output goes to
+thus stays locked during the start, so a second supervisor cannot take it. Standard output goes to
 supervisor.log.
 """
 

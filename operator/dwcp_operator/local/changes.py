@@ -56,9 +56,10 @@ from dwcp_operator.resource.rules import FIRST_CLIENT
 
 def read(layout: Layout) -> Resource:
     """The stored manifest, with the supervisor's last status."""
-    # Read the manifest first, so that the status is at least as new. Otherwise the status could
-    # still show a member that has left, while the manifest no longer asks for its removal. That
-    # would look as if somebody had cancelled the removal.
+    # Read the manifest first, so that the status is at least as new. Suppose that we read the
+    # status first, and a member's removal finished between the two reads. The old status would
+    # still list the member, and the new manifest would no longer ask for the removal. The caller
+    # would wrongly conclude that somebody had cancelled the removal.
     manifest = open_layout(layout.root).manifest
     cluster = manifest.model_copy(update={"status": read_status(layout)})
     return Resource(cluster.manifest())
@@ -237,7 +238,7 @@ class RevokeClient(ClusterChange):
 
 
 def _lacks_key(layout: Layout, now: Resource, request: str) -> bool:
-    """True if the key that the annotation `request` asks for has not been written yet."""
+    """True if a requested key is not on disk yet. `request` names the requesting annotation."""
     return open_layout(layout.root).file.key_requests.get(request) != now.annotations[request]
 
 

@@ -73,7 +73,7 @@ POLL_S: Final = 0.05
 STRAGGLERS_S: Final = 10.0
 """How long to wait for the remaining members after the cluster has begun to serve requests."""
 DISPROVE_S: Final = 5.0
-"""How long to wait for an old `HistoryWentBack` alarm to clear after most members are up."""
+"""Once most members are up, an earlier run's `HistoryWentBack` alarm has this long to clear."""
 
 
 # --- status ----------------------------------------------------------------------------------
@@ -111,7 +111,7 @@ def printable(layout: Layout, status: ClusterStatus) -> dict[str, Any]:
         shown = unusable(
             status.conditions, "ActionFailed", text, status.observed_generation, utc_now()
         )
-        # Keep the real Available condition: it comes from the members, not from the failed round.
+        # Keep the original Available condition. The members can serve even if the supervisor fails.
         known = {
             str(condition.type): condition
             for condition in status.conditions
@@ -257,7 +257,8 @@ def check_machine(path: Path, wanted: DWCPCluster) -> None:
     # environment if a supervisor is running.
     parent = find_supervisor(read_supervisor(layout)) if status else None
     command = [sys.executable, "-P", "-m", REPLICA_MODULE, *template.arguments(), "--help"]
-    # A site does not rely on the versions in the status, because other sites could lie about them.
+    # Also require support for the machine versions that the status reports. A site skips this,
+    # because the members of other sites could report false versions.
     if status and status.machine and wanted.spec.site is None:
         for version in filter(None, (status.machine.version, status.oldest_machine_version)):
             command += ["--require", status.machine.name, str(version)]
@@ -298,8 +299,8 @@ class _Start:
         now = time.monotonic()
         if self._stragglers_until is None:
             self._stragglers_until = min(now + STRAGGLERS_S, self.deadline - 1.0)
-        # Wait for changes to the clients. The manifest may have been edited while the cluster was
-        # stopped.
+        # The user may have changed the manifest's clients while the cluster was stopped. Wait until
+        # the cluster has applied those changes.
         if status.pending_clients and now < self.deadline - 1.0:
             return False
         is_changing = any(
@@ -360,8 +361,9 @@ def _not_ready(status: ClusterStatus) -> list[str]:
 def _is_new(layout: Layout) -> bool:
     """True if the cluster has never run.
 
-    If a start times out, only a new cluster is stopped. An older cluster may be serving reads or
-    catching up. A site never counts as new, because the other sites may be waiting for it.
+    If a start times out, we stop the cluster only if it is new. A cluster that has run before may
+    be serving reads or catching up. A site must keep running too, because the other sites may be
+    waiting for it. So this returns False for every site.
     """
     return not layout.genesis.exists() and not layout.site_key.exists()
 
@@ -418,10 +420,9 @@ async def run_here(
 
 
 def start_detached(layout: Layout, lock: SupervisorLock) -> subprocess.Popen[bytes]:
-    """Start a supervisor in its own background session, and let it inherit the lock."""
-    forget_health(
-        layout, open_layout(layout.root).file
-    )  # a killed supervisor leaves a status that still looks healthy
+    """Start a supervisor in the background. It inherits `lock`, the lock on the data directory."""
+    # If the previous supervisor was killed, status.json may still say that the cluster is healthy.
+    forget_health(layout, open_layout(layout.root).file)
     command = [
         *(sys.executable, "-P", "-m", SUPERVISOR_MODULE),
         *("--data", str(layout.root)),

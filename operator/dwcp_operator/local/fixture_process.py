@@ -77,7 +77,7 @@ def main() -> None:
     # real stdout for our answers to pytest.
     to_pytest = os.dup(1)
     os.dup2(2, 1)
-    logging.disable(logging.INFO)  # the member's log appears in pytest's output
+    logging.disable(logging.INFO)  # the member's INFO lines would clutter pytest's output
     given = ClusterSpec()
     if len(sys.argv) > 1:
         manifest = load_manifest(Path(sys.argv[1]))

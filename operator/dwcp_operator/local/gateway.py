@@ -150,7 +150,10 @@ class LocalGateway:
         return rights is not None and not exceeds(rights, settings.rights)
 
     def _follow_request(self) -> None:
-        """Read the requested port. A repeated request retries a port that was in use before."""
+        """Read the requested port whenever its file has been written.
+
+        If the port was in use, the user can request the same port again to make us retry.
+        """
         try:
             written_ns = self._layout.gateway_port.stat().st_mtime_ns
             if written_ns == self._requested_ns:

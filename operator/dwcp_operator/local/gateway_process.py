@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from dwcp_operator.local.actions import LocalActions
 
 STATUS_AGE_S_MAX: Final = 30
-"""If status.json is older than this, the supervisor has stopped. It touches the file regularly."""
+"""The supervisor touches status.json regularly. An older file means the supervisor has stopped."""
 UNSUPERVISED: Final = {
     "type": "Ready",
     "status": "False",
@@ -114,7 +114,7 @@ def _expiry(name: str, path: Path, *, is_authority: bool) -> Iterator[Certificat
 
 
 def _read_maintenance(data_dir: Path, tls: TlsFiles | None) -> Maintenance:
-    """Collect the certificates' expiry dates, and the last backup if the cluster is local."""
+    """Collect the certificates' expiry dates. For a local cluster, also report the last backup."""
     certificates = list(_expiry("The members' authority", data_dir / "ca.crt", is_authority=True))
     if tls is not None:
         certificates += _expiry("This gateway", tls.certificate, is_authority=False)

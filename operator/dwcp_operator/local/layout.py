@@ -60,7 +60,7 @@ from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
 
 
 class MemberPorts(Struct, frozen=True, rename="camel"):
-    """A member's name and its two ports. `host` is the loopback address, except at a site."""
+    """A member's name and its two ports. `host` is loopback unless the cluster has sites."""
 
     name: str
     client_port: int
@@ -98,7 +98,7 @@ class ClusterFile(Struct, frozen=True, rename="camel"):
     members: tuple[MemberPorts, ...]
     """All replicas that should run. The epoch record says which of them vote."""
     key_requests: dict[str, str] = msgspec.field(default_factory=dict)
-    """The key rotations that are done: the last handled value of each rotation annotation."""
+    """For each annotation that requests a key rotation, the last value that was handled."""
     stopped: tuple[MemberPorts, ...] = ()
     """Replicas that are no longer wanted, but whose signing key has not been erased yet."""
 
@@ -370,7 +370,7 @@ def _check_unused(path: Path) -> None:
 
 def _make(layout: Layout, wanted: DWCPCluster) -> None:
     """Write the files of a new cluster."""
-    names = () if wanted.spec.site else wanted.member_names  # a site has fixed ports
+    names = () if wanted.spec.site else wanted.member_names  # don't choose ports for a site
     if wanted.spec.restore is not None:
         _take_backup(layout, wanted.spec)
     else:  # an interrupted start with another manifest may have left this file
@@ -421,8 +421,8 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
     asked = wanted.spec.manifest()
     old = before.metadata.annotations
     if "bootstrap" in current and _is_founded(layout):
-        # The `bootstrap` field came from a restore, so the user's file may lack it. The field no
-        # longer has any effect. Keep it, so that its absence doesn't count as a change.
+        # A restore adds `bootstrap` to the stored manifest, so the user's file may lack this field.
+        # Copy the field over. Otherwise it would look as if the user wanted to remove it.
         asked.setdefault("bootstrap", current["bootstrap"])
     applied: merge.Tree = json.loads(old.get(APPLIED_ANNOTATION, "null")) or current
     try:
@@ -458,11 +458,13 @@ def _as_applied(wanted: DWCPCluster) -> str:
 def _merged_annotations(
     applied: dict[str, str], current: dict[str, str], named: dict[str, str]
 ) -> dict[str, str]:
-    """Apply the user's edits to the annotations. `named` holds those in the user's file.
+    """Apply the user's edits to the `current` annotations.
 
-    If the user deletes an annotation from the file, we keep it. Removing it would count as a
-    change, and could trigger an action such as a restart. The exception is the annotation that
-    pauses the cluster.
+    `named` holds the annotations in the user's file. `applied` holds those in the previously
+    applied file.
+
+    An annotation stays even if the user deletes it from the file, because its removal could trigger
+    an action such as a restart. Only PAUSED_ANNOTATION is really removed.
     """
     merged = current | {key: value for key, value in named.items() if applied.get(key) != value}
     if PAUSED_ANNOTATION in applied and PAUSED_ANNOTATION not in named:
@@ -502,8 +504,8 @@ def _fixed_changes(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> 
                 f"{asked}: name another directory with --data"
             )
     _check_site(layout, before.spec, wanted.spec)
-    # Unlike a Kubernetes volume, local storage may shrink, because `storage.size` only sets the
-    # quota. So leave `storage` out of the comparison.
+    # Leave `storage` out of the comparison. The rules forbid a smaller `storage.size`, because a
+    # Kubernetes volume cannot shrink. In a local cluster, the size is only a quota and may shrink.
     new = wanted.spec.manifest()
     return rules.forbidden_changes(before.spec.manifest() | {"storage": new["storage"]}, new)
 
@@ -545,9 +547,9 @@ def _store_manifest(layout: Layout, wanted: DWCPCluster, generation: int) -> Non
 class SupervisorFile(Struct, frozen=True):
     """supervisor.json or gateway.json: a process id, its Unix start time, and its DWCP version.
 
-    Process ids are reused, so the start time is needed to recognize a process. `started` is
-    wall-clock time, and becomes wrong when somebody sets the clock. `boot_start` is not affected by
-    the clock, so it is used whenever it is available.
+    Process ids are reused, so the start time is needed to recognize a process. The start time is
+    stored in two forms. `started` is wall-clock time, and becomes wrong when somebody sets the
+    clock. `boot_start` does not depend on the wall clock, so it is preferred.
     """
 
     pid: int
@@ -602,8 +604,8 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
         )
     newest = _newest_record(layout) if has_begun else None
     if newest and newest.has_sites:
-        # Check only the first policy. A later policy may lack our key, because a site can agree to
-        # leave or to change its key.
+        # The cluster already has a policy. The check below requires this site's key in the policy,
+        # and is only for the first policy. Later, the site may leave or change its key.
         return
     key = _public_key(layout.site_key)
     is_creator = has_begun and layout.admin_key.exists()
@@ -621,7 +623,10 @@ def _newest_record(layout: Layout) -> EpochRecord:
 
 
 def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
-    """Create the site's key, and verify any backup in the policy. Raises RefusedChangeError."""
+    """Create the site's key. If the policy names a backup to restore, verify and copy the backup.
+
+    Raises RefusedChangeError.
+    """
     if spec.site is None:
         return
     write_once(layout.site_key, new_key())

@@ -72,8 +72,8 @@ class MemberProcesses:
             self._runs[name] = run
             self._emit(f"{name} stopped ({_describe(code)})")
             if code == EXIT_MACHINE:
-                # The user's state machine has failed. Limit the backoff, so that corrected code is
-                # picked up within 8 s.
+                # The user's state machine has failed. Count at most 4 attempts, which limits the
+                # restart delay to 8 s. The member then starts soon after the user fixes the code.
                 run.attempts = min(attempts, 4)
                 run.cause = machine_cause("\n".join(last_lines(self._layout.log(name), 20)))
                 self._emit(f"{name} said: {run.cause.text}")

@@ -56,8 +56,8 @@ def _merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
 def _keyed(spec: Tree) -> Tree:
     """Index the spec's clients by name, so that each client is merged separately.
 
-    Each client becomes a `ClientSpec` object. `_merged` descends only into dicts, so it takes a
-    client as a whole, and never mixes two sets of rights.
+    Each client becomes a `ClientSpec` object, because `_merged` would merge a dict field by field.
+    That could mix the rights in the user's file with the rights that a command has set.
     """
     clients = {entry["name"]: ClientSpec.model_validate(entry) for entry in spec["clients"]}
     return spec | {"clients": clients}

@@ -13,7 +13,7 @@ An *epoch record* is the cluster's signed configuration, and the first record is
     former     its key is erased, and its directory stays for a while, for debugging
 
 If several organizations share a cluster, each runs one part, called a site. A site has a fixed
-address with a few pairs of ports, called slots.
+address and a few *slots*. A slot is a pair of ports for one member.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ class LocalPlatform:
         return status.manifest()
 
     async def write_status(self, status: ClusterStatus) -> bool:
-        """Write status.json, with the other fields that `dwcp status` shows."""
+        """Write status.json. Besides the status, the file has details such as process ids."""
         self.status = status
         self.problem = ""
         self._is_file_current = False
@@ -170,13 +170,13 @@ class LocalPlatform:
         return True
 
     def confirm_status(self) -> None:
-        """Touch status.json if its content is still valid. `dwcp status` ignores an old file."""
+        """Touch status.json if it is still accurate, so that `dwcp status` treats it as fresh."""
         if self._is_file_current:
             with suppress(OSError):
                 os.utime(self._layout.status)
 
     def note_ready(self) -> None:
-        """Record which members are ready, and remove tokens that are no longer needed."""
+        """Record which members are ready, and delete their one-time tokens for joining."""
         if self.status is None:
             return
         for member in self.status.members:
@@ -194,7 +194,7 @@ class LocalPlatform:
     async def report_unusable(self, reason: EventReason, problem: str) -> None:
         """Log the problem if it is new."""
         del reason
-        self._is_file_current = False  # the members are not observed meanwhile
+        self._is_file_current = False  # the status is not updated while the problem lasts
         if problem != self.problem:
             self._emit(problem)
         self.problem = problem
@@ -260,7 +260,10 @@ class LocalPlatform:
         )
 
     def _must_move(self, name: str) -> bool:
-        """True if the user corrected the site's address before the genesis was written."""
+        """True if the member needs a new slot, because the user has changed the site's address.
+
+        Members move only until the genesis is written.
+        """
         site = self._cluster.spec.site
         place = self._ports(name)
         if site is None or place is None or self._stored_genesis is not None:
@@ -270,8 +273,8 @@ class LocalPlatform:
     def _take_slot(self, name: str, address: str) -> None:
         """Give a member the first free slot. Raises ActionError.
 
-        Only our own members are considered. If another program uses the slot's ports, the conflict
-        is reported when the member starts.
+        A slot counts as free if no other member of this site uses it. If an unrelated program uses
+        the slot's ports, the conflict is reported when the member starts.
         """
         others = _without(self._file.members, name)
         taken = {port for member in others for port in member.own_ports}
@@ -306,9 +309,9 @@ class LocalPlatform:
 
     async def ensure_volume(self, name: str) -> None:
         """Choose ports, and create the directory. Local volumes have no size."""
-        # An earlier replica that never joined may have had the same name. Delete its old directory,
-        # but only if the new replica is joining. If the genesis is lost, the planner may ask for
-        # the original members again, and their old directories must be kept.
+        # A joining replica may reuse the name of a former replica that never became a member.
+        # Delete the leftover directory in that case only. If the genesis file is lost, this method
+        # may also be called for the cluster's original members. Their directories must be kept.
         if name in self._joining and (self._layout.volume(name) / FORMER_FILE).exists():
             shutil.rmtree(self._layout.volume(name))
         if (site := self._cluster.spec.site) and self._ports(name) is None:
@@ -416,9 +419,9 @@ class LocalPlatform:
         is_first = name.owner == self._cluster.spec.client_names[0]
         match name.kind:
             case "admin":
-                # The order matters. A rotation moves the next key into admin.key. If we read
-                # admin.key first, the move could happen between the two reads, and we would miss
-                # the new key.
+                # The next key must be read first. A key rotation moves it from its own file into
+                # admin.key. Suppose that we read admin.key first, and the move happened between our
+                # two reads. We would then find the new key in neither file.
                 return {NEXT_ADMIN_FILE: layout.next_admin_key, name.file: layout.admin_key}
             case "site":
                 return {name.file: layout.site_key}
@@ -429,7 +432,7 @@ class LocalPlatform:
         return {}  # clients read the data directory itself, so nothing is published
 
     def secret(self, name: SecretId) -> Secret:
-        """Read the secret's files, together with its last completed rotation request."""
+        """Read the secret's files, and the id of the last completed request to rotate its key."""
         paths = self._paths(name)
         request = self._file.key_requests.get(name.annotation)
         files = {file: data for file, path in paths.items() if (data := _read(path)) is not None}
@@ -445,7 +448,7 @@ class LocalPlatform:
             make_directory(paths[file].parent, 0o700)
             replace_file(paths[file], data)
         for file in before.files.keys() - files.keys():
-            sync_directory(paths[file].parent)  # a killed writer may not have synced the new files
+            sync_directory(paths[file].parent)  # make new files durable before deleting an old one
             paths[file].unlink()
             sync_directory(paths[file].parent)
         if request not in (None, before.request):
@@ -478,7 +481,7 @@ class LocalPlatform:
             replace_file(self._layout.epochs, epochs, mode=PUBLIC)
 
     async def store_history(self, history: bytes) -> None:
-        """Replace the history file in the data directory."""
+        """Store how far the cluster's log has got, so that lost history can be detected later."""
         replace_file(self._layout.root / HISTORY_FILE, history, mode=PUBLIC)
 
     async def publish(self, files: Mapping[str, bytes], clients: Sequence[str]) -> bool:

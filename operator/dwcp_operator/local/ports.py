@@ -40,8 +40,8 @@ def _reserve(port: int) -> bool:
 
     A member starts to listen a few seconds after its ports were chosen. Another cluster must not
     choose the same ports in the meantime. So this function leaves a closed connection in TIME_WAIT
-    on the port. A second call then fails to bind the port. The member can still bind it, because
-    the member sets SO_REUSEADDR first.
+    on the port. Another call of `_reserve` then fails, because it binds without SO_REUSEADDR. The
+    member can still use the port, because it sets SO_REUSEADDR before it binds.
     """
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as listener:

@@ -5,8 +5,8 @@ These processes can outlive the supervisor, so commands and later supervisors mu
 them. A stored process id is not enough, because the system reuses ids.
 
 A member is recognized by its command line, which contains the member's data directory (its volume).
-The supervisor and the gateway are recognized by their process id and start time. psutil also checks
-the start time before it sends a signal.
+The supervisor and the gateway are recognized by their process id and start time. Signals are safe
+from reused ids too, because psutil checks the start time before it sends a signal.
 """
 
 from __future__ import annotations

@@ -36,9 +36,9 @@ def check_backup(spec: ClusterSpec, copy: Path) -> Origin:
     assert source is not None, "the cluster starts from a backup"
     assert source.file is not None, "a local cluster refuses all other sources"
     trusted = TrustedHistory(bytes.fromhex(source.genesis_hash), machines=spec.machine_names)
-    # If the backup is already at `copy`, then `dwcp backup restore` or `dwcp recover` has put it
-    # there. That command knew the old cluster's full configuration history, while we know only the
-    # genesis hash. Our warnings could contradict its more precise result, so hide them.
+    # If the backup is already at `copy`, then `dwcp backup restore` or `dwcp recover` has checked
+    # it and put it there. Those commands know more about the old cluster than its genesis hash, so
+    # their check is more precise. Hide our warnings, which could contradict what the user was told.
     is_judged = Path(source.file).resolve() == copy.resolve()
     warn = _log.debug if is_judged else _log.warning
     sources = Sources(trusted, warn, revision=agreed.revision if agreed else None)

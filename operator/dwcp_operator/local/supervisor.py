@@ -68,7 +68,8 @@ class Supervisor:
         self._watch = DirectoryWatch(layout.lock, emit, exit_code=1)
         self._gateway = LocalGateway(layout, emit)
         self._processes = MemberProcesses(layout, emit)
-        forget_health(layout, open_layout(layout.root).file)  # before the platform reads the status
+        # The previous run's status may say "ready". Reset that before `LocalPlatform` loads it.
+        forget_health(layout, open_layout(layout.root).file)
         self._platform = LocalPlatform(layout, self._processes, emit)
         self._stop = asyncio.Event()
 
@@ -141,8 +142,8 @@ class Supervisor:
                 self._show_problem(self._platform.problem)
                 busy = delay_s is not None and delay_s < IDLE_S
                 await self._pause(BUSY_POLL_S if busy else IDLE_POLL_S)
-                # A round is costly, because every member must sign a status report. So wait longer
-                # if these cheap local checks find nothing to do.
+                # If nothing has changed and no member has stopped, wait longer. A round is costly,
+                # because every member must sign a status report.
                 if not (busy or self._platform.has_changed() or self._processes.has_stopped()):
                     await self._pause(IDLE_S - IDLE_POLL_S)
             await reconciler.store_last_position()

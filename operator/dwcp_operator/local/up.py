@@ -47,8 +47,8 @@ def implied_manifest(data_dir: Path, default: Path, *, create: bool) -> Path | N
     layout = Layout(data_dir)
     if layout.cluster_file.exists():
         return None
-    # A restore was interrupted. Use its manifest, because the default would create an empty
-    # cluster.
+    # A backup without a cluster means that a restore was interrupted. Use the restore's manifest,
+    # because the default manifest would create an empty cluster.
     if layout.backup.exists():
         return layout.manifest
     if create or data_dir == _DEFAULT_DIRECTORY:
@@ -77,7 +77,7 @@ def dry_run(data_dir: Path, wanted: DWCPCluster) -> Update:
 
 
 def missing_policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
-    """If there is no policy yet, return the YAML lines that describe this site in a policy.
+    """If this site has no policy yet, return the site's YAML lines for the future policy.
 
     Raises LocalError.
     """
@@ -111,12 +111,12 @@ def update_warnings(data_dir: Path, update: Update) -> Iterator[str]:
 
 
 async def _read_only_warning(data_dir: Path, policy: Policy) -> str | None:
-    """If this is the cluster's first policy, warn of data that would become read-only."""
+    """Before a cluster gets its first policy, warn of data that the policy would make read-only."""
     from dwcp.client import Client
     from dwcp_operator.cluster.prefixes import read_only_warning
 
-    # The cluster's files may be missing. Either the cluster has never run, or its status already
-    # reports the problem.
+    # Skip the warning if the cluster's files are missing. Either the cluster has never run, or its
+    # status already reports the missing files.
     with suppress(BadCluster):
         client = Client.from_directory(data_dir, short_lived=True)
         if not client.record.has_sites:
@@ -170,8 +170,8 @@ def status_warnings(status: ClusterStatus) -> Iterator[str]:
 
 def choose_gateway_port(layout: Layout, port: int | None, *, is_default: bool) -> int | None:
     """Store and return the gateway's port. If the user gave no port, reuse the previous port."""
-    # Don't fall back to the default port. A restored copy of a cluster could take that port from
-    # the original, and the original's clients would then talk to the copy.
+    # Prefer the stored port to the default port. Otherwise a restored copy of a cluster could take
+    # the original cluster's port, and the original's clients would talk to the copy.
     if is_default:
         with suppress(OSError, ValueError):  # no port was stored yet
             return gateway.requested_port(layout)
@@ -182,10 +182,11 @@ def choose_gateway_port(layout: Layout, port: int | None, *, is_default: bool) -
 def disable_unsafe_gateway(
     layout: Layout, restored: EpochRecord, wanted: DWCPCluster | None, *, is_port_named: bool
 ) -> bool:
-    """Turn a restored cluster's gateway off if its client is unknown. Return True in that case.
+    """Turn off a restored gateway that might get the wrong rights. Return True in that case.
 
-    A backup does not say which client the old gateway used. With several clients, its callers would
-    get the first client's rights on the same port. So the user must name a manifest or a port.
+    The gateway acts as one of the cluster's clients, by default the first one. A backup does not
+    say which client the old gateway used, and the first client may have more rights. So if there
+    are several clients, the gateway stays off unless the user gives a manifest or a port.
     """
     if wanted is not None or is_port_named or len(restored.clients) <= 1:
         return False

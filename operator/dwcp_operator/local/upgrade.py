@@ -58,8 +58,8 @@ def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
         raise RefusedChangeError(
             "another version of `dwcp up` runs in the foreground: stop it, and start it again"
         )
-    # Save the restart request before replacing the supervisor. Otherwise the new supervisor could
-    # restart each member twice: once for the new version, and once for the request.
+    # Save our request to restart the members before we replace the supervisor. Otherwise the new
+    # supervisor could restart each member twice: first to upgrade it, and again for our request.
     before = changes.save(layout, Restart())
     is_done = partial(Restart().is_done, before)
     if supervisor is not None:

@@ -25,7 +25,7 @@ from dwcp_operator.resource.cluster import BOOTSTRAP_ANNOTATION, ORIGINAL_ANNOTA
 
 TAG_LENGTH: Final = 8
 WAIT: Final = "wait"
-"""The annotation value that forbids an empty start, for example during a restore of volumes."""
+"""This answer keeps an empty cluster from starting, for example during a restore of volumes."""
 DESCRIBED_MAX: Final = 3
 """The maximum number of clusters in a message. The message must fit into a status condition."""
 
@@ -42,11 +42,11 @@ class Retained:
     - `recovered_from`: if the cluster was itself recovered, the id of the source cluster.
     - `has_other_backup`: the new resource names a backup, and the earlier cluster did not start
       from that backup.
-    - `lacks_backup`: several operators share the cluster. They must all recover from the same
-      backup, but the new resource names no backup.
+    - `lacks_backup`: recovery needs a backup, but the new resource names none. A backup is needed
+      if several organizations share the cluster, because all must start from the same data.
     - `has_other_format`: this version of DWCP cannot read the volumes.
-    - `has_lost_history`: the members had lost log entries, so the user may prefer recovery to
-      adoption.
+    - `has_lost_history`: the cluster's history *went back*, meaning that its members lost log
+      entries. One possible cause is that their volumes were swapped for older ones.
     """
 
     cluster_id: str
@@ -110,7 +110,7 @@ class NewResource:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """A decision to adopt or to recover a cluster. If both fields are None, start a new cluster."""
+    """A decision to adopt, to recover, or (if both fields are None) to start a new cluster."""
 
     adopted_id: str | None = None
     recovered_from: str | None = None

@@ -1,8 +1,8 @@
 """Derives facts about a cluster from its members' reports, although some members may lie.
 
-A signature shows who sent a report, but not that the report is true. Let d be the number of members
-that may lie or be down. If d+1 reports agree, at least one of them is from an honest, working
-member. The operator relies only on such values when it plans changes and writes the status.
+A signature shows who sent a report, but not that the report is true. Let f be the number of members
+that may lie or be down. If f+1 reports agree on a value, at least one of them is from an honest,
+working member. The operator relies only on such values when it plans changes and writes the status.
 
 An *epoch* is a period with fixed members. A *view* is the term of one leader, the *primary*. A log
 entry is *final* if it can never be undone. *Evidence* is a pair of contradictory messages that were
@@ -24,14 +24,14 @@ from dwcp_runtime.cut_links import Ends, cut_links, heard_members
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """The facts on which d+1 reports agree. Without such agreement, a field is None or empty.
+    """The facts on which f+1 reports agree. Without such agreement, a field is None or empty.
 
     - `final_index`: a log index that an honest member knows to be final.
     - `faulty`: the members that are proven faulty, each with an explanation. A member is proven
-      faulty if d+1 others hold evidence against it. It is also faulty if d+1 others agree on the
+      faulty if f+1 others hold evidence against it. It is also faulty if f+1 others agree on the
       state at a checkpoint, and its own state there is different.
-    - `claimed`: evidence that comes from fewer than d+1 members. A liar may have made it up.
-    - `suspected`: the members that are suspected by d+1 others, each with the reason.
+    - `claimed`: evidence that comes from fewer than f+1 members. A liar may have made it up.
+    - `suspected`: the members that are suspected by f+1 others, each with the reason.
     - `round_trip_us`: the median time that a member needs for a round trip to a quorum.
     """
 
@@ -48,7 +48,7 @@ class Agreement:
     round_trip_us: int | None = None
     store: StoreView | None = None
     heard: frozenset[str] = frozenset()
-    """The members whose messages reach an honest member, even if they don't reach the operator."""
+    """The members that an honest member hears from. The operator may be unable to reach them."""
     cuts: Mapping[Ends, list[str]] = field(default_factory=dict)
     """Each broken link between two members, with the names of the members that report the break."""
 
@@ -76,10 +76,10 @@ def verified_reports(observed: Observed) -> dict[str, Report]:
 
 
 def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -> Agreement:
-    """Find the values on which d+1 reports agree. `names` are all members of the cluster."""
-    # Two kinds of members can agree on a wrong value. Liars can all sign the same lie, to get an
-    # honest member replaced. The members of an isolated zone all report the same outdated values.
-    # So the variable `f` covers both kinds: it is the d of the module docstring.
+    """Find the values on which f+1 reports agree. `names` are all members of the cluster."""
+    # `f` counts both liars and members that are cut off, because either kind can agree on a wrong
+    # value. Liars could all accuse the same honest member. The members of an isolated zone would
+    # all report the same outdated values.
     n = len(names)
     f = faulty_max(n, trust)
     active = [report for report in reports.values() if report.active]
@@ -101,10 +101,10 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
     )
     voting = (name for name in in_view if _votes(reports[name]))
     links = {name: report.links for name, report in reports.items()}
-    # A member has diverged if it computed a different state from the same log. If at most d members
+    # A member has diverged if it computed a different state from the same log. If at most f members
     # have diverged, they count as broken and get replaced. If more have diverged, we cannot tell
-    # which state is right. We then keep counting them as voters, so that a rolling update can still
-    # give them all the same code.
+    # which state is right. The cure may be a rolling update that gives all members the same code.
+    # Such an update needs enough voters, so in that case diverged members still count as voters.
     diverged = {name for name, report in reports.items() if report.divergence is not None}
     broken = {*faulty, *diverged} if len(diverged) <= f else {*faulty}
     return Agreement(
@@ -156,14 +156,14 @@ def _median(values: Iterable[int | None], needed: int) -> int | None:
 def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tuple[str, ...]]:
     """Split the evidence into proven and merely claimed.
 
-    Evidence against a member counts as proven if d+1 other members report it.
+    Evidence against a member counts as proven if f+1 other members report it.
     """
     witnesses: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     place: dict[tuple[str, str], str] = {}
     for witness, report in sorted(reports.items()):
         for seen in report.evidence:
             key = (seen.member, seen.kind)
-            # Count each witness only once. Otherwise one liar could repeat a claim d+1 times.
+            # Count each witness only once. Otherwise one liar could repeat a claim f+1 times.
             if witness not in (*witnesses[key], seen.member):
                 witnesses[key].append(witness)
             place.setdefault(key, f"term {seen.view}, index {seen.index}")

@@ -84,9 +84,10 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
     ][:need]
     prefix = desired.prefix
     taken = {*known.used, *observed.retained, *(member.name for member in observed.joining)}
-    # A site continues the numbering from its present members, and not from all names ever used. An
-    # attacker with the site's former signing key may have added a member with the highest possible
-    # number. No number would then be available after it.
+    # Each name ends in a number. Normally, we continue after the highest number ever used. A site
+    # (`has_policy`) continues after its present members instead. Suppose that an attacker once had
+    # the site's signing key, and added a member with the highest possible number. If that former
+    # member still counted, the site could never name a new member.
     ours = {member.name for member in (*observed.own(known.members), *observed.joining)}
     predecessors = ours if desired.has_policy else taken
     suffixes = (name.removeprefix(prefix) for name in predecessors)
@@ -101,9 +102,10 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
 def never_joined(observed: Observed) -> list[str]:
     """Return the abandoned learners whose volumes are safe to delete.
 
-    An order may stay valid until its epoch ends. Until then, an old order could still make an
-    abandoned learner a member. New names get ever higher numbers. So if some member has a higher
-    number than the learner, that member joined later, and the epoch of the old order has ended.
+    Suppose that we ordered an epoch with the learner demo-5, and then abandoned that learner. The
+    order can still take effect until the current epoch ends, so demo-5 must keep its volume. Later,
+    demo-6 becomes a member. That proves that the epoch has ended, and that the order has expired.
+    So a learner's volume is safe to delete as soon as some member has a higher number.
     """
     known = observed.membership
     if known is None or not known.is_current:
@@ -247,8 +249,8 @@ def _clean_up(desired: Desired, observed: Observed, joining: tuple[str, ...]) ->
     ]
     for name in (*observed.former, *abandoned):
         if desired.site is not None and name in known.members:
-            # This replica is still a voter. It can look like a former member if the site runs with
-            # the wrong signing key.
+            # Never stop a replica that the record still lists. A site that has the wrong signing
+            # key can mistake its current members for former members.
             continue
         # A former member may have log entries that the new members still need. Keep it running
         # until a quorum has all entries from before the new epoch.

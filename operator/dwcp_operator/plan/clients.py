@@ -3,9 +3,9 @@
 An *epoch* is a period with fixed members and clients. They are listed in the epoch's *record*. The
 operator calls `next_client` for each client when it prepares a new record.
 
-One edit of the manifest can both widen a client's rights and ask for a new key, for example after a
-leak. The old key must never get the wider rights. So the client keeps its old rights until the new
-key exists.
+Suppose that a client's key has leaked. A user edits the manifest to ask for a new key, and in the
+same edit gives the client more rights. The leaked key must never get those rights. So the client
+keeps its old rights until the new key exists.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def next_client(
     if key is None:
         if current is None:
             return None
-        # Only the operator's copy of the key is lost. Applications still use the key.
+        # The operator has no usable copy of the key, but applications may still use it. Keep it.
         key = current.key
     held = current.rights if current is not None and current.key == key else NO_RIGHTS
     must_wait = is_rotating and exceeds(wanted.rights, held)

@@ -6,9 +6,9 @@ A member leaves in these cases:
 - It has not voted, or has been far behind, for `replace_after_ms`. This rule applies only while the
   other members have a quorum. Without a quorum, we cannot tell a failed member from a network
   problem.
-- Its volume is tied to a drained node. If the volume can move, the member waits for a new node.
-- Its volume has the wrong StorageClass, or prevents a better spread over nodes and zones
-  (placement.py). Such members leave one at a time, and only while all members are healthy.
+- Its node is drained, and its volume cannot move to another node.
+- Its volume has the wrong StorageClass. Or its volume keeps it on a node or in a zone with too many
+  members (placement.py). Such members leave one at a time, and only while all members are healthy.
 - The cluster scales down. Members that do not vote leave first, then members on crowded nodes.
 
 A failing member stays if its successor would probably fail too. That is the case if a rolling
@@ -67,7 +67,7 @@ def is_caught_up_voter(member: MemberObserved, agreed: Agreement) -> bool:
 
 
 def is_failing(member: MemberObserved, agreed: Agreement) -> bool:
-    """True if the member does not vote or is far behind. A broken link excuses the member."""
+    """True if the member does not vote or is far behind, unless a broken link explains that."""
     return not is_caught_up_voter(member, agreed) and not is_behind_cut_link(member, agreed)
 
 
@@ -78,8 +78,8 @@ def is_behind_cut_link(member: MemberObserved, agreed: Agreement) -> bool:
         return member.running and member.name in agreed.heard - agreed.suspected.keys()
     if report.mute or report.divergence:
         return False
-    # Use only the member's own report. A lying leader could ignore the member's messages and still
-    # report that the link is fine.
+    # Believe the member's own report about its links, and not the leader's. A lying leader could
+    # ignore the member and report that the link is fine, in order to get the member replaced.
     reports_a_cut = any(member.name in witnesses for witnesses in agreed.cuts.values())
     misses_leader = report.links.get(agreed.primary or "") == "down"
     return (reports_a_cut or misses_leader) and "up" in report.links.values()
@@ -91,13 +91,15 @@ def leaving(
     """Return the members that should leave, each with a reason. Broken members come first."""
     agreed = agreement(verified_reports(observed), present, desired.trust)
     members = list(observed.own(present))
-    # If a change is already in progress, continue it even if we see no quorum at this moment.
+    # Most of the rules below apply only while a quorum is voting. But if a new member is already
+    # joining, apply them anyway, so that a brief loss of the quorum does not cancel that change.
     may_time_out = len(agreed.good) >= quorum(len(present), desired.trust) or bool(observed.joining)
     reasons: dict[str, DepartureReason] = {}
     for member in members:
         if member.volume is Volume.ABSENT:
             reasons[member.name] = DepartureReason.VOLUME_LOST
-        elif may_time_out and member.has_lost_its_log:  # a false report harms only its sender
+        elif may_time_out and member.has_lost_its_log:
+            # We believe the member's own report. By lying, it would only get itself replaced.
             reasons[member.name] = DepartureReason.LOG_DAMAGED
         elif member.name in agreed.faulty:
             reasons[member.name] = DepartureReason.LIES
@@ -106,7 +108,8 @@ def leaving(
         elif may_time_out and _has_failed(desired, observed, member) and is_failing(member, agreed):
             reasons[member.name] = DepartureReason.FAILING
         elif may_time_out and desired.is_misplaced(member) and member.name not in agreed.good:
-            reasons[member.name] = DepartureReason.MISPLACED  # its old address may be gone
+            # The member needs a new address, and its old address may have stopped working.
+            reasons[member.name] = DepartureReason.MISPLACED
         elif may_time_out and is_stranded(desired, member) and _may_have_successor(observed):
             reasons[member.name] = DepartureReason.STRANDED
     staying = [member for member in members if member.name not in reasons]
@@ -139,7 +142,7 @@ def _surplus(desired: Desired, members: list[MemberObserved], good: frozenset[st
 
 
 def is_stranded(desired: Desired, member: MemberObserved) -> bool:
-    """True if the member's node was withdrawn on purpose, and no new node was found in time."""
+    """True if the member can no longer use its node, and has waited too long for another node."""
     is_tied = member.reach is not None and member.reach.is_local
     wait_ms = STRANDED_MS if is_tied else desired.replace_after_ms
     is_late = desired.replace_after_ms > 0 and member.failing_for_ms >= wait_ms
@@ -198,8 +201,9 @@ def _outdated(
             if member.name in known.old_keys
         }
     is_time = not desired.rolling.opens_in_ms or bool(observed.joining)
-    # If several operators share the cluster, each may change its members only a limited number of
-    # times. Save those changes for repairs, and don't spend them on a better spread.
+    # `has_policy` means that several organizations share the cluster. Each of them may replace
+    # only a limited number of members. Save those replacements for repairs, even if a node is
+    # crowded.
     if not reasons and is_time and not desired.has_policy:
         reasons = dict.fromkeys(crowded(desired, observed, members), DepartureReason.CROWDED)
     leader_last = sorted(reasons, key=lambda name: name == agreed.primary)

@@ -48,8 +48,8 @@ class Rollout:
 
     - `template`: the Pod template that the members should run now.
     - `stable`: the last template that worked on all members.
-    - `failed`: the revision that the user asked for, if it was rolled back. In that case,
-      `template` equals `stable`.
+    - `failed`: normally None. After a rollback, this is the revision that failed, and `template`
+      equals `stable`.
     """
 
     template: PodTemplate

@@ -2,8 +2,8 @@
 
 The descriptions appear in the cluster's status and in audit reports.
 
-A *site* is one of several operators that share a cluster. The *policy* is the agreement between the
-sites. It lists them, and says which of them may write under each key prefix.
+A *site* is one of several organizations that share a cluster. The *policy* is their agreement. It
+lists the sites, and says which sites may write under each key prefix.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ class _Model:
     announced: tuple[str, ...] = ()
 
     def name_learners(self) -> None:
-        """Add the new members to the model. The real operator also saves their names first."""
+        """Add the joining members (learners) to the model, so that the planner can start them."""
         wanted = wanted_change(self.desired, self.observed)
         known = {member.name: member for member in self.observed.joining}
         for name in wanted.joining if wanted else ():

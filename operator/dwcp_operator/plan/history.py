@@ -11,15 +11,15 @@ position has two parts:
 Each of the following symptoms proves that history was lost. Up to f members may lie, but they are
 too few to fake any of these symptoms.
 
-1. The logs of a whole quorum end before the remembered entry. Any two quorums share an honest
-   member, so an honest member has executed the entry and then lost it. Fewer short logs prove
-   nothing, because some members may lag and others may lie. We look at where the log ends, and not
-   at how much of it is committed. A mere power failure can make a member forget which entries were
-   committed.
+1. A quorum of members have logs that end before the remembered entry. A quorum also executed that
+   entry, and any two quorums share an honest member. So an honest member has lost the entry. Fewer
+   short logs prove nothing, because some members may lag and others may lie. We look at the end of
+   each log, not at the commit index, because a mere power failure can lower the commit index.
 2. A quorum votes in an epoch that is older than the remembered record. These members have forgotten
    that their epoch has ended.
 3. More than f members have a different entry or a different record at the remembered position.
-4. The record of a later epoch says that this epoch starts before the remembered entry.
+4. A later epoch starts before the remembered entry. For example, a quorum executed entry 100 in
+   epoch 3, but the record of epoch 4 says that epoch 4 starts at index 90.
 
 The symptoms soon vanish, because the members write new entries and delete old ones. So the operator
 keeps reporting the loss until a quorum has the remembered entry and record again.
@@ -91,8 +91,9 @@ def next_history(
     if not (known.went_back or is_contradicted):
         return _advanced(known, chain.current, reports)
     lacking = {*known.lacking, *shorter, *outdated, *different}
-    # More than f members must confirm that they have the position again. Otherwise a liar could
-    # shrink `lacking` below a quorum, and the protected members would be restarted.
+    # Remove members from `lacking` only if more than f of them report that they have the position
+    # again. `_protected` keeps the intact members stopped only while `lacking` is a quorum. If one
+    # report were enough, a liar could remove itself from `lacking` and so end that protection.
     if len(confirming & lacking) > _liars(chain.current):
         lacking -= confirming
     known = replace(known, went_back=True, lacking=tuple(sorted(lacking)))
@@ -139,9 +140,10 @@ def _protected(
 ) -> tuple[str, ...]:
     """Return the members that must be stopped to protect their intact data.
 
-    The members that lost history keep writing new entries. When their log reaches the remembered
-    index, an intact member could think that it is behind, and overwrite its data with their state.
-    Until then, the intact members keep running, so that the lost entries can be copied from them.
+    The members that lost history keep writing new entries, so their logs eventually reach the
+    remembered index again. From then on, an intact member could think that it is behind, and
+    replace its good data with theirs. So we stop the intact members at that point. We don't stop
+    them earlier, because the other members may still copy the lost entries from them.
     """
     if not _is_quorum(known.lacking, record):
         return ()

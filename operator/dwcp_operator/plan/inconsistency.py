@@ -64,7 +64,7 @@ def differing_states(desired: Desired, observed: Observed) -> str | None:
     if len(found) <= faulty_max(n, desired.trust):
         return None
     # Each report gives the range of log entries in which the states began to differ. Up to f
-    # members may lie, so ignore the f most extreme values at each end of the range.
+    # members may lie, so ignore the f earliest starts and the f latest ends.
     f = liars(n, desired.trust)
     first_index = sorted(divergence.first_index for divergence in found)[f]
     last_index = agreed_highest((divergence.last_index for divergence in found), f, 0)
@@ -85,8 +85,8 @@ def stuck_entry(desired: Desired, observed: Observed) -> str | None:
     own = observed.own(desired.members)
     causes = [member.cause for member in own if member.cause and member.report is None]
     texts = [cause.text for cause in causes if cause.reason is CauseReason.STUCK]
-    # If several operators share the cluster, each sees the cause only for its own members. So it is
-    # enough if all our own members hang.
+    # Several operators may share the cluster, and each can see only whether its own members hang.
+    # So we must not require more hanging members than this operator has.
     needed = min(faulty_max(n, desired.trust) + 1, len(own))
     has_quorum = len(verified_reports(observed)) >= quorum(n, desired.trust)
     if not texts or len(texts) < needed or has_quorum:

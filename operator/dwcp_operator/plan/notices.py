@@ -121,7 +121,7 @@ class Notices:
                 yield f"{site.name} {problem}"
 
     def reports(self) -> dict[str, list[str]]:
-        """Collect what the sites say is blocking the next policy.
+        """Collect the obstacles to the next policy that the sites report in their notices.
 
         The result maps each obstacle to the names of the sites that report it.
         """
@@ -162,8 +162,8 @@ class Notices:
             if notice and notice.genesis and notice.configuration and not self.problem(site):
                 groups[notice.genesis, notice.configuration].append(site)
         for (genesis, configuration), sites in groups.items():
-            # The founder is the site that created the cluster. It has full control until the first
-            # policy takes effect, so its word alone is enough.
+            # The founder is a site that ran the cluster alone before sharing it. Until the first
+            # policy takes effect, the founder has full control, so its word alone is enough.
             has_founder = policy.version == 1 and any(s.name == policy.founder for s in sites)
             if has_founder or sum(site.members for site in sites) > faults(policy.size):
                 return genesis, configuration, [self.heard[site.key].url for site in sites]
@@ -209,7 +209,7 @@ class Notices:
         return tuple(valid)
 
     def next_policy(self) -> Policy | None:
-        """Return our pending policy. If we have none, return the best-supported new policy."""
+        """Return our pending policy, or else the new policy that the most sites ask for."""
         agreed = self.standing.agreed
         if self.standing.pending is not None or agreed is None:
             return self.standing.pending

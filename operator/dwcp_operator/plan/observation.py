@@ -6,7 +6,8 @@ processes. These terms appear below:
 - An *epoch* is a period with fixed members. A signed *record* lists those members, and the first
   record is the *genesis*. A *view* is the term of one leader within an epoch.
 - A *revision* identifies one version of the members' Pod template.
-- A *site* is one of several operators that share a cluster. The *policy* is their agreement.
+- Several organizations can share a cluster. Each is a *site*, and runs its own operator. The
+  *policy* is the agreement between the sites.
 - The *admin key* signs changes of members and settings in a cluster that has no policy.
 - The *mode* selects the consensus protocol.
 """
@@ -47,7 +48,7 @@ class NodeState(StrEnum):
     GONE = "gone"
     TAINTED = "tainted"
     EXCLUDED = "not allowed by spec.podTemplate"
-    """Used only if the template allows some other node. Excluding all nodes is likely a mistake."""
+    """Not reported if the template excludes every node, because that is probably a mistake."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +94,7 @@ class Cause:
     reason: CauseReason
     text: str
     may_pass: bool = False
-    """True if the process is just waiting for a node, a disk or an address, and is not overdue."""
+    """True during a normal wait for a node, a disk or an address. False once it takes too long."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,7 +105,8 @@ class Rolling:
     - `deadline_ms`: how long a member may take to come back before the update fails.
     - `opens_in_ms`: the time until the maintenance window opens. It is 0 if the window is open, or
       if no window is configured.
-    - `settled`: the revision has worked on all members, so it is not blamed for later failures.
+    - `settled`: all members have run the revision successfully. If a member fails later, the
+      update does not count as failed.
     - `failed`: the revision that the user asked for, if it failed and was rolled back.
     """
 
@@ -119,7 +121,7 @@ class Rolling:
 class SiteRule:
     """The site for which the planner acts, and the URLs that its members can have.
 
-    - `has_policy`: the site changes its members by signing a list of them. No admin key is used.
+    - `has_policy`: the cluster has a policy. The site then signs its own changes of members.
     - `turn`: the pair (this site's position, number of sites). Sites take turns to restart members.
     """
 
@@ -194,8 +196,8 @@ class Desired:
 class ObservedMembership:
     """The current members, according to the newest verified epoch record.
 
-    If the resource's status shows a newer epoch than that record, the members come from the status,
-    and `is_current` is false.
+    There is one exception. If the DWCPCluster's status shows a newer epoch than that record, the
+    members come from the status, and `is_current` is false.
 
     `used` holds every name that has appeared in a record. These names are never reused. `old_keys`
     lists the members whose identity key must be rotated.
@@ -233,8 +235,9 @@ class Report:
     - `clock_skew_ms`: how far the member's wall clock is ahead of most other members' clocks.
     - `clock_ms`: the member's reading of the cluster's clock.
     - `age_ms`: the age of the report. It is set only for a member of another site.
-    - `activity`: the pair (key-value store's revision, is stuck). A member is stuck if it has
-      waiting requests and has committed nothing for a second.
+    - `activity`: a pair of the data's revision (as in etcd) and a flag. The flag is true if the
+      member has waiting requests, but has committed nothing for a second.
+    - `query`: the operator's request for the hashes of certain log entries and epoch records.
     - `entry_hashes`, `record_hashes`: the member's answer to `query`.
     - `silences_ms`: the time since the last message from each of the other members.
 
@@ -409,15 +412,15 @@ class Observed:
 
     - `keys`: true if the signing keys and tokens for creating the genesis are in place.
     - `source`: the state of the backup server during a restore.
-    - `joining`: future members. Their reports say nothing about the rest of the cluster.
+    - `joining`: replicas that are about to become members.
     - `former`: removed members that still have a process.
     - `retained`: replicas that are no longer wanted, but still have a volume.
     - `request`: the result of the operator's test request. None if there has been no result since
       the quorum formed.
     - `nodes`: the nodes that may have room for a new member.
     - `dns_problem`: a message, set if DNS lookups fail for all members.
-    - `resting_zones`: zones where members must not move for now, because an earlier move there was
-      undone, for example by an autoscaler.
+    - `resting_zones`: zones in which the planner must not move members for now. The last move in
+      such a zone had no lasting effect, for example because an autoscaler undid it.
     - `lost_history`: a message for the user, set if the members have lost log entries or epochs.
     - `protected`: members that must stay stopped, because they may have the only good copy of the
       data.

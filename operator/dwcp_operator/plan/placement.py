@@ -3,18 +3,20 @@
 This module decides where a new member starts, and which existing members should change nodes. Both
 decisions use one measure, `Crowding`. A new member takes the least crowded node. An existing member
 changes nodes only if the new node is strictly less crowded. Every change improves the spread, so
-members cannot move in circles. If somebody undoes a move, kube/moves.py pauses the moves in that
-zone.
+members cannot move in circles. But a node autoscaler may undo a move. kube/moves.py then pauses the
+moves in that zone, which is called a *resting* zone.
 
 If a member's volume can be attached to the new node, the member *moves*: it restarts there
-(roll.py). Otherwise the member is *replaced*, and its successor must copy all data. Copying is
-expensive, so a member with a zonal volume is replaced only to balance the zones. It is not replaced
-just to reach an emptier node, because such a node may soon appear in its own zone.
+(roll.py). Otherwise the member is *replaced*, and its successor must copy all data.
+
+A *zonal* volume can be attached to any node in its zone. Copying is expensive, so a member with a
+zonal volume is replaced only to balance the zones. If the member merely shares a node with other
+members, it waits for an emptier node in its own zone.
 
 Only the Kubernetes scheduler knows whether a node has room for a Pod and its volume. If the
-scheduler rejects the chosen nodes, kube/placement.py hides them from this module for a while. If
-the new member was only meant to improve the spread, the replacement is cancelled. Any other new
-member starts wherever it can, because a repair matters more than the spread.
+scheduler rejects the nodes chosen for a new member, kube/placement.py hides those nodes from this
+module for a while. The new member then starts wherever it can, because a repair matters more than
+the spread. But if its only purpose was a better spread, the replacement is cancelled.
 """
 
 from __future__ import annotations
@@ -90,7 +92,7 @@ def moves(
 ) -> dict[str, Place]:
     """Find the members that could move to a better node, and return the target zone for each."""
     if any(member.node_state is not NodeState.READY for member in members):
-        return {}  # a drain is about to move members, and needs the disruption budget
+        return {}  # a node may be draining, so leave the disruption budget to the drain
     if observed.dns_problem is not None:
         return {}  # a restarted member would not find the others
     places = {}
@@ -122,9 +124,9 @@ def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserv
         return []
     ranks = {}
     for member in members:
-        # The pause keeps us from fighting with an autoscaler. An autoscaler cannot undo the
-        # replacement of a zonal volume, because the new volume is tied to another zone. So the
-        # pause does not apply to zonal volumes.
+        # Skip members in resting zones, because an autoscaler might undo the replacement. Members
+        # with zonal volumes are not skipped. Their successors are tied to another zone, so an
+        # autoscaler cannot bring them back.
         may_be_undone = member.reach is None or member.reach.is_local
         if not learner and may_be_undone and member.zone in observed.resting_zones:
             continue

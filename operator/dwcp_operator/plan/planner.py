@@ -85,8 +85,8 @@ def plan(desired: Desired, observed: Observed) -> tuple[PlanStep, ...]:
     if desired.settings and observed.begun:
         planned.append(WaitFor(WaitReason.SETTINGS, desired.settings))  # see cluster/clients.py
     if desired.has_policy and any(isinstance(step, steps.ORDERS) for step in changing):
-        # These steps need the cluster's admin key, which a site does not have. cluster/site.py
-        # requests the change instead, and also reports what the change is waiting for.
+        # This operator is a site. The steps in ORDERS need the cluster's admin key, which a site
+        # does not have, so drop them. cluster/site.py requests the change and reports its progress.
         changing = tuple(s for s in changing if not isinstance(s, (*steps.ORDERS, WaitFor)))
     return (*planned, *grow(desired, members), *changing, *rolling, *keys)
 
@@ -94,10 +94,11 @@ def plan(desired: Desired, observed: Observed) -> tuple[PlanStep, ...]:
 def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[PlanStep]:
     """Give the new revision to members that cannot start with their old revision.
 
-    This happens even during a change of members, because the change may need their votes.
+    This happens even during a membership change, which may need the votes of the stuck members.
     """
     causes = [(m, m.cause.reason) for m in members if m.cause and m.report is None]
-    # If the new revision fails too, keep crashed members on the old revision. They may recover.
+    # Exception: if a member also fails on the new revision, don't update the members that have
+    # crashed or run out of memory. They may still recover on the old revision.
     fails = not desired.rolling.settled and any(m.revision == desired.revision for m, _ in causes)
     spared = (CauseReason.MEMORY, CauseReason.CRASH) if fails else ()
     for member, reason in causes:
@@ -136,7 +137,7 @@ def _run(desired: Desired, observed: Observed, member: MemberObserved) -> Iterat
 def _serve(
     desired: Desired, observed: Observed, members: tuple[MemberObserved, ...]
 ) -> Iterator[PlanStep]:
-    """During a restore, serve the backup until all members vote. By then, all have loaded it."""
+    """During a restore, serve the backup until all members have loaded it and are ready."""
     if not desired.restore:
         return
     begun = observed.begun
@@ -150,7 +151,7 @@ def _serve(
 
 
 def _lacks_state(member: MemberObserved) -> bool:
-    """True if the member has run for a while without a report. It may still need the backup."""
+    """True if the member runs but has long reported no status. It may be waiting for the backup."""
     has_started = member.running and not member.is_starting
     return has_started and member.report is None and member.unready_for_ms >= SERVE_AGAIN_MS
 
@@ -176,9 +177,8 @@ def _begin(
         yield WaitFor(WaitReason.ADOPTED_VOLUME, observed.retained or desired.members)
     elif desired.restore and observed.source is not Source.SERVING:
         yield WaitFor(WaitReason.BACKUP, ())
-    elif not any(
-        is_outdated(desired, member) for member in members
-    ):  # update all members first, because the new revision may fail to start
+    elif not any(is_outdated(desired, member) for member in members):
+        # Every member runs the wanted revision, so we know that this revision can start.
         yield steps.CreateGenesis()
 
 

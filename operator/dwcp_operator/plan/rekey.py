@@ -23,11 +23,11 @@ from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.plan.steps import ChangeKey, PlanStep, WaitFor, WaitReason
 
 PAUSE_MS_MAX: Final = 10_000
-"""The longest pause between two key changes. Up to this limit, the spec's `settleTime` applies.
+"""The pause between two key changes is the spec's `settleTime`, but at most this long.
 
-Each key change briefly delays requests, because members reconnect and choose a leader. Without a
-pause, these delays would add up. A long `settleTime` is meant to let DNS caches expire. That is not
-needed here, because all members keep their addresses.
+The pause lets the cluster catch up: each key change briefly delays requests, because members
+reconnect and choose a leader. Users may set a much longer `settleTime` so that DNS caches can
+expire after a restart. A key change need not wait that long, because no address changes.
 """
 
 
@@ -37,7 +37,8 @@ def rekey(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
     if known is None or not known.is_current or not known.old_keys or desired.hibernate:
         return
     if desired.has_policy:
-        # If several operators share the cluster, the member is replaced instead (departures.py).
+        # Several operators share this cluster. They rotate a key by replacing the whole member
+        # (departures.py).
         return
     reports = verified_reports(observed)
     agreed = agreement(reports, known.members, desired.trust)

@@ -4,14 +4,14 @@ A voting member is stopped only if signed reports show that the other members ha
 it. Members that do not vote restart first: stopping them does no harm, and the new revision may
 repair them. The leader (or *primary*) restarts last, so that the leadership changes only once.
 
-Only one member restarts at a time. It must vote again and catch up before the next member stops. It
-must also have been ready for a while, because clients may still be using its old address. If the
-member does not come back in time, no further members are restarted.
+Only one member restarts at a time. Before the next member stops, the restarted member must vote
+again and catch up. It must also stay ready for a while, so that clients have time to find its new
+address. If the member does not come back in time, no further members are restarted.
 
 The same rules apply to two other kinds of restart:
 
-- The user asks for a different leader, so the current leader is restarted. The request includes the
-  leader's term (its *view*). The restart ends that term, so the request is never carried out twice.
+- The user asks for a different leader, so the current leader is restarted. The request is valid for
+  only one term (or *view*). The restart ends that term, so the request is never carried out twice.
 - A member moves to a better node (placement.py). A move waits until all members have been healthy
   for a while.
 
@@ -45,10 +45,13 @@ from dwcp_operator.plan.steps import (
 )
 
 CALM_MS: Final = 30_000
-"""How long all members must be ready before a move. Nodes are often drained one after another."""
+"""How long all members must be ready before a move.
+
+Nodes are often drained one after another, and a move should not start between two drains.
+"""
 TURN_MS: Final = 6000
 OPEN_MS: Final = 2000
-"""The length of the window at the start of a site's turn in which the site may stop a member.
+"""A site may stop a member only during the first OPEN_MS of its turn. This is the site's *window*.
 
 The rest of the turn gives the next site time to notice that the member has stopped.
 """
@@ -70,13 +73,14 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
     agreed = agreement(verified_reports(observed), desired.members, desired.trust)
     has_quorum = len(agreed.good) >= quorum(len(desired.members), desired.trust)
     if (observed.protected or not has_quorum) and find_inconsistency(desired, observed):
-        # There is no healthy quorum to protect, and the missing members may never come back.
+        # The cluster's data is inconsistent, and a healthy quorum may never come back. Do not wait
+        # for a quorum: restart all outdated members at once.
         yield from (RollMember(member.name) for member in outdated)
         return
     others = tuple(member for member in members if member not in outdated)
     busy = tuple(member for member in others if _is_returning(member, agreed))
-    # Even a voting member can miss the deadline. For example, a failing sidecar can keep its Pod
-    # unready.
+    # Check the deadline even for members that already vote again. For example, a failing sidecar
+    # can keep such a member's Pod unready. Skip *mute* members, which have given up voting.
     expected = (
         member
         for member in others
@@ -133,10 +137,12 @@ def _next(
     """Restart one member, or say why none can be restarted now."""
     names = tuple(member.name for member in outdated)
     good = agreed.good
-    # A member is idle only if it fails its readiness check and also is not known to vote. A missing
-    # report alone is not enough: a member that we cannot reach may still be voting.
+    # Idle members can be restarted at once. A member is idle if it is not known to vote, and also
+    # fails its readiness check. We need both tests, because a member may vote although its report
+    # does not reach us.
     idle = [member.name for member in outdated if not member.serving and member.name not in good]
-    # A restart at another site can make our members look idle for a moment.
+    # With several sites, a restart at another site can make our members look idle for a moment. So
+    # count a member as idle only if it also is mute or sends no report.
     if desired.has_policy:
         idle = [name for name in idle if _is_stuck(observed.member(name))]
     if idle:

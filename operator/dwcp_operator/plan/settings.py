@@ -4,8 +4,8 @@ All members must switch to new settings at the same log entry. So each change be
 a period with fixed settings. The epoch's signed *record* contains those settings.
 
 Some changes have to wait. A larger quota waits until the volumes have grown. A new *machine* (the
-user's state machine) waits until all members have its code. If several operators share the cluster,
-the settings come from their agreement, the *policy*.
+user's state machine) waits until all members have its code. If several organizations (*sites*)
+share the cluster, the settings come from their agreement, the *policy*.
 
 This module also checks that a backup can be restored into a cluster with these settings.
 """
@@ -46,8 +46,8 @@ def machine_obstacle(
 ) -> str | None:
     """Return why the next epoch cannot have the wanted machine yet, or None if it can.
 
-    `template` is a Pod template that is known to work. A member that runs this template has the
-    code of `template.machine`.
+    All members need the machine's code first. `template` is a Pod template that is known to work,
+    so every member that runs this template has the code of `template.machine`.
     """
     old = record.settings.machine
     new = wanted.machine
@@ -123,9 +123,11 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
 def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
     """Choose the consensus protocol of the next epoch, which will have the settings `wanted`.
 
-    In mode Auto, keep the current protocol, because the members choose it themselves. Also keep it
-    if the user has not changed the mode. The members may have switched from Raft to PBFT after a
-    failure, and an unrelated change must not switch them back.
+    The current protocol is kept in two cases:
+
+    - The mode is Auto (`detect`), in which the members choose the protocol themselves.
+    - The user has not changed the mode. Suppose that the mode is Raft, but the members fell back to
+      PBFT after a failure. A change of the quota must not switch them back to Raft.
     """
     policy = wanted.modes
     if policy.detect or policy == record.settings.modes:

@@ -1,22 +1,24 @@
 """Recognizes failures that cannot be fixed by replacing the member.
 
-A cause is *shared* if it would also stop the member's successor. departures.py keeps a failing
-member in the following cases. Here f is the number of members that may lie.
+Normally, the operator replaces a member that has been failing for the time in `spec.replaceAfter`.
+The new member is called the *successor*. The cause of a failure is *shared* if it would stop the
+successor too. departures.py then keeps the old member.
+
+There are three shared causes. Here f is the number of members that may lie.
 
 - DNS is broken. Either the operator's own lookups fail, or the member answers the operator but more
   than f members cannot resolve its name.
 - Kubernetes refuses to create the member's Pod, for example because of a quota or a broken webhook.
-- Both the member and its successor cannot get an image, a disk or an address.
+- Neither the member nor its successor can get an image, a disk or an address.
 
 In the last case, the error message does not show whether the fault is local (one node or disk) or
-general (the registry or a driver). So the operator tries a successor after the time in
-`spec.replaceAfter`. If the successor gets stuck on a different node, the cause is shared. The
-operator then removes the successor and its empty volume, and waits for the same time before it
-tries again.
+general (the registry or a driver). To find out, the operator starts a successor as usual. If the
+successor is on a different node and also gets stuck, the cause is shared. The operator then removes
+the successor and its empty volume, and waits for `spec.replaceAfter` before it tries again.
 
-A member with a shared cause does not count as failing, so its `spec.replaceAfter` timer restarts
-when the cause ends. Liars cannot fake a shared cause: neither the member's own report nor the
-reports of f other members are enough.
+While a shared cause lasts, the member does not count as failing. When the cause ends, the member's
+`spec.replaceAfter` timer starts from zero. Liars cannot fake a DNS problem to avoid replacement,
+because more than f other members must report the problem.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ def _is_broken(member: MemberObserved) -> bool:
 
 def _is_unresolved(desired: Desired, observed: Observed, member: MemberObserved) -> bool:
     if member.report is None:
-        return False  # a Pod that does not run has no DNS name, even if DNS works
+        return False  # the Pod may be down, and then it has no DNS name even if DNS works
     reports = verified_reports(observed)
     witnesses = {name for name, report in reports.items() if member.name in report.unresolved}
     return len(witnesses - {member.name}) > liars(len(desired.members), desired.trust)

@@ -84,7 +84,9 @@ class Standing:
         if agreed is not None and not self.is_founded:
             return agreed
         if self.is_admin and self.record is not None:
-            # Other sites cannot reach members that were created before `spec.site` was set.
+            # Ask for the first policy only if every member has this site's name in its own name.
+            # Any other member was created before `spec.site` was set, and other sites cannot
+            # reach it.
             is_reachable = all(self._has_named(member.name) for member in self.record.members)
             return wanted if is_reachable and wanted and wanted.founder == self.name else None
         agreed_version = agreed.version if agreed else 0
@@ -132,9 +134,14 @@ class ListContent(NamedTuple):
 def own_changes(before: SiteList, wanted: ListContent) -> Iterator[tuple[str, ListContent]]:
     """Yield the candidates for the site's next list, each with a description.
 
-    The members limit how often a site may change its list, so they may refuse a new client for a
-    while. That must not delay more urgent changes. So there are also candidates that only revoke
-    clients, or that only change members. The site uses the first candidate that is allowed.
+    The site uses the first candidate that the cluster allows. The candidates are, in order:
+
+    1. Make all wanted changes to the clients.
+    2. Only remove the unwanted clients.
+    3. Only change the members.
+
+    A rate limit may block new clients for a while. Candidates 2 and 3 let the more urgent changes
+    go ahead in the meantime.
     """
     keys = {client.key for client in wanted.clients}
     staying = tuple(client for client in before.clients if client.key in keys)

@@ -94,7 +94,7 @@ class DropBackup(PlanAction):
 
 @dataclass(frozen=True, slots=True)
 class AdoptGenesis(MemberAction):
-    """Adopt the genesis that this member holds, after checking its signatures."""
+    """Fetch the genesis from this member, verify it, and store it as the operator's copy."""
 
     hash: bytes
 

@@ -5,7 +5,7 @@ may read or write. A gateway serves the etcd API. It signs its users' requests w
 signing key, and forwards them to the cluster's members. The members enforce the rights, which they
 find in the epoch record: the cluster's signed configuration.
 
-Field docstrings become the descriptions in the CRD. The error messages here have no subject,
+Field docstrings become the descriptions in the CRD. The error messages here start with a verb,
 because the field's name is printed in front of them.
 """
 

@@ -13,7 +13,7 @@ A field that has its default value is treated as unset. Stored manifests have al
 in, so we cannot tell whether the user wrote such a field.
 
 A cluster can span several sites, each with its own operator. The sites then agree on their shared
-settings in spec.policy, and the usual fields for those settings are refused.
+settings in spec.policy. Fields that the policy replaces, such as spec.replicas, are refused.
 """
 
 from __future__ import annotations
@@ -173,8 +173,8 @@ NEEDS_ADMIN_KEY: Final = Restriction(
 )
 NO_ADMINISTRATOR: Final = Restriction(
     SHARED.when,
-    # Exempt the default client, which has `admin` set, because Kubernetes fills it in
-    # automatically. That client gets only the rights of its site.
+    # Allow DEFAULT_CLIENT, although it has `admin: true`. Kubernetes adds this client to every
+    # manifest that lists no clients. With a policy, this client gets only the rights of its site.
     lambda usage: SHARED.applies(usage) and usage.parent != DEFAULT_CLIENT,
     "a cluster of sites has no administrator, so remove admin",
     is_refused=True,
@@ -198,7 +198,7 @@ NEEDS_OUR_CERTIFICATE: Final = Restriction(
 
 WORKS: Final = ()
 AS_PARENT: Final = ()
-"""The field has only the restrictions of the fields that contain it."""
+"""The field has no restrictions of its own. The restrictions of its parents still apply."""
 ANNOTATIONS: Final = "metadata.annotations."
 _ROTATE_CLIENT: Final = ANNOTATIONS + rotation_annotation("NAME")
 

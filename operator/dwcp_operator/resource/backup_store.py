@@ -1,8 +1,8 @@
 """The fields that say where backups are stored: on a volume, or in a cloud bucket.
 
-A DWCPBackup uses them to write backups, and a DWCPCluster's spec.bootstrap uses them to read one.
-Field docstrings become the descriptions in the CRD. The error messages here have no subject,
-because the field's name is printed in front of them.
+A DWCPBackup uses these fields to write backups. A DWCPCluster's spec.bootstrap uses them to restore
+a backup. Field docstrings become the descriptions in the CRD. The error messages here begin with a
+verb, because the field's name is printed in front of them.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ NOT_AN_AWS_REGION: Final = "has no secretName, so region must be an AWS region, 
 AWS_REGION_PATTERN: Final = "^[a-z]{2,4}(-[a-z]+)+-[0-9]+$"
 """Matches the names of AWS regions.
 
-Without a Secret, the backup Pod sends its ServiceAccount token to sts.REGION.amazonaws.com. With a
-made-up region such as s3-eu-west-1, that host name would lead to an S3 bucket named "sts". The
-owner of that bucket could get the token.
+Without a Secret, the backup Pod sends its ServiceAccount token to sts.REGION.amazonaws.com. A
+made-up region could send the token to a stranger. For example, the "region" s3-eu-west-1 gives
+sts.s3-eu-west-1.amazonaws.com, which is the address of an S3 bucket named "sts".
 """
 _URL_PATTERN: Final = "^(s3|gs|az)://[a-z0-9][a-z0-9._-]*(/[A-Za-z0-9_./-]*)?$"
 FILE_OR_TIME: Final = "must have file, time or both"

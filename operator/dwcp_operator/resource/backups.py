@@ -99,7 +99,8 @@ class ArchiveStatus(Model):
     """Number of gaps in the archive. A gap occurs if the cluster deletes audit rows before they are
     archived, or if the cluster is restored from a backup."""
     gap_found_at: Time | None = None
-    """When the newest gap was found. Having to start a new archive also sets this time."""
+    """When the newest gap was found. This time is also set if a new archive had to be started, for
+    example because the old archive was deleted."""
 
 
 class BackupTaken(Model):
@@ -133,8 +134,8 @@ class BackupStatus(Model):
     """The observed state of the backups."""
 
     observed_generation: int = 0
-    """The last generation of the spec that the operator has acted on. It is -1 until the operator
-    first acts."""
+    """The last generation of the spec that the operator has acted on. Kubernetes fills in -1 until
+    the operator writes the first status."""
     last: BackupTaken | None = None
     """The newest backup. Its signatures were checked, and it was read back from the storage. If
     spec.auditClient is set, this describes the last update of the archive."""

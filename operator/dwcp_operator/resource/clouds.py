@@ -18,7 +18,7 @@ SOURCE_VARIABLE: Final = "DWCP_BUCKET_CREDENTIALS"
 class CredentialSource(StrEnum):
     """Where a backup Pod must take its credentials from. It may not use any other source."""
 
-    SECRET = "Secret"  # noqa: S105 the name of a kind
+    SECRET = "Secret"  # noqa: S105 a Kubernetes kind, not a password
     ACCOUNT = "ServiceAccount"
 
 

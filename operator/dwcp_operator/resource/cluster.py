@@ -103,8 +103,8 @@ BOOTSTRAP_ANNOTATION: Final = "dwcp.dev/bootstrap"
 ORIGINAL_ANNOTATION: Final = "dwcp.dev/original"
 """Distinguishes an original PersistentVolumeClaim from a restored copy.
 
-On an original, the value is the UID of the claim or of its DWCPCluster. A copy has a new UID, which
-does not match the value.
+On an original claim, the annotation's value equals the UID of the claim or of its DWCPCluster.
+Restored objects get new UIDs, but the annotation keeps the old value, so it no longer matches.
 """
 APPLIED_ANNOTATION: Final = "dwcp.dev/last-applied"
 """Holds the spec and annotations of the last applied manifest, as JSON. Local clusters only."""
@@ -176,9 +176,9 @@ class BackupSource(BackupStore):
     This text is stored in the new cluster's genesis."""
     accept_unproven: bool = False
     """Restore the backup even if its signers have since left the old cluster. Such a backup could
-    have been forged with the keys of former members. The operator detects this case if the old
-    cluster's epoch records are still in this namespace. Set this field only if you are sure that
-    nobody has replaced the backup."""
+    have been forged with the keys of former members. By default, the operator refuses it, provided
+    that the old cluster's epoch records are still in this namespace to show who has left. Set this
+    field only if you are sure that nobody has replaced the backup."""
     machine: MachineName | None = None
     """Your custom state machine, as MODULE:CLASS. The restore may import this class to check the
     backup. You need this field only if neither spec.machine nor spec.policy names the class, for
@@ -219,9 +219,9 @@ class ClusterSpec(Model):
         Field(json_schema_extra={"format": "int32"}, validate_default=True),
     ] = 4
     """Number of members. If spec.trust is Byzantine, use 4 to 13. Four members tolerate one member
-    that lies or is down. Seven tolerate two, 10 tolerate three, and 13 tolerate four. On three
-    zones, use 6: two may be down, but only one may lie. If spec.trust is Crash, use 1, 3 or 5. A
-    majority must then be up."""
+    that lies or is down. Seven tolerate two, 10 tolerate three, and 13 tolerate four. To survive
+    the loss of one of three zones, use 6. Six members tolerate two faulty members, if at most one
+    of them lies. If spec.trust is Crash, use 1, 3 or 5. A majority must then be up."""
     mode: Literal["Auto", "Datacenter", "Hybrid", "Internet"] = "Auto"
     """Selects the consensus protocol. Datacenter and Hybrid run Raft, and fall back to PBFT after
     failures. Internet always runs PBFT. Auto starts in Internet mode, and then chooses a mode from
@@ -349,9 +349,9 @@ class ClusterSpec(Model):
     def job_image(self) -> str | None:
         """The image for backup and restore Pods, or None for the operator's image.
 
-        These Pods need the user's image to replay the commands of a custom state machine. A site
-        always uses the user's image. During a recovery, the site has no policy yet, so we cannot
-        tell whether there is such a machine.
+        If the cluster has a custom state machine, these Pods need its code from the user's image.
+        A site always uses the user's image, to be safe. The site's state machine is named in the
+        policy, and a site that is being recovered has no policy yet.
         """
         return self.image if self.machine or self.site else None
 
@@ -448,8 +448,8 @@ class MemberStatus(Model):
     disk: SkipJsonSchema[DiskStatus | None] = None
     """The member's size on disk, and its free space."""
     failing_since: Time | None = None
-    """When the member stopped voting or began to lag. It is set only if the other members had a
-    quorum at that time."""
+    """When the member stopped voting or began to lag. Normally, this time is set only while the
+    other members have a quorum."""
     node: str | None = None
     """The node on which the member runs, or last ran."""
     zone: str | None = None
@@ -524,8 +524,8 @@ class AdminKeyStatus(Model):
     held: bool = True
     """Whether the operator has the private key."""
     foreign_changes: Annotated[tuple[ForeignChange, ...], Field(strict=False)] = ()
-    """The last 8 changes that were not made by the operator. Each one added or changed a member, a
-    client or the admin key."""
+    """The last 8 changes that somebody other than the operator has made to the members, the clients
+    or the admin key. Removals are not listed."""
 
 
 class ClusterStatus(Model):
@@ -632,7 +632,8 @@ class ClusterStatus(Model):
 def _is_stored(condition: dict[str, Any]) -> bool:
     if is_notable(condition):
         return True
-    # Even if Degraded is False, its reason tells the operator whether members are down on purpose.
+    # Also keep these two conditions when they are False, because the operator reads their reasons
+    # later. For example, the reason of Degraded says whether members are down on purpose.
     return condition["type"] in ("Degraded", "Progressing") and condition["reason"] != "Settled"
 
 

@@ -62,8 +62,8 @@ def checked(problem: Callable[[str], str | None]) -> WrapValidator:
         try:
             valid = validate(value)
         except ValidationError as error:
-            # For a number in a text field, the usual advice is to add quotes. That would not fix
-            # `quota: 100`, which needs a unit, so report the field's own problem first.
+            # The user wrote a number in a text field, such as `quota: 100`. The default message
+            # says to add quotes, but "100" would still lack a unit. So try `problem` first.
             if type(value) in (int, float) and error.errors()[0]["type"] == "string_type":
                 refuse(problem(str(value)))
             raise

@@ -27,7 +27,7 @@ MANIFEST_BYTES_MAX: Final = 1_000_000
 _PLAIN: Final = re.compile(r"[A-Za-z_][\w.:/-]{0,79}|[0-9]+[A-Za-z]{1,2}")
 """Matches the strings that error messages show without quotes.
 
-A string such as "4" is shown with quotes, because the user may have quoted a number by mistake.
+"4" does not match, and keeps its quotes. The user can then see that a number was quoted by mistake.
 """
 
 Location = tuple[str | int, ...]
@@ -237,7 +237,7 @@ _SENTENCES: Final = {
     "string_too_long": "is too long: give at most {max_length} characters",
     "string_pattern_mismatch": "does not match {pattern}: look up its format in the reference",
 }
-"""Messages by pydantic's error type. The placeholders come from the error's context."""
+"""Maps pydantic's error types to our messages. The error's context fills the placeholders."""
 
 
 def _sentence(details: ErrorDetails, location: Location) -> str:

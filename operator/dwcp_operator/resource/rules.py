@@ -42,9 +42,9 @@ OWN_SECRET_PATTERN: Final = (
 )
 """Matches the names of the operator's own Secrets, which users must not mount in a Pod.
 
-Checking a Secret's labels instead would not be safe. A user could name a Secret that does not exist
-yet, and so has no labels to check. The Pod would mount that Secret as soon as the operator creates
-it.
+We check names, because checking labels would not be safe. A user could refer to a Secret that the
+operator has not created yet, so there would be no labels to check. The Pod would mount that Secret
+as soon as it exists.
 """
 OWN_CLAIM_PATTERN: Final = "-[0-9]+-[0-9a-f]{8}$"
 

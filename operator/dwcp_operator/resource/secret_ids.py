@@ -1,7 +1,7 @@
 """Identifies a cluster's secrets, independently of where they are stored (secret_store.py).
 
 Kubernetes keeps each secret in a Secret object, and a local cluster keeps it in files. In this
-table, NAME is the cluster's name, and ID is the start of its id:
+table, NAME is the cluster's name, and ID is the first few characters of the cluster's id:
 
     kind        holds                          on Kubernetes        in a data directory
     admin       the admin's keys               NAME-ID-admin        admin.key, admin.next.key

@@ -87,7 +87,7 @@ class SiteService(OutsideService):
 
     type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "LoadBalancer"
     """The type of the Service. With NodePort, the site's ports (see spec.site.address) are opened
-    on the nodes. Use ClusterIP behind your own proxy, which must pass TLS through."""
+    on the nodes. Use ClusterIP if you run your own proxy. The proxy must not terminate TLS."""
     external_traffic_policy: Literal["Cluster", "Local"] = "Local"
     """With `Local`, members see the real source addresses, and can limit the connections of each
     site separately. Your network must then route each member's traffic to that member's node. With

@@ -3,10 +3,10 @@
 A site runs some of the members, with its own operator and signing key. Sites need not trust each
 other. Each site describes itself in spec.site. All sites apply the same spec.policy, which lists
 the sites and the shared settings. The policy also says which parts of the store each site may
-write. A site's entry in the policy is called its line.
+write. A site's entry in the policy fits on one line of YAML, and is called the site's *line*.
 
-Field docstrings become the descriptions in the CRD. Most error messages here have no subject,
-because the field's name is printed in front of them.
+Field docstrings become the descriptions in the CRD. Most error messages here start in mid-sentence
+("is too long"), because the field's name is printed in front of them.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ def slot_urls(address: str) -> tuple[str, ...]:
 
 
 def listen_host(host: str) -> str:
-    """The address to bind for this public host: loopback, or "" for all interfaces."""
-    # We cannot bind the public address itself, because behind NAT no interface has it.
+    """The address to bind: loopback for a loopback `host`, otherwise "" (all interfaces)."""
+    # We cannot bind `host` itself. Behind NAT, no local interface has the public address.
     with suppress(ValueError):
         if ip_address(host).is_loopback:
             return host

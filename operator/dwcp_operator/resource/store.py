@@ -1,9 +1,10 @@
-"""The fields of a DWCPCluster for the key-value store's size, in its spec and its status.
+"""Models for the size of the key-value store, used in a DWCPCluster's spec and status.
 
-The store keeps old revisions of keys as its history, until a compaction deletes them. The quota
-limits data and history together, and must fit on the members' volumes. Field docstrings become the
-descriptions in the CRD. Some error messages start with a dot, because "spec" is printed in front of
-them.
+Old revisions of keys are the store's *history*. A compaction deletes history. The quota limits data
+and history together, and must fit on the members' volumes.
+
+Field docstrings become the descriptions in the CRD. Some error messages start with a dot, because
+"spec" is printed in front of them: ".quota" becomes "spec.quota".
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ AppendOnly = Annotated[
 ]
 """Prefixes of keys that can be written only once.
 
-The cluster's encoded settings have a maximum size (see `EncodedSettings`). With these limits, the
-prefixes fit even if every character takes 4 bytes.
+The prefixes are stored in the cluster's settings, which have a maximum size (`EncodedSettings`).
+16 prefixes of 50 characters fit there, even if every character takes 4 bytes.
 """
 
 
@@ -72,7 +73,7 @@ class Compaction(Model):
 
 
 class StoreStatus(Model):
-    """The size of the store and its quota. Enough members must confirm these values."""
+    """The size of the store and its quota, combined from the members' reports."""
 
     size_bytes: int
     """The size of data and history."""

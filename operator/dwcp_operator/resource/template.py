@@ -1,9 +1,11 @@
 """Lets users customize the Pods that the operator builds, by merging a partial Pod over them.
 
 The partial Pod is the user's *template*. Dicts are merged field by field, and the user's plain
-values replace the operator's values. The user's list entries are appended, with two exceptions. An
-environment variable replaces an existing variable of the same name. A container or a topology
-spread constraint is merged into the matching entry, if there is one (see `_MERGE_KEYS`).
+values replace the operator's values. The user's list entries are appended, with two exceptions:
+
+- An environment variable replaces an existing variable of the same name.
+- An entry of `containers` or `topologySpreadConstraints` is merged into the operator's matching
+  entry, if there is one (see `_MERGE_KEYS`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Defines which fields of a Kubernetes PodSpec users may set in a pod template.
 
 A template must not give its author access to the cluster's private keys or to the node. So the
-table `_POD` lists the allowed fields, and any field that Kubernetes adds later is refused. Some
-forbidden fields are listed too, so that the refusal can give a reason.
+table `_POD` lists the allowed fields. All other fields are refused, including any that Kubernetes
+adds later. The table also marks some fields with `_never`, so that their refusal can give a reason.
 
 `schema()` turns the table into the CRD's schema. The operator also checks each template against the
 table, with `problems()`. The table describes each value by a shape:
@@ -80,7 +80,7 @@ def _name(reserved: str, problem: str) -> _Node:
 
 
 def _items(item: Any, most: int, key: str = "") -> _Node:
-    """A list of at most `most` items. The API server needs that limit to estimate a rule's cost."""
+    """A list with a maximum length. The API server needs it to estimate the cost of CEL rules."""
     keyed = {"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": [key]} if key else {}
     return _Node([item], {"maxItems": most, **keyed})
 
@@ -91,7 +91,7 @@ def _needs(fields: dict[str, Any], *required: str, rules: tuple[_Rule, ...] = ()
 
 
 def _ours(cel_rule: str, holds: Callable[[Any], bool], problem: str) -> _Rule:
-    """A rule for the operator's own container."""
+    """A rule that applies only to the containers that the operator builds (`OWN_CONTAINERS`)."""
     return _Rule(
         f"!(self.name in {list(OWN_CONTAINERS)}) || {cel_rule}",
         lambda container: container["name"] not in OWN_CONTAINERS or holds(container),
@@ -100,10 +100,9 @@ def _ours(cel_rule: str, holds: Callable[[Any], bool], problem: str) -> _Rule:
 
 
 def _ours_lacks(part: str, key: str, reserved: str, problem: str) -> _Rule:
-    """A rule that forbids reserved names in one list of the operator's container.
+    """A rule that forbids reserved names in the containers that the operator builds.
 
-    `part` names the list, such as "env". `key` names the field to check in each entry, such as
-    "name". That field must not match the pattern `reserved`.
+    For example, with part="env" and key="name", no `env[*].name` may match the pattern `reserved`.
     """
     return _ours(
         f"!has(self.{part}) || self.{part}.all(x, !x.{key}.matches('{reserved}'))",

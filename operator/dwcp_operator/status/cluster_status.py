@@ -163,8 +163,8 @@ def machine_status(record: EpochRecord, seen: Situation) -> dict[str, object]:
         member.report.machine_version_needed if member.report else None
         for member in seen.observed.members
     ]
-    # Each member reports the oldest version of the code that it still needs. We take the minimum,
-    # so a liar cannot make the user delete code that is still in use.
+    # Each member reports the oldest version of the code that it still needs. We show the minimum,
+    # and the user may delete anything older. A liar's high number cannot raise the minimum.
     oldest = min([agreed.version, *filter(None, needed)]) if all(needed) else None
     machine = MachineSpec(name=agreed.name, version=agreed.version)
     return {"machine": machine, "oldest_machine_version": oldest}
@@ -218,8 +218,8 @@ class QuorumLossFilter:
 def _is_changing(before: ClusterStatus, after: ClusterStatus, quorum: int) -> bool:
     """True if a change of leader or membership probably explains the missing votes.
 
-    We assume this if a quorum of members still answers. We also assume it if the previous status
-    showed a healthy cluster with a change in progress.
+    That is the case if a quorum of members still answers the operator. It is also the case if the
+    previous status showed a healthy cluster with a change in progress.
     """
     shown = {(condition.type, condition.status) for condition in before.conditions}
     answering = sum(member.role in ("leader", "follower") for member in after.members)

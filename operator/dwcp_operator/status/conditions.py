@@ -4,8 +4,8 @@ In each round, the reconcile loop builds a `Situation`: what the spec asks for, 
 report, and the steps that the planner has chosen. Each condition has a function that turns the
 situation into a `Verdict`. Such a function tests its cases in order, and the first match wins.
 
-A single member may lie. So a fact is "agreed" only if at least d+1 members report it, where d is
-the number of members that may be down.
+Members may lie. So a fact is "agreed" only if at least f+1 members report it, where f is the number
+of members that may lie or be down.
 
 Missing members are not always a fault: during a start or a rolling update, their absence is
 "planned". A cluster has "begun" when its genesis is published. The genesis is the first signed list
@@ -137,14 +137,14 @@ class Reason(StrEnum):
 
 _STARTING: Final = (Reason.BOOTSTRAPPING, Reason.HIBERNATED, Reason.STARTING_MEMBERS)
 PLANNED: Final = (*_STARTING, Reason.ROLLING)
-"""If Degraded has one of these reasons, members are missing on purpose and its status is False."""
+"""The reasons for which members are missing on purpose. With these reasons, Degraded is False."""
 _DOWN: Final = "down"
 _NOT_VOTING: Final = "not seen to vote"
 ABOUT_MISSING_MEMBERS: Final = (f"member {_DOWN}", f"members {_DOWN}", _NOT_VOTING)
 """A summary ends with one of these phrases if members are missing and the cause is unknown."""
 STARTING: Final = "Starting"
 WORKING: Final = ("Healthy", "At a limit", *SUMMARIES.values())
-"""The summaries of a working cluster. The summary of a more serious problem may replace them."""
+"""The summaries of a working cluster. A caller that knows of a worse problem may override them."""
 REJOIN_MS_MAX: Final = 10_000
 """The time that a running member is given to catch up with a new term or epoch."""
 
@@ -259,8 +259,8 @@ def _refusing(seen: Situation, previous: tuple[StatusCondition, ...]) -> tuple[s
     """The limits that requests keep exceeding, according to enough members.
 
     LimitReached becomes True when a quorum reports a limit. It stays True while at least f+1
-    members report the limit, where f members may be faulty. With a single threshold, a liar could
-    cast the deciding vote, and turn the condition on and off.
+    members report the limit. If both thresholds were the same, a liar could cast the deciding vote,
+    and keep turning the condition on and off.
     """
     claims = [
         limit for report in verified_reports(seen.observed).values() for limit in report.refusing
@@ -399,7 +399,8 @@ def _summary_while_available(seen: Situation, down: int) -> str:
 
 
 def _votes(seen: Situation) -> str:
-    # Without a quorum, the remaining members stop voting too, so a count of votes would mislead.
+    # If too few members are reachable, report how many are. Counting voters would mislead, because
+    # even healthy members stop voting without a quorum.
     reachable = len(verified_reports(seen.observed))
     if reachable < seen.quorum:
         return f"{reachable} of {seen.n} members are reachable"
@@ -565,7 +566,7 @@ def _progressing(seen: Situation) -> Verdict:
         return Verdict("False", Reason.PAUSED, message)
     acts = [step for step in seen.steps if isinstance(step, steps.PlanAction)]
     waits = [step for step in seen.steps if isinstance(step, WaitFor)]
-    if not seen.hibernates:  # stopping a member to protect its data is not progress
+    if not seen.hibernates:  # StopMember counts as progress only during hibernation
         acts = [step for step in acts if not isinstance(step, steps.StopMember)]
     if acts:
         return Verdict("True", _ACTION_REASONS[type(acts[0])], activities(acts))
@@ -589,8 +590,8 @@ def _progressing(seen: Situation) -> Verdict:
         )
     rule = seen.desired.mode
     runs = seen.agreed.mode
-    # Compare the mode, not the protocol. After a failure, members may fall back from Raft to PBFT,
-    # but they return to Raft without the operator's help.
+    # The mode is the setting that selects Raft or PBFT. Compare modes, and ignore which protocol
+    # runs right now. After a failure, members may fall back to PBFT, but they return on their own.
     if runs and (seen.desired.settings or rule.fixed not in (None, runs)):
         # Leave out the measured round trip, because each new message causes a status write.
         why = mode_reason(rule, runs, seen.agreed.round_trip_us, exact=False)
@@ -806,7 +807,7 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
     spare = len(seen.good) - seen.quorum
     if seen.hibernates:
         return Verdict("Unknown", Reason.HIBERNATED, _HIBERNATED)
-    if seen.inconsistency is not None:  # the number of votes says nothing about writes now
+    if seen.inconsistency is not None:  # with inconsistent data, even a quorum may not be enough
         return Verdict("Unknown", seen.inconsistency.reason, seen.inconsistency.message)
     if spare < 0 and seen.planned is Reason.STARTING_MEMBERS:
         return Verdict("Unknown", seen.planned, "the members are starting")

@@ -172,7 +172,7 @@ def _condition(old: StatusCondition | None, new: StatusCondition) -> Transition 
         known = old is not None and old.reason == new.reason
         return None if known else Transition(_REASONS[new.reason], new.message)
     if new.reason == "Hibernated":
-        return None  # the user asked for it, and Progressing has already caused an event
+        return None  # hibernation is intended, and the Progressing condition already reports it
     if (new.type, new.status) not in _CONDITIONS or (old is not None and old.status == new.status):
         return None
     reason, kind = _CONDITIONS[new.type, new.status]

@@ -1,7 +1,7 @@
 """Tracks how long each member has been failing, so that the operator knows when to replace it.
 
-A member is failing if it does not vote, or is far behind. Its timer runs only while the other
-members have a quorum. The timer is reset after an outage of the whole cluster.
+A member is failing if it does not vote, or is far behind. Its timer starts only if the other
+members have a quorum. A long loss of the quorum resets all timers.
 
 `failing_since` computes the times for the resource's status, where they survive a restart of the
 operator. `with_failing` reads them back. A restarted operator first gives each member `GRACE_S`
@@ -26,10 +26,13 @@ from dwcp_operator.status.cluster_status import has_quorum
 from dwcp_operator.status.conditions import Situation
 
 GRACE_S: Final = 60.0
-"""The operator uses the stored failure times only after it has seen a quorum for this long. It
-discards them if the quorum has been missing for this long."""
+"""The grace period after the quorum appears or disappears.
+
+After this long with a quorum, the operator trusts the stored failure times. After this long without
+a quorum, the operator discards them.
+"""
 JUMP_S: Final = 30.0
-"""The smallest clock jump that we correct. A slow reconcile loop can cause smaller differences."""
+"""The smallest clock jump that we correct. A slow reconcile loop can look like a smaller jump."""
 
 
 class FailureClock:
@@ -39,8 +42,8 @@ class FailureClock:
     `status.last_seen`. On the monotonic clock, it is the time since this process first read that
     value. The difference between the two ages is the jump.
 
-    Downtime of the operator adds only to the first age. It is therefore treated as a jump, and is
-    not added to any member's failure time.
+    If the operator was down, only the wall-clock age includes the downtime. So downtime looks like
+    a jump, and does not count towards any member's failure time.
     """
 
     def __init__(self) -> None:

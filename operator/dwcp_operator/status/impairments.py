@@ -1,8 +1,8 @@
 """Finds faulty network links, disks and clocks in a cluster, for the status condition `Impaired`.
 
-The findings come from the members' reports, and a member may lie. So a member can report only its
-own disk, its own clock, and its own links. If only one end of a link reports a problem, the message
-names that member. Any problem that a liar invents therefore carries the liar's name.
+The findings come from the members' reports, and a member may lie. So we accept a member's report
+only about its own disk, clock and links. If only one end of a link reports a problem, our message
+says which member reported it. A user can therefore trace an invented problem back to the liar.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from dwcp_operator.status.conditions import Reason, Status, Verdict, condition
 from dwcp_operator.status.events import EventReason
 
 HOLD_S: Final = 10.0
-"""Ready stays True for this long during a brief hiccup, such as a member that answers slowly."""
+"""How long Ready stays True during a hiccup, such as a member that answers slowly."""
 
 _PASSING: Final[Mapping[ConditionType, tuple[str, ...]]] = {
     "Available": (Reason.REQUESTS_SUCCEED, Reason.CHECKING),

@@ -93,7 +93,11 @@ def _site(site: Site, seen: Situation, notices: Notices) -> SiteStatus:
 def site_status(
     site: Site, sites: Sites | None, seen: Situation, version: int | None, problem: str | None
 ) -> SiteStatus:
-    """Describe one site from its members' reports. `version` and `problem` are from its notice."""
+    """Describe one site, using its members' reports.
+
+    `version` is the policy version in the site's notice. `problem` says what is wrong with the
+    site, if anything.
+    """
     site_lists = sites.lists if sites else ()
     homes = {
         entry.member.name: site_list.site for site_list in site_lists for entry in site_list.members
@@ -133,8 +137,8 @@ def pending_text(notices: Notices) -> str | None:
         verb = "approved"
         names = [approval.site for approval in notices.approvals(policy)]
         if not names:
-            # A site approves only after it has checked the new sites. Until then, show which sites
-            # have the policy in their manifest.
+            # No site has approved yet, because each must first check the sites that the policy
+            # adds. Meanwhile, show the sites that have applied a manifest with this policy.
             verb = "applied"
             names = [site.name for site in notices.supporters(policy)]
         missing = approvals_missing(standing.agreed, names)
@@ -143,9 +147,9 @@ def pending_text(notices: Notices) -> str | None:
     founder = policy.site(policy.founder or "") if standing.record is None else None
     notice = notices.of(founder) if founder else None
     if founder and notice and notice.configuration is None:
-        # The founder is a site that already runs the cluster, and the other sites are joining it.
-        # They start their members only when the founder is ready. So report on the founder, instead
-        # of complaining that the other sites don't answer.
+        # Other sites are joining a cluster that one site, the founder, has run alone so far. The
+        # founder is not ready yet, and the other sites cannot start their members until it is. So
+        # report only the founder's progress.
         problem = notices.problem(founder) or "is still moving its members to its address"
         return f"version {policy.version}: {founder.name} {plain(problem)}"
     obstacles = list(notices.obstacles())

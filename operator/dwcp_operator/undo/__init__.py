@@ -6,7 +6,7 @@ an undo saves all old values before it writes anything:
 
 1. sources.py reads the old values from the history or from a backup. It saves them atomically in
    a local file, the *plan* (plan.py). If the plan already exists, this step is skipped.
-2. apply.py compares each key of the plan with the cluster. The user sees the result.
+2. apply.py compares each key's old value with its current value. The user sees the result.
 3. apply.py writes the keys, each on the condition that it has not changed since step 2.
 
 After a crash, the user runs the same command again, and the command finds the saved plan. Step 2

@@ -5,8 +5,8 @@ each affected key with its old value (plan.py).
 
 By default, we skip keys that somebody has changed since the mistake. To find them, `compare` looks
 up each key's latest change in the store's history. A transaction's condition would not be enough,
-because it misses a key that was created and then deleted again. (After the history is compacted,
-`compare` misses such a key too.)
+because a condition sees only the present: a key that was created and deleted again looks untouched.
+(After the history is compacted, such a key looks untouched to `compare` too.)
 
 `write` sends one transaction for each batch of keys. If a key has changed since `compare`, the
 transaction fails, and we send the batch again without that key. The cluster may also refuse a
@@ -94,7 +94,8 @@ class Undo:
     def _compare_row(self, row: Row, last: LastChange) -> None:
         row.seen_revision = last.revision if last.value_hash else 0
         if last.revision > self._plan.revision:
-            # Mark the key as changed. A later run may no longer find this change in the history.
+            # Record in the plan that the key has changed. If the undo is run again after a
+            # compaction, the history may no longer show this change.
             row.mod_revision = NO_REVISION
         has_changed = row.seen_revision != row.mod_revision
         row.reason = ""
@@ -198,8 +199,8 @@ class Undo:
             row.state = state
             row.reason = reason
             if state is not State.REFUSED:
-                # If a later run finds that the key differs from its old value, it must treat that
-                # as a new change, and not as the original mistake.
+                # The mistake is no longer the key's last change. Mark the key as changed, so that
+                # running the undo again does not revert somebody's newer write.
                 row.mod_revision = NO_REVISION
         self._record(rows)
 
@@ -229,8 +230,8 @@ async def _in_parallel(
 ) -> None:
     """Handle several batches at a time. After an error, start no new batches.
 
-    Running batches may finish. If we cancelled them, their writes could still happen, and we would
-    not learn the results.
+    We let the running batches finish. If we cancelled them, their writes could still happen, and we
+    would not learn the results.
     """
     failures: list[Exception] = []
 

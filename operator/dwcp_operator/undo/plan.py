@@ -57,11 +57,12 @@ class State(StrEnum):
     PUT = "put"
     DELETE = "delete"
     OVERWRITE = "overwrite"
-    """The key has changed after the mistake, and the user wants it undone anyway."""
+    """The key was changed again after the mistake, but the user still wants the old value back."""
     UNDONE = "undone"
     SAME = "same"
     """The key has its old value already, perhaps because an earlier run has undone it."""
     CHANGED = "changed"
+    """The key was changed again after the mistake, so the undo leaves it alone."""
     LEASE_ENDED = "lease_ended"
     REFUSED = "refused"
 
@@ -76,7 +77,7 @@ NO_REVISION: Final = -1
 class Row:
     """A key with its old value, which is None if the key did not exist.
 
-    - `mod_revision`: the key's expected revision, or 0 if it is expected to be missing.
+    - `mod_revision`: the revision that we expect the key to have now. 0 means "no such key".
     - `seen_revision`: the key's actual revision at the last comparison with the cluster.
     - `reason`: why the cluster has refused the write.
     """
@@ -102,7 +103,7 @@ class Plan:
         self.revision: int = saved[0] if saved else 0
         """The last revision to undo. Later changes are only overwritten if the user asks."""
         self.source_version: str = saved[1] if saved else ""
-        """The version of the backup file that we read. With it, we detect a replaced file."""
+        """If the old values came from a backup file: its version, to detect a replaced file."""
 
     @property
     def is_complete(self) -> bool:
@@ -124,7 +125,7 @@ class Plan:
             old = (change.key, change.old_value, change.old_lease)
             inserted = self._database.execute("INSERT OR IGNORE INTO old VALUES (?, ?, ?)", old)
             self.added_rows += inserted.rowcount
-            # CHANGED is a safe initial state: the key is not written until it has been compared.
+            # Keys start as CHANGED, so they are left alone until apply.py has checked them.
             state = (change.key, change.mod_revision, State.CHANGED.value)
             self._database.execute("REPLACE INTO states VALUES (?, ?, 0, ?, '')", state)
 

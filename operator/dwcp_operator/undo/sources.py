@@ -153,7 +153,8 @@ class Backup:
         file_version = self._file_version()
         stored = sources.read_keys(self.name, target.prefixes)
         plan.add(KeyChange(kv.key, kv.value, kv.lease) for kv in stored)
-        # This is probably the wrong backup. If we continued, we would offer to delete every key.
+        # A backup with no matching keys is probably the wrong backup. If we continued, the undo
+        # would offer to delete every key under the prefixes.
         if not plan.added_rows:
             raise UndoError(
                 f"{self} has nothing in {target}: check the prefix, or use a backup from before "
@@ -163,7 +164,7 @@ class Backup:
         plan.complete(target.revision, file_version)
 
     def resume(self, plan: Plan, target: Target, with_client: WithClient) -> None:
-        """Add the keys that were created since an earlier run saved the plan. Raises UndoError."""
+        """Update a saved plan: add the keys that have been created since. Raises UndoError."""
         if self._file_version() not in ("", plan.source_version):
             raise UndoError(
                 f"{self.name} has changed since an earlier run saved its values. To use the "
@@ -174,7 +175,8 @@ class Backup:
     def _file_version(self) -> str:
         """The size and modification time of a local backup file, to detect its replacement.
 
-        Other backups have unique names and need no such check. For them, the result is empty.
+        Returns "" if the backup is not a local file. Such backups have unique names, so they need
+        no check.
         """
         path = Path(self.name)
         if not path.is_file():

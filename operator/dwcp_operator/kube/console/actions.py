@@ -101,8 +101,9 @@ class _ReadOnlyPlatform(KubePlatform):
 
     def _genesis(self) -> StoredGenesis | None:
         """Return the genesis (the cluster's initial configuration) without reading a Secret."""
-        # The operator reads the signed copy of the genesis from a Secret. Here, the signatures are
-        # fetched from the members instead.
+        # `published` normally comes from a Secret, and holds the genesis with the members'
+        # signatures. We use `record` instead, which lacks those signatures. They are fetched from
+        # the members later.
         stored = super()._genesis()
         return None if stored is None else replace(stored, published=stored.record)
 

@@ -40,7 +40,7 @@ class PersonalSite(KubeSite):
         self._cluster = cluster
 
     async def sign_in(self, request: web.Request, name: str, password: str) -> NoReturn:
-        """Refuse to sign in. Requests go through `kubectl proxy`, which ignores a user's token."""
+        """Refuse the sign-in. This console always uses the credentials of `kubectl proxy`."""
         del request, name, password
         raise errors.Refused(Code.INVALID_ARGUMENT, "this console needs no sign-in")
 

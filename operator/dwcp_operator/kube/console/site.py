@@ -110,7 +110,7 @@ class _Watched:
     async def _follow(self) -> None:
         """Fetch new membership records from the members.
 
-        This needs no user's token: the records are signed, so we can verify them ourselves.
+        No Kubernetes token is needed. The records are signed, so we can verify them ourselves.
         """
         while await self._is_behind.wait():
             self._is_behind.clear()
@@ -134,7 +134,10 @@ class KubeSite:
         self.documents = OpenDocuments()
 
     def host_names(self) -> Collection[str]:
-        """No extra host names: without TLS, users reach the console through a forwarded port."""
+        """Return the host names, besides localhost, that may be used without TLS.
+
+        There are none, because users without TLS connect through a port forwarded to localhost.
+        """
         return ()
 
     async def run(self) -> None:
@@ -289,8 +292,8 @@ class KubeSite:
             files = await _client_files(api, raw)
         if files is None:
             return None
-        # The cache is indexed by the Secret's content. A user can therefore get a cached backend
-        # only after reading that backend's private key.
+        # The cache key includes the client's private key, which we have just read with the user's
+        # token. So a user who may not read the Secret cannot get the cached backend either.
         key = tuple(files.get(name) for name in (GENESIS, CLIENT_KEY, AUTHORITY))
         known = self._backends.get(key)
         if known is None:

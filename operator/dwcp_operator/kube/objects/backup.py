@@ -59,10 +59,11 @@ CONTAINER: Final = "backup"
 DEADLINE_S: Final = 600
 """The base time limit of an attempt: enough to start the Pod and back up an empty cluster."""
 _BYTES_PER_S: Final = 256 * 1024
-"""We divide the cluster's storage quota by this rate, and add the result to the time limit.
+"""An attempt's time limit grows by one second for this many bytes of the cluster's storage quota.
 
-At 10 Mbit/s, that is enough to transfer the whole quota four times. An attempt makes up to three
-downloads (earlier backups, shared documents, and the store's state) and one upload.
+The rate is low because an attempt makes up to four transfers. It downloads earlier backups, shared
+documents and the store's state, and uploads the result. A link of 10 Mbit/s is fast enough even if
+each transfer is as large as the quota.
 """
 _VOLUME: Final = "/backup"
 _CLIENT: Final = "/etc/dwcp"
@@ -131,7 +132,8 @@ def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> O
         *("--permit", f"{_PERMIT}/permit", "--result", _RESULT),
     ]
     items = [{"key": name, "path": name} for name in (GENESIS, AUTHORITY, EPOCHS)]
-    # The files are optional: ca.crt needs spec.tls, and a new cluster has no later epochs yet.
+    # Two files may be missing: ca.crt exists only with spec.tls, and EPOCHS only once the cluster
+    # has more epoch records than its genesis.
     genesis = {"secretName": client_secret, "items": items, "optional": True}
     body = _pod(subject, attempt.metadata(), arguments, settings)
     mount(body, {"name": "genesis", "secret": genesis}, _CLIENT)
@@ -154,14 +156,14 @@ def archive_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> 
     """
     spec = attempt.backup.spec
     assert spec.audit_client is not None, "otherwise the resource takes backups"
-    # The archive is a folder, because the cleanup of old backups skips folders. The path does not
-    # contain the cluster's name. A cluster can therefore continue its archive after being restored
-    # under another name.
+    # The archive has its own folder, where the cleanup of old backups cannot delete it. We name the
+    # folder after the DWCPBackup, not the cluster. So a cluster that is restored under a new name
+    # can continue the same archive.
     folder = f"{_location(spec)}/{attempt.backup.metadata.name}.audit"
     arguments = ["archive", "create", "--data", _CLIENT, "--to", folder, "--result", _RESULT]
     body = _pod(subject, attempt.metadata(), arguments, settings)
-    # This Secret contains the client's private key. We call the volume "genesis" because Pod
-    # templates may not use that name. A user's sidecar therefore cannot mount the key.
+    # This Secret contains the client's private key, which a user's sidecar must not mount. So we
+    # give the volume the reserved name "genesis". A user's Pod template cannot refer to that name.
     mount(body, secret_volume("genesis", subject.client_secret(spec.audit_client)), _CLIENT)
     _add_store(body, spec, writes=True)
     return _as_attempt(body, subject)
@@ -172,8 +174,8 @@ def _as_attempt(pod: Object, subject: Subject) -> Object:
     deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
     pod["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
     job = _as_job(pod, subject)
-    # An evicted attempt loses its progress, so ask Karpenter not to evict the Pod. The cluster
-    # autoscaler leaves such Pods alone by default.
+    # An evicted attempt loses its progress, so ask the node autoscaler Karpenter not to evict the
+    # Pod. Kubernetes' Cluster Autoscaler leaves this Pod alone even without an annotation.
     job["metadata"]["annotations"].setdefault("karpenter.sh/do-not-disrupt", "true")
     return job
 
@@ -181,8 +183,8 @@ def _as_attempt(pod: Object, subject: Subject) -> Object:
 def _as_job(pod: Object, subject: Subject) -> Object:
     """Apply the cluster's ServiceAccount and `spec.jobPodTemplate` to the Pod.
 
-    A DWCPBackup deliberately has no template of its own. Otherwise, anyone who can create a
-    DWCPBackup could read a member's private key from the member's volume.
+    A DWCPBackup deliberately has no Pod template of its own. Otherwise, anyone who can create a
+    DWCPBackup could add a container that reads a member's private key from the member's volume.
     """
     pod["spec"]["serviceAccountName"] = subject.account
     return with_overrides(pod, subject.cluster.spec.job_pod_template)
@@ -200,7 +202,7 @@ def reader_pod(
     subject: Subject, claim: str, settings: PodSettings, records_map: str | None = None
 ) -> Object:
     """The Pod that serves an old member's volume as a backup. Only the restore Pod may read it."""
-    arguments = [_VOLUME, _ACCEPT_UNPROVEN]  # the restore Pod checks the volumes together
+    arguments = [_VOLUME, _ACCEPT_UNPROVEN]  # the restore Pod will compare all readers' data
     body = _server(subject, subject.reader(claim), arguments, restore_keys.MEMBER, settings)
     _add_records(body, records_map)
     mount(body, claim_volume("backup", claim), _VOLUME)
@@ -216,7 +218,7 @@ def restore_pod(
     """The Pod that verifies a new cluster's initial data, and serves it to the members.
 
     `readers` are the URLs of the reader Pods. If `spec.bootstrap` specifies a backup, the Pod
-    checks that this backup contains all the readers' data, and then serves it. Without a backup,
+    serves that backup, after checking that it contains all the readers' data. Without a backup,
     the Pod serves the combined data of the readers.
 
     `records_map` is the name of the ConfigMap with the old cluster's epoch records, if it still
@@ -232,8 +234,9 @@ def restore_pod(
         if source.time:
             arguments += ["--at", source.time]
         arguments += ["--genesis", source.genesis_hash]
-    # Data is "unproven" if its verification relies on the keys of former members. We accept such
-    # data from volumes, because the user has chosen the volumes and the Pod compares them.
+    # Data is "unproven" if its verification relies on the keys of former members, which may have
+    # leaked. Without a backup (`source` is None), the data comes from the old volumes. We then
+    # accept unproven data, because the user chose those volumes and the Pod cross-checks them.
     if source is None or source.accept_unproven:
         arguments.append(_ACCEPT_UNPROVEN)
     body = _server(subject, subject.restore_name, arguments, restore_keys.SERVER, settings)

@@ -24,8 +24,8 @@ def disruption_budget(subject: Subject, ready_but_faulty: int) -> Object:
     `ready_but_faulty` is the number of members that are known to be faulty although their Pods are
     Ready.
 
-    We use `minAvailable`. With `maxUnavailable`, Kubernetes would start from the number of replicas
-    in the spec, which can differ from the current number of members.
+    We use `minAvailable` rather than `maxUnavailable`. Kubernetes would subtract `maxUnavailable`
+    from the number of replicas in the spec, which can differ from the current number of members.
     """
     n = len(subject.members)
     assert 0 <= ready_but_faulty <= n, f"{ready_but_faulty} of {n} members"

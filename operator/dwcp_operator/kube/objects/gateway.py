@@ -1,8 +1,8 @@
 """Builds the gateways' Deployment, Service and disruption budget, for kube/gateways.py.
 
-A gateway serves the etcd API. It signs each request with the private key of one of the cluster's
-clients, and forwards the request to the members. In this module, `subject` describes the cluster,
-and `wanted` is the cluster's `spec.gateway`.
+A gateway serves the etcd API, and forwards each request to the cluster's members. It signs the
+requests as a *client*: a named identity whose key is registered in the cluster. In this module,
+`subject` describes the cluster, and `wanted` is the cluster's `spec.gateway`.
 
 Gateway Pods do not have the members' label, so the members' Services and disruption budget do not
 select them.
@@ -75,9 +75,9 @@ def service(subject: Subject, wanted: Gateway, last_node_port: int | None = None
     asked = wanted.service
     port: Object = {"name": "client", "port": PORT, "targetPort": "client"}
     spec = {"type": asked.type, **ALL_FAMILIES, "selector": selector(subject), "ports": [port]}
-    # Route each client to a gateway in the client's own zone. When a zone fails, connections to its
-    # gateways hang instead of closing. A client in another zone would then wait for many minutes,
-    # unless it uses keepalives. Kubernetes 1.30 ignores this field.
+    # Prefer a gateway in the caller's own zone. Suppose that a program in zone A uses a gateway in
+    # zone B, and zone B fails. Without keepalives, the program's connection would hang for many
+    # minutes. Kubernetes 1.30 ignores this field.
     spec["trafficDistribution"] = "PreferClose"
     if asked.type != "ClusterIP":
         spec["externalTrafficPolicy"] = asked.external_traffic_policy
@@ -116,7 +116,7 @@ def deployment(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
     spec = {
         "replicas": 0 if subject.cluster.spec.hibernate else wanted.replicas,
         "selector": {"matchLabels": selector(subject)},
-        # Stopping a gateway ends its clients' watches, so start the new gateway first.
+        # Stopping a gateway ends its watches. Start the new gateway first, so that they can resume.
         "strategy": {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}},
         "template": with_overrides(template, wanted.pod_template),
     }
@@ -139,9 +139,10 @@ def _pod(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
 
 
 def _data(subject: Subject, wanted: Gateway) -> Object:
-    """The volume with the files of the gateways' default client.
+    """The volume with the keys that the gateways use to sign requests.
 
-    Gateway users can be mapped to other clients. The volume then also has those clients' keys.
+    It always has the Secret of the default client. If `wanted.users` lists more clients, the volume
+    has their keys too.
     """
     own, *others = clients(subject, wanted)
     if wanted.users is None:

@@ -25,8 +25,8 @@ def genesis_map(subject: Subject, signed: bytes, records: bytes | None = None) -
     If two operator processes try to create it, only one succeeds. So a cluster has only one
     genesis.
 
-    We keep the ConfigMap for as long as we keep the members' volumes, because it shows which
-    volumes belong to current members.
+    We keep the ConfigMap for as long as we keep the members' volumes. Without the ConfigMap, we
+    could not tell the volumes of current members from those of former members.
     """
     metadata = subject.reclaimed_metadata(subject.genesis_map)
     return manifest(
@@ -37,7 +37,7 @@ def genesis_map(subject: Subject, signed: bytes, records: bytes | None = None) -
 def genesis_patch(
     subject: Subject, kept: Object, signed: bytes, records: bytes | None
 ) -> Object | None:
-    """The merge patch that stores the fully signed genesis and the newer records.
+    """The merge patch that writes `signed` and `records` to the existing ConfigMap.
 
     Returns None if the ConfigMap is up to date.
     """

@@ -1,7 +1,8 @@
 """Builds a cluster's PodMonitors, Prometheus alerts and Grafana dashboard.
 
-The operator creates these objects if `spec.monitoring` enables them. `subject` describes the
-cluster. A cluster can span several *sites*, each with its own Kubernetes cluster and operator.
+The operator creates these objects if `spec.monitoring` enables them. The argument `subject`
+describes the DWCP cluster. A DWCP cluster can span several *sites*. Each site has its own
+Kubernetes cluster and its own operator.
 
 Metrics named `dwcp_operator_*` come from the operator. All other metrics come from members and
 gateways. Every alert has a section in docs/how-to/alerts.md that says what to do.
@@ -25,7 +26,7 @@ from dwcp_operator.status.impairments import ImpairmentReason
 API_VERSION: Final = "monitoring.coreos.com/v1"
 SCRAPE_INTERVAL: Final = "30s"
 GAP_ALERT_S: Final = 3600
-"""How long the alert for lost audit rows keeps firing after the archive has recorded the loss."""
+"""How long the alert DWCPAuditRowsLost keeps firing after a gap in the audit log was recorded."""
 DASHBOARD_LABEL: Final = "grafana_dashboard"
 """The label by which Grafana's sidecar finds ConfigMaps with dashboards."""
 
@@ -359,14 +360,18 @@ def _backup_alert(subject: Subject) -> Object:
 
 
 def _audit_alerts(subject: Subject) -> Iterator[Object]:
-    """Alerts about audit archives. They cover only archives that a scheduled DWCPBackup writes."""
+    """Alerts about audit archives.
+
+    Members keep only the recent rows of the audit log. A scheduled DWCPBackup can copy the rows to
+    an *archive* before they are dropped. Archives that are written in other ways have no alerts.
+    """
     where = f"{subject.namespace}/{subject.name}"
     gap_time = "dwcp_operator_audit_gap_timestamp_seconds"
     every = _of_schedules(subject, gap_time)
     started = _of_schedules(subject, gap_time, f',archive!="{NO_ARCHIVE}"')
-    # A DWCPBackup's series gets an archive id only after the first successful run. While the
-    # operator is down, `last_over_time` also returns the old series without an id. So prefer the
-    # series that has an id.
+    # The label `archive` is NO_ARCHIVE until a DWCPBackup first succeeds, and is the archive's id
+    # afterwards. So one DWCPBackup can have two series. While the operator is down, `every` returns
+    # both. We prefer the series with the id, which `started` selects.
     schedules = f"max by (backup, archive) (({started}) or on (backup) ({every}))"
 
     def members_report(metric: str, above: float) -> str:
@@ -380,8 +385,8 @@ def _audit_alerts(subject: Subject) -> Iterator[Object]:
         "warning",
         f"{where} will drop audit rows unless {{{{ $labels.backup }}}} archives them soon.",
     )
-    # Members stop reporting lost rows when the archive job next runs, so Prometheus may never
-    # scrape that report. We therefore also alert if the archive has recorded a gap recently.
+    # Members report lost rows only until the DWCPBackup's next run, so Prometheus can miss their
+    # report. We therefore also alert if the archive has recorded a gap recently.
     recent_gap = f"({schedules} > 0) > time() - {GAP_ALERT_S}"
     yield _alert(
         "DWCPAuditRowsLost",

@@ -4,9 +4,9 @@ The class `Subject` defines the name of every object. Code that creates an objec
 looks it up therefore always use the same name.
 
 Most objects are deleted together with the DWCPCluster. Volumes and private keys are *reclaimed*
-instead, which means that `spec.storage.reclaim` decides whether they are deleted or kept. Most of
-these objects have a part of the cluster's id in their name. So a later cluster with the same name
-cannot use them by accident.
+instead, which means that `spec.storage.reclaim` decides whether they are deleted or kept. Most
+reclaimed objects have a part of the cluster's id in their name. So a later cluster with the same
+name cannot use them by accident.
 
 Terms used here:
 
@@ -42,7 +42,8 @@ PEER_PORT: Final = 7421
 METRICS_PORT: Final = 7422
 """The port for metrics in a cluster with sites.
 
-Metrics are normally on the client port, but there the other sites could read them.
+Without sites, metrics are served on the client port. With sites, that would reveal the metrics to
+the other sites, which can reach the client port.
 """
 ORIGIN_PORT: Final = 7431
 SERVE_PORT: Final = 7430
@@ -110,8 +111,7 @@ class Subject:
     def first_backup(self) -> BackupSource | None:
         """The backup from which the cluster starts, as set in `spec.bootstrap`.
 
-        A recovery normally uses only the old volumes, so the result is then None. But a site uses
-        the backup in a recovery too.
+        The result is None in a recovery without sites, which takes its data from the old volumes.
         """
         spec = self.cluster.spec
         return spec.restore if spec.site or self.recovered_from is None else None
@@ -136,7 +136,7 @@ class Subject:
         return site is not None and member.rpartition("-")[0] == f"{self.name}-{site.name}"
 
     def has_named(self, member: str) -> bool:
-        """True if the member's name is one that this operator assigns, and not another site's."""
+        """True if the member was named by this operator, and not by another site's operator."""
         return member.rpartition("-")[0] == self.name or self.is_exposed(member)
 
     # --- names -----------------------------------------------------------------------------
@@ -313,8 +313,8 @@ class Subject:
     def kept_metadata(self, name: str, member: str | None = None) -> Object:
         """Metadata of an object that stays when the resource is deleted."""
         labels = self.labels(member)
-        # Argo CD uses this label to recognize the objects of its applications. It could mistake an
-        # object without an owner for one of those, and prune it.
+        # Argo CD uses this label to recognize its own objects. If our object had the label but no
+        # owner, Argo CD could mistake the object for a leftover and delete it.
         del labels["app.kubernetes.io/instance"]
         return {"name": name, "namespace": self.namespace, "labels": labels}
 

@@ -1,6 +1,7 @@
-"""Builds the members' Services, NetworkPolicy and ServiceAccount. `subject` is the cluster.
+"""Builds the Services, the NetworkPolicy and the ServiceAccount for a cluster's members.
 
-Each member has a client port for requests and a peer port for the consensus protocol.
+Each member has a client port for requests and a peer port for the consensus protocol. In all
+functions, the argument `subject` describes the cluster.
 """
 
 from __future__ import annotations

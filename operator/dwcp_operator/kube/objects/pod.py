@@ -4,7 +4,8 @@ The operator creates each member's Pod itself, without a StatefulSet, so that it
 member restarts. A `PodTemplate` holds the user's settings, and the hash of these settings is called
 the *revision*. The operator restarts Pods whose revision is outdated.
 
-`subject` describes the cluster. A cluster can span several Kubernetes clusters, called *sites*.
+The parameter `subject` describes the DWCP cluster. One DWCP cluster can span several Kubernetes
+clusters, called *sites*.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ SPEC_HASH: Final = "dwcp.dev/spec-hash"
 SAFE_TO_EVICT: Final = "cluster-autoscaler.kubernetes.io/safe-to-evict"
 """The annotation that allows the cluster autoscaler to evict a Pod.
 
-By default, the autoscaler keeps every node that runs a Pod of a custom controller such as ours.
-Evictions still respect the disruption budget.
+Without the annotation, the autoscaler never removes a node that runs one of our Pods, because the
+Pods belong to a custom controller. Evictions still respect the disruption budget.
 """
 
 _DATA: Final = "/data"
@@ -114,9 +115,10 @@ def pod(
     affinity = anti_affinity(voters)
     spread = even_spread(voters)
     if is_local(subject):
-        # With `externalTrafficPolicy: Local`, a node passes traffic only to its own Pods. Each
-        # member has its own port in the site's Service, but the load balancer uses the same nodes
-        # for all ports. So the site's members must all run on one node.
+        # The site's Service has `externalTrafficPolicy: Local`, so put all its members on one node.
+        # With that policy, a node passes traffic only to its own Pods. If the members ran on two
+        # nodes, the load balancer could send a member's traffic to the wrong node, which would
+        # drop it.
         affinity = {"podAffinity": affinity["podAntiAffinity"]}
         spread = []
     spec = {
@@ -177,9 +179,11 @@ def mount(pod: Object, volume: Object, path: str, *arguments: str, writes: bool 
 def claim_volume(name: str, claim: str) -> Object:
     """A Pod volume for a PersistentVolumeClaim.
 
-    For read-only access, set `readOnly` on the mount, and not on this volume. The kubelet does not
-    apply `fsGroup` to a read-only volume, so we could not read files written under another user id.
-    Also, the file system could not replay its journal.
+    Never set `readOnly` on this volume. Set it on the mount instead, for two reasons:
+
+    - The kubelet does not apply `fsGroup` to a read-only volume. We could then not read files that
+      were written under another user id.
+    - On a read-only volume, the file system cannot replay its journal after a crash.
     """
     return {"name": name, "persistentVolumeClaim": {"claimName": claim}}
 
@@ -246,7 +250,7 @@ def _add_volumes(body: Object, subject: Subject, member: str, *, with_token: boo
         options = ["--client-tls-certificate", f"{TLS_DIRECTORY}/{CERTIFICATE}"]
         options += ["--client-tls-key", f"{TLS_DIRECTORY}/{PRIVATE_KEY}"]
         mount(body, secret_volume(_TLS, subject.tls_secret), TLS_DIRECTORY, *options)
-    # A member that joins later copies the data from the other members instead.
+    # Only the first members load the backup. A member that joins later copies the data from them.
     if subject.restores and member not in subject.joining:
         keys = restore_keys.volume(subject, restore_keys.MEMBER)
         path = restore_keys.DIRECTORY
@@ -268,10 +272,10 @@ def _voters(subject: Subject, member: str) -> Object:
 def _tolerations() -> list[Object]:
     """The tolerations that keep a member's Pod from being evicted when its node is unreachable.
 
-    An eviction would not free the volume, because the Pod remains until the node confirms that the
-    containers have stopped. Only an administrator or the cloud provider can know that the node is
-    really off. When they delete the Node or set the out-of-service taint, Kubernetes removes the
-    Pod.
+    An eviction would not help. The evicted Pod would keep its volume until the unreachable node
+    confirms that the containers have stopped. If the node is really off, an administrator or the
+    cloud provider deletes the Node or sets the out-of-service taint. Kubernetes then removes the
+    Pod despite these tolerations.
     """
     keys = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
     return [{"key": key, "operator": "Exists", "effect": "NoExecute"} for key in keys]

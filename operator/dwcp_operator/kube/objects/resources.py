@@ -31,8 +31,8 @@ _BAD_AMOUNTS: Final = re.compile(
 def with_defaults(asked: Resources, defaults: Mapping[str, str]) -> Object:
     """Add default requests to the resources that the user has set.
 
-    If the user has set a limit for CPU or memory, we add no default request for that resource.
-    Kubernetes then uses the limit as the request.
+    If the user has set a limit but no request, Kubernetes uses the limit as the request. So we add
+    no default request for a resource (CPU or memory) that has a limit.
     """
     resources = asked.model_dump(mode="json", exclude_none=True)
     unlimited = {name: size for name, size in defaults.items() if name not in (asked.limits or {})}

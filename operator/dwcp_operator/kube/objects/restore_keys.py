@@ -4,9 +4,9 @@ The download has two sides. One side is the *server*, the Pod that offers the ba
 is the members. Each side gets its own key, and trusts only the other side's self-signed
 certificate.
 
-When a cluster is recovered from old volumes, the server first downloads the data from *reader*
-Pods, which mount those volumes. Readers get the same TLS files as members. So they too trust only
-the server's certificate.
+A cluster can also be recovered from old volumes. *Reader* Pods then mount those volumes, and the
+server first fetches the data from the readers. Readers talk only to the server, so they use the
+same TLS files as the members.
 """
 
 from __future__ import annotations

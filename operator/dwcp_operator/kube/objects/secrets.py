@@ -1,4 +1,4 @@
-"""Builds and decodes a cluster's Kubernetes Secrets. `subject` is the cluster.
+"""Builds and decodes a cluster's Kubernetes Secrets. The argument `subject` names the cluster.
 
 Most Secrets are deleted together with the DWCPCluster. Secrets with signing keys are an exception.
 We keep them for as long as we keep the members' volumes, because the volumes are useless without
@@ -76,7 +76,7 @@ def replacing_patch(
 
 
 def authority(subject: Subject, name: str, data: Mapping[str, bytes]) -> Object:
-    """The Secret of the operator's own certificate authority. It is kept like a signing key."""
+    """The Secret of the operator's certificate authority. It is kept as long as the volumes."""
     return _secret(subject.reclaimed_metadata(name), data)
 
 

@@ -77,8 +77,8 @@ def _name(port: int) -> str:
 def is_local(subject: Subject) -> bool:
     """True if the Service uses `externalTrafficPolicy: Local`, which preserves source addresses.
 
-    That policy requires all members of the site to run on one node. We don't use it while this site
-    runs the whole cluster, because losing that node would then stop every member.
+    With that policy, all members of the site must run on one node. So we use the policy only if
+    there are other sites. Otherwise the loss of that node would stop every member of the cluster.
     """
     site = subject.cluster.spec.site
     if site is None or site.service.type == "ClusterIP" or not subject.has_other_sites:
@@ -96,9 +96,9 @@ def service(subject: Subject, site: OwnSite, urls: Iterable[str]) -> Object:
     own_ports = slot_ports(site.address)
     client_ports = {*own_ports, *map(port_of, urls)}
     peer_ports = {port + 1 for port in client_ports}
-    # A member may still use a port from the time when the Service was a load balancer. That port
-    # may be outside the range for node ports. If we requested it as a node port, the API server
-    # would refuse the whole Service.
+    # If the Service's type has changed from LoadBalancer to NodePort, an existing member's port may
+    # be outside the range for node ports. Don't request such a port as a node port, because the API
+    # server would refuse the whole Service.
     node_ports = {*own_ports, *(port for port in client_ports if port in _USUAL_NODE_PORTS)}
     node_ports |= {port + 1 for port in node_ports}
     ports = []
@@ -108,7 +108,7 @@ def service(subject: Subject, site: OwnSite, urls: Iterable[str]) -> Object:
             entry["nodePort"] = port
         ports.append(entry)
     spec: Object = {"type": asked.type, **ALL_FAMILIES, "selector": subject.selector}
-    # A member becomes ready only after other sites have reached it.
+    # Route to unready Pods too, because a member becomes ready only after other sites reach it.
     spec |= {"publishNotReadyAddresses": True, "ports": ports}
     if asked.type != "ClusterIP":
         spec["externalTrafficPolicy"] = "Local" if is_local(subject) else "Cluster"

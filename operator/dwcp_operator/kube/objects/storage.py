@@ -1,14 +1,15 @@
-"""Builds the members' PersistentVolumeClaims and their patches. `subject` is the cluster.
+"""Builds the members' PersistentVolumeClaims, and the patches that update them.
 
 A member must never run on a restored copy of its volume. The copy may lack the member's latest
 votes, so the member could vote twice. To recognize copies, we give each claim an annotation, called
 the *stamp*. The value of the stamp shows what kind of claim it is:
 
-    the DWCPCluster's UID   a new claim, whose own UID was not known when we created it
-    the claim's own UID     an original; the operator sets this after bootstrapping the cluster
+    the DWCPCluster's UID   a new original (its own UID was not known when we created it)
+    the claim's own UID     an original, stamped again after the cluster was bootstrapped
     anything else           a copy, because a restored claim keeps its stamp but gets a new UID
 
-A function that builds a patch returns None if nothing needs to change.
+In all functions, `subject` describes the cluster. Most functions that build a patch return None if
+nothing needs to change.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
     metadata = subject.reclaimed_metadata(subject.claim(member), member)
     metadata["annotations"] = {ORIGINAL_ANNOTATION: subject.uid}  # the claim has no UID yet
     metadata["annotations"][BLANK] = str(subject.cluster.metadata.generation)
-    # Storage drivers read labels and annotations only when they create the volume.
+    # Add the user's labels and annotations now. Storage drivers read them only at volume creation.
     metadata |= {part: {**added, **metadata[part]} for part, added in _added(subject).items()}
     return manifest("v1", "PersistentVolumeClaim", metadata, spec=spec)
 
@@ -91,7 +92,7 @@ def blank_generation(existing: Mapping[str, Any]) -> str | None:
 
 
 def is_unused(existing: Mapping[str, Any]) -> bool:
-    """True if the claim still has its initial stamp, so its cluster was never bootstrapped."""
+    """True if the stamp is still the DWCPCluster's UID: that cluster was never bootstrapped."""
     cluster_id: str | None = existing["metadata"]["labels"].get(CLUSTER_ID_LABEL)
     return _stamp(existing).replace("-", "") == cluster_id
 

@@ -16,7 +16,7 @@ from dwcp_operator.kube.api import CLUSTER, ApiError, KubeApi
 from dwcp_operator.resource.cluster import DWCPCluster
 
 PUBLISHED_S: Final = 5.0
-"""The API server publishes a new schema with a short delay."""
+"""How long to wait before each check, because the API server needs time to publish a new schema."""
 
 _log = logging.getLogger(__name__)
 

@@ -138,8 +138,8 @@ class Elector:
             if error.is_conflict:  # somebody else was quicker
                 return False
             raise
-        # Measure from the time when we sent the request. Another process can start its countdown as
-        # soon as the API server has stored the Lease, which is before we get the answer.
+        # Count `HOLD_S` from our request, not from the answer. Another process may see our write
+        # before we get the answer, and starts to count `DURATION_S` at that moment.
         self._valid_until = sent + HOLD_S
         return True
 

@@ -45,7 +45,8 @@ def configure(settings: kopf.OperatorSettings) -> None:
     settings.scanning.disabled = True  # scanning would download every CRD: see scope.py
     settings.peering.standalone = True  # we use a Lease
     settings.posting.enabled = False
-    # With the default name, kopf would remove the finalizers of other kopf-based operators.
+    # kopf removes the finalizer with this name when no handler needs it. Avoid the default name,
+    # because other operators that are built on kopf use that name for their own finalizers.
     settings.persistence.finalizer = "dwcp.dev/unused"
     settings.persistence.progress_storage = kopf.MultiProgressStorage([])
     settings.persistence.diffbase_storage = kopf.MultiDiffBaseStorage([])
@@ -54,10 +55,10 @@ def configure(settings: kopf.OperatorSettings) -> None:
 class FirstLists:
     """Speeds up kopf's start by pausing our index handlers until all objects have arrived.
 
-    At start-up, kopf lists all objects and calls an index handler for each. Every indexed object
-    then has a task that waits for the listing to finish. kopf wakes all these tasks whenever
-    another object arrives, which takes minutes of CPU time with 200 clusters. A task that waits in
-    this class instead is woken only once.
+    At start-up, kopf lists all objects and starts a task for each. The task calls our index
+    handler, and then waits inside kopf for the listing to finish. kopf wakes all waiting tasks
+    whenever another object arrives, which takes minutes of CPU time with 200 clusters. So our
+    handlers make the tasks wait in this class instead, where each task is woken only once.
     """
 
     def __init__(self) -> None:

@@ -29,15 +29,15 @@ ROUND_S_MAX: Final = 90.0
 """The time limit for a round. A stuck round would otherwise fail the operator's liveness probe."""
 WAKES_BURST: Final = 20
 WAKE_EVERY_S: Final = 1.0
-"""The minimum time between a loop's wake-ups, after a burst of `WAKES_BURST` wake-ups.
+"""A loop may be woken `WAKES_BURST` times quickly. Further wake-ups must be this far apart.
 
 Another controller might keep undoing our changes. Without this limit, that fight could take all of
 the operator's time.
 """
 REFUSALS_SHOWN: Final = 4
-"""If the API server refuses our requests, show that in the status after this many failed rounds."""
+"""After this many failed rounds in a row, the resource's status shows the API server's refusal."""
 IDLE_S_MIN: Final = 1.0
-"""A loop that waits this long for its next round counts as idle."""
+"""A loop counts as idle if it waits at least this long for its next round."""
 IDLE_ROUNDS_PER_S: Final = 40
 """The limit for all idle loops together: with 200 clusters, each is checked every 5 s."""
 
@@ -96,9 +96,9 @@ class Loops:
     def notice(self, name: Name, versions: Iterable[str]) -> None:
         """Wake a loop if the versions of its objects have changed.
 
-        The loop then reads the objects from the API server, because kopf's cache can lag behind our
-        own writes. For example, a new volume claim could be missing from the cache. The operator
-        would conclude that the member has lost its volume, and replace the member.
+        The loop then reads the objects from the API server. It must not use kopf's cache, which can
+        lag behind our own writes. Suppose that a member's new volume claim were missing from the
+        cache. The operator would conclude that the volume is lost, and would replace the member.
         """
         running = self._running.get(name)
         if running is None:
@@ -131,8 +131,8 @@ class Loops:
         except LeaseLostError:
             raise
         except Exception as error:
-            # Report this only on the resource. Failing the liveness probe would let one bad object
-            # stop the loops of all clusters.
+            # Show the error in the resource's status. `raise` ends only this loop, and the liveness
+            # probe keeps passing. One bad resource must not stop the loops of all clusters.
             self._metrics.errors.labels(type(error).__name__).inc()
             with suppress(ApiError):
                 await loop.report_failure(

@@ -148,8 +148,9 @@ class Operator:
                 # Retry here instead of raising. Otherwise `reconcile` would remove the backup's
                 # metrics, and the alerts about that backup could not fire.
                 _log.exception("round-failed", extra={"cluster": f"{name.namespace}/{name.name}"})
-            # Keep going until kopf confirms the deletion. The loop may have ended only because a
-            # proxy wrongly answered 404. If we returned now, kopf would never restart this daemon.
+            # A loop ends when it gets a 404 for its resource, but that 404 may come from a faulty
+            # proxy. So run the loop again unless kopf confirms the deletion. We must not return
+            # early, because kopf never restarts a daemon that has returned.
             if not is_deleted():
                 await asyncio.sleep(GONE_CHECK_S)
 
@@ -191,7 +192,7 @@ class Operator:
             await asyncio.sleep(PLACEMENT_EVERY_S)
 
     async def _follow_scope(self) -> None:
-        """Log which kinds of objects we cannot watch, and restart when we can watch more.
+        """Log the kinds of objects that we cannot watch. Restart if one becomes available.
 
         The restart is needed because kopf sets up its watches only at start-up.
         """

@@ -41,8 +41,8 @@ def from_environment() -> OperatorOptions:
     """Read the `DWCP_*` environment variables. Raises OptionError."""
     api_host = os.environ.get(IN_CLUSTER)
     host = _text("DWCP_HTTP_HOST", "127.0.0.1" if api_host is None else "")
-    # For us, an empty host means all addresses, but kopf (the operator framework) treats it as
-    # localhost. So we pass "*", which glibc resolves to all IPv4 and IPv6 addresses.
+    # An empty `host` means all addresses. But kopf, the framework that serves the liveness probe,
+    # would treat it as localhost. So pass "*", which glibc resolves to all IPv4 and IPv6 addresses.
     liveness = join_address(host or "*", _port("DWCP_LIVENESS_PORT", 8081))
     lease_namespace = _text("DWCP_LEASE_NAMESPACE", "dwcp-system")
     pod = PodSettings(

@@ -52,8 +52,8 @@ def version_of(body: Mapping[str, Any]) -> str:
     """Return a version string for the object. Only changes that should wake the loop affect it."""
     metadata = body["metadata"]
     if TURNS_ANNOTATION in (metadata.get("annotations") or {}):
-        # The operator regularly rewrites this disruption budget, to allow or forbid evictions. Each
-        # rewrite also undoes edits by others, so no edit needs to wake the loop.
+        # This object is a PodDisruptionBudget that the operator rewrites regularly. Return a
+        # constant version: if somebody else edits the budget, the next rewrite repairs it anyway.
         return str(metadata["uid"])
     files = dict(body.get("binaryData") or {})
     if HISTORY_FILE in files:

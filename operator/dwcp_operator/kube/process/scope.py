@@ -43,7 +43,7 @@ class WatchScope:
     missing: tuple[Kind, ...] = ()
     """The kinds whose CRD is not installed."""
     forbidden: Mapping[str | None, Kind] = field(default_factory=dict)
-    """Maps a namespace to one kind that we may not watch there. None means all namespaces."""
+    """For each namespace, one kind that we may not watch there. The key None means cluster-wide."""
 
     async def has_grown(self, api: KubeApi) -> bool:
         """True if the operator can now watch more than at the last `survey`. Raises ApiError."""

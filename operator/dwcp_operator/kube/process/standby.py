@@ -34,7 +34,7 @@ class StandbyPlacement:
         self._identity = identity
         self._node = _node_of(identity)
         self._passed_over: set[str] | None = None
-        """The other nodes that have been available since the first check."""
+        """The other nodes that were available at the first check, and at every check since."""
 
     async def check(self, holder: str, waited_s: float) -> None:
         """Evict this Pod if it shares a node with the active operator, and could run elsewhere.
