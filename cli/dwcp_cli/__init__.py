@@ -26,7 +26,7 @@ def main() -> None:
     # Commands print the client's warnings themselves. If the logger had no handler, Python would
     # print each warning a second time.
     logging.getLogger("dwcp").addHandler(logging.NullHandler())
-    gc.set_threshold(20_000)  # by default, garbage collection takes a tenth of the start-up time
+    gc.set_threshold(20_000)  # collect less often: the default costs a tenth of the start-up time
     try:
         if Path(sys.argv[0]).name.startswith("kubectl-"):
             from dwcp_cli.plugin import group

@@ -97,7 +97,7 @@ CHECKOUT_ONLY: Final = ("demo", "sim", "torture")
 def plugins() -> dict[str, str]:
     """Find the commands of other packages. Map each name to its `module:attribute`.
 
-    Built-in commands must not call this function, because searching all installed packages is slow.
+    This is slow, because it searches all installed packages. Avoid it when a built-in command runs.
     """
     from importlib.metadata import entry_points
 

@@ -65,9 +65,9 @@ def anchor(data_dir: Path) -> None:
     """Print the signed hash of the current epoch record, as a trust anchor for clients."""
     genesis = load_genesis(data_dir).record
     chain = asyncio.run(newest_chain(genesis, data_dir, warn))
-    # If several organizations (sites) share the cluster, there is no admin key. A site cannot sign
-    # the anchor instead. The sites' keys are listed in the chain itself, so a forger could list his
-    # own key as a site's key.
+    # If several organizations (sites) share the cluster, there is no admin key. An anchor signed by
+    # a site would prove nothing. Clients learn the sites' keys from the chain itself, so a forged
+    # chain could simply list the attacker's key as a site's key.
     if chain.current.has_sites:
         fail(EXIT_REFUSED, f"with spec.policy, no admin key can sign an anchor. {_SITES_ADVICE}")
     signer = admin_key_of(data_dir, chain.current)

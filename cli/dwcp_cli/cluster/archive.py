@@ -151,8 +151,8 @@ def forget(archive_id: bytes, *, yes: bool, source: Source, timeout_s: float) ->
     """Make the members forget an archive. The archive's files are not deleted.
 
     Nobody can add to the archive afterwards. You can still read it with --offline, which checks the
-    members' signatures in the files. After those members are replaced, their signatures no longer
-    prove that the archive is genuine.
+    members' signatures in the files. These signatures prove that the archive is genuine, but only
+    while the signers are still members.
     """
     found = with_client(source, timeout_s, partial(find_archives, archive_id=archive_id))
     if found and not yes:

@@ -1,10 +1,9 @@
 """`dwcp audit`: lists who changed which key, after verifying the list.
 
 The rows come from the cluster's audit trail, and optionally from an archive of older rows. An
-attacker could edit the archive's files, so we need a "voucher" that confirms their content.
-Normally, the running members are the voucher. Offline, the voucher is a receipt in the archive,
-which the members signed earlier. The verdict is `proven`, `unproven` or `refuted` (see
-common/trust.py).
+attacker could edit the archive's files, so a trusted source (the *voucher*) must confirm their
+content. Normally, we ask the running members. Offline, we check a receipt in the archive, which the
+members signed earlier. The verdict is `proven`, `unproven` or `refuted` (see common/trust.py).
 
 dwcp_operator/audit reads and verifies the rows. This module parses the filters and prints the rows.
 """
@@ -128,7 +127,7 @@ def audit(url: str | None, key_file: Path | None, **options: Any) -> None:
     The client needs the `audit` permission. The cluster keeps only the newest rows of the trail. To
     include older rows, give the LOCATION of an archive from `dwcp archive create`.
     """
-    # The user probably forgot to name the archive, and would silently miss the older rows.
+    # --key-file decrypts an archive, so the user probably forgot to give the archive's LOCATION.
     if key_file and url is None:
         raise click.UsageError("--key-file needs a LOCATION")
     wanted = Filter(**{field.name: options.pop(field.name) for field in fields(Filter)})
@@ -217,7 +216,7 @@ def print_coverage(summary: Fields) -> None:
 
 
 def _print(summary: Fields, rows: Iterable[Fields]) -> None:
-    width = max(len(COLUMNS[0]), len(str(summary["upTo"])))  # after a restore, revisions are long
+    width = max(len(COLUMNS[0]), len(str(summary["upTo"])))  # fits the highest revision
     show(summary, (_LINE % (width, *COLUMNS)).upper())
     formats: dict[str, Callable[[Fields], str]] = {"table": partial(_line, width), "json": _json}
     format_row = formats.get(output_format(), partial(serialize, output="yaml"))

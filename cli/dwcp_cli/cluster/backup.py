@@ -4,9 +4,9 @@ A chain is a full backup plus the incremental backups that build on it. A volume
 directory.
 
 Before a backup is used, its signatures are checked against something that the user trusts, such as
-the hash of the cluster's first configuration (the genesis). A genuine backup gets the verdict
-`proven`. The verdict is `unproven` if the keys of former members could have forged the backup. See
-common/trust.py.
+the hash of the cluster's first configuration (the genesis). A backup that is certainly genuine gets
+the verdict `proven`. If former members could have forged the backup with their old keys, the
+verdict is `unproven`. See common/trust.py.
 
 The implementation is in dwcp_operator/backups. The hidden options are for the Kubernetes operator,
 which runs these commands in Pods.
@@ -202,9 +202,8 @@ def create(
         raise click.UsageError("--volumes takes one full backup: leave out --incremental, --every")
     stopped = None
     if volumes is not None:
-        is_for_resource = (
-            permit_file is not None
-        )  # only the operator combines --volumes and --permit
+        # Only the Kubernetes operator combines --volumes and --permit.
+        is_for_resource = permit_file is not None
         stopped = Volumes(
             volumes, until, timeout_s, "--until", warn, skip_commands_from, is_for_resource
         )

@@ -187,8 +187,8 @@ def _prepare(wanted: DWCPCluster, data_dir: Path) -> tuple[Layout, SupervisorLoc
     from dwcp_operator.local.layout import prepare
     from dwcp_operator.local.ports import NoFreePortsError
 
-    # A copy of a cluster's directory must not be used while the original cluster runs. This was
-    # checked when --data was parsed, but the original may have started since then.
+    # Refuse `data_dir` if it was copied from a cluster that is running. We checked this when we
+    # parsed --data, but that cluster may have started since then.
     refuse_copy(data_dir)
     try:
         return prepare(data_dir, wanted, partial(_announce, data_dir))
@@ -279,7 +279,7 @@ def _await_gateway(layout: Layout, port: int) -> bool:
         say(f"Warning: {why_no_gateway(layout, port)}")
         return False
     endpoint = "" if port == 2379 else f" --endpoints 127.0.0.1:{port}"
-    # A policy lets a site write only certain keys, so the usual example could be refused.
+    # A policy lets a site write only certain keys, so `put a b` could be refused.
     example = "member list" if _stored_spec(layout).policy else "put a b"
     say(f"etcd's clients can use http://127.0.0.1:{port}: etcdctl{endpoint} {example}")
     say(f"Console: http://127.0.0.1:{port}/console/")
@@ -406,7 +406,7 @@ def down(data_dir: Path) -> None:
     from dwcp_operator.local.layout import Layout, read_cluster
 
     with exit_on(EXIT_NO_CLUSTER, LocalError):
-        read_cluster(data_dir)  # its error names the directory as the user wrote it
+        read_cluster(data_dir)  # fails if the directory has no cluster
     with uninterrupted():
         stopped = stop(Layout(data_dir.absolute()))
     for sentence in stopped:

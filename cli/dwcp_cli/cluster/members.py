@@ -60,7 +60,7 @@ def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     """Give a member a new signing key.
 
-    The old key is erased after a quorum has started the new epoch.
+    The old key is erased after a quorum of members has switched to the new configuration.
     """
     from dwcp_operator.cluster.changes import RotateKey
 

@@ -57,7 +57,10 @@ def status(data_dir: Path, output: str, *, watch: bool) -> None:
 
 
 def show_status(read: Callable[[], dict[str, Any]], output: str, *, watch: bool) -> None:
-    """Print the status, and fail if the cluster is unavailable. `watch` prints every change."""
+    """Print the status, and fail if the cluster is unavailable.
+
+    With `watch`, print every change until Ctrl-C instead.
+    """
     from dwcp_operator.diagnostics.status import is_available
 
     if watch:

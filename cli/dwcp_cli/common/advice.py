@@ -42,7 +42,7 @@ def completed(message: str) -> str:
 
     def complete(match: re.Match[str]) -> str:
         words = match[1].split()
-        if words == ["migrate"]:  # this suggestion is meant for a different cluster
+        if words == ["migrate"]:  # a migration targets a new cluster, not the current one
             return match[0]
         for option in _command(context.find_root(), words).params:
             name = option.opts[0]

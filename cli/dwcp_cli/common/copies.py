@@ -26,7 +26,8 @@ def refuse_copy(data_dir: Path) -> None:
     try:
         cluster = json.loads((data_dir / "cluster.json").read_bytes())
     except _UNREADABLE:
-        return  # clients have no such file, and the command itself reports a damaged file
+        # A client's directory has no cluster.json. If the file is damaged, the command reports it.
+        return
     if _has_supervisor(data_dir):
         return  # in this usual case, we can skip the slow search through all processes
     other = _running_elsewhere(data_dir, cluster)

@@ -21,7 +21,7 @@ EXIT_BAD_INPUT: Final = 2
 EXIT_NO_CLUSTER: Final = 3
 EXIT_NO_ANSWER: Final = 4
 EXIT_UNPROVEN: Final = 8
-"""A file's signatures are valid, but they could have been made with the keys of former members."""
+"""A file's signatures are valid, but somebody with former members' keys could have forged it."""
 
 
 def print_error(message: object) -> None:
@@ -41,10 +41,10 @@ def exit_on_os_errors() -> Iterator[None]:
     try:
         yield
     except BrokenPipeError:
-        raise  # the reader of our output has ended, and click exits quietly
+        raise  # for example in `dwcp ... | head`; click then exits quietly
     except OSError as error:
         fail(EXIT_REFUSED, describe(error))
-    except UnicodeEncodeError as error:  # Python keeps an argument's invalid bytes as surrogates
+    except UnicodeEncodeError as error:  # for example, an argument contains invalid UTF-8
         text = error.object[max(0, error.start - 20) : error.start + 20]
         fail(EXIT_BAD_INPUT, f"{text!a} is not valid {error.encoding}: check it, and your locale")
     except click.ClickException as error:

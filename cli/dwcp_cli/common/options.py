@@ -39,8 +39,8 @@ _directory: Final = partial(
 data_option: Final = partial(_directory, "--data", "data_dir")
 """Creates the decorator for --data. Keyword arguments override the settings above.
 
-The option refuses a copy of a running cluster's directory (see copies.py). If a command cannot harm
-the original cluster, it can skip that check with `callback=None`.
+The option refuses a directory that was copied from a running cluster, because commands would reach
+the original cluster (see copies.py). A harmless command can skip that check with `callback=None`.
 """
 ANY_DIRECTORY: Final = data_option(
     type=click.Path(path_type=Path), help="The local cluster's directory, or a client's."
@@ -147,9 +147,9 @@ class WithNegativeNumbers(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the command line. Unknown options are still refused."""
-        # click can treat unknown options as arguments. But then `put key --prev-kw` would store the
-        # mistyped option as the value. To catch such typos, first parse a copy of the command line
-        # in which the numbers have no minus signs.
+        # With `ignore_unknown_options`, click accepts -5 as an argument. But it also accepts typos:
+        # `put key --prev-kw` would store "--prev-kw" as the value. To catch typos, first parse the
+        # command line without that setting, and with -5 replaced by 5.
         unsigned = [word[1:] if _NEGATIVE_NUMBER.fullmatch(word) else word for word in args]
         if unsigned != args:
             self.make_parser(ctx).parse_args(unsigned)

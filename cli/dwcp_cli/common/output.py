@@ -42,7 +42,7 @@ _option = partial(
     help="Output format.",
 )
 OUTPUT: Final = _option(default="table")
-"""Passes the format to the command, as the argument `output`."""
+"""The option `-o`. It passes the format to the command, as the argument `output`."""
 RESULT: Final = _option(default="table", expose_value=False)
 """The same option without that argument, for commands that print only with `show` and `say`."""
 JSON_RESULT: Final = _option(default="json", expose_value=False)

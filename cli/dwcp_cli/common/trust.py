@@ -4,7 +4,7 @@ To check signatures, a command must know the members' public keys. Those keys ar
 of signed records, one for each configuration of the cluster. The user says which chain to trust:
 
     --genesis    the hash of the cluster's first record
-    --anchor     the hash of a later record, signed by the admin
+    --anchor     a file, signed by the admin, that contains the hash of a later record
     --data       a directory with the records themselves
 
 The result is one of three verdicts, each with its own exit code. `proven` means that the file is
@@ -79,8 +79,8 @@ def load_trusted(
 ) -> TrustedHistory:
     """Combine --genesis, --anchor and --data. If all are missing, fail and print `advice`.
 
-    Without --data, the default directory is used. That directory is ignored if --genesis or
-    --anchor belongs to a different cluster.
+    Without --data, the default directory is used, unless it holds a different cluster than the one
+    that --genesis or --anchor names.
     """
     context = click.get_current_context()
     # In commands that are shared with `kubectl dwcp`, the parameter for --data is named `source`.
@@ -110,8 +110,8 @@ def check_records(chain: RecordChain, known: TrustedHistory, anchor: Path | None
         trusted = known if anchor is None else with_anchor(known, anchor.read_bytes())
         trusted.check_chain(chain)
         if anchor is not None:
-            # The admin key that signed the anchor may have been replaced. `known` may be too old to
-            # show that, so check the anchor against the chain too.
+            # Check the anchor against `chain` too. `chain` may be newer than `known`, and may show
+            # that the anchor was signed with an admin key that has since been replaced.
             with_anchor(TrustedHistory.of(chain), anchor.read_bytes())
     except RefutedError as error:
         refute(f"the chain of records is not confirmed: {error}")

@@ -185,14 +185,15 @@ def edit(
 
     async def run(client: Client) -> None:
         document = client.doc(name)
-        # An edit replaces only the values that this client has seen, so fetch the newest first.
+        # Sync before editing, because an edit replaces only the values that this client has seen.
         if _documents_dir() is None:
             await _sync(document, timeout_s)
         elif not offline:  # if the members do not answer, the local copy will do
             with suppress(errors.TimedOut, errors.NotEnoughReplies):
                 await document.synced(int(min(timeout_s, SYNC_S_MAX) * 1000))
         keys = list(document.document.state.root.children) if clear else []
-        # Clear and edit in one operation, so that nothing is cleared if an edit is invalid.
+        # If there are edits, --clear must fit into the same transaction. Otherwise an invalid edit
+        # would fail after the document had already been cleared.
         if steps and len(keys) > CLEARED_AT_ONCE:
             fail(EXIT_REFUSED, f"{name!r} has too many keys for one edit: run --clear alone first")
         for start in range(0, max(len(keys), 1), CLEARED_AT_ONCE):
@@ -265,8 +266,8 @@ def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ..
 def history(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
     """Print the conflict history of document NAME, as seen by one member.
 
-    The report lists the open conflicts. It also shows how past conflicts were resolved, how long
-    that took, and what share of them each strategy resolved.
+    The report lists the open conflicts. It also shows how past conflicts were resolved and how long
+    that took. For each strategy, it gives the share of conflicts that the strategy resolved.
     """
 
     async def run(client: Client) -> None:

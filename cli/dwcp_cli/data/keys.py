@@ -247,7 +247,7 @@ def write(
     """
     if receipt is None:
         return with_client(source, timeout_s, call)
-    if os.path.lexists(receipt):  # an overwritten receipt cannot be made again
+    if os.path.lexists(receipt):  # it may be an earlier receipt, which cannot be recreated
         fail(EXIT_REFUSED, f"{receipt} exists: name a new file for the receipt. Nothing was sent")
     # `code` and `outcome` track the request's progress. If saving the receipt fails, they tell the
     # user whether the request was executed.
@@ -307,7 +307,7 @@ def with_client(
 
 
 async def _details_of(client: Client, error: errors.Refused) -> str:
-    """Return a sentence that explains a refusal: the available revisions, or our rights."""
+    """Return extra text for a refusal: which revisions exist, or what this client may do."""
     with suppress(errors.DWCPError):
         if error.reason in (Reason.COMPACTED, Reason.FUTURE_REVISION):
             store = await client.store_status()
@@ -348,7 +348,7 @@ def print_result(
             print_pairs(pairs)
     except BrokenPipeError:
         raise
-    except OSError as error:  # the usual exit code would say that the request was refused
+    except OSError as error:  # don't exit with code 1, which would mean "refused"
         fail(EXIT_INDETERMINATE, f"the request was executed, but printing failed: {error.strerror}")
 
 

@@ -35,7 +35,7 @@ EXIT_NOT_ACQUIRED: Final = 6
 EXIT_LOST: Final = 7
 EXIT_CANNOT_RUN: Final = 127
 EXIT_SIGNAL: Final = 128
-"""A shell adds this to the number of the signal that ended a program."""
+"""If signal N ends a program, shells report the exit code 128 + N."""
 EXIT_HELP: Final = (
     "Exit codes: normally the exit code of COMMAND. Otherwise: 0 released; 1 refused; "
     "2 wrong usage; 3 no cluster in DIR; "
@@ -144,9 +144,9 @@ class _Holder:
             return  # the terminal has already sent Ctrl-C to the command
         from dwcp_runtime.process_tree import family_of
 
-        # Remember the command's children before sending the signal. If the command is a shell, it
-        # exits immediately. We could then no longer find its children, and they would keep running
-        # without the lock.
+        # Remember the command's children before sending the signal. If the command is a shell, the
+        # signal ends only the shell. We could then no longer find the children, and they would keep
+        # running without the lock.
         if self._process.returncode is None:
             self._to_end |= family_of(self._process.pid)
         with suppress(ProcessLookupError):

@@ -204,7 +204,7 @@ def _print_summary(plan: Plan) -> None:
 
 
 def _print_data(plan: Plan, written: Revisions | None) -> None:
-    """For JSON and YAML, print the counts, and then each key that does not have its old value."""
+    """For JSON and YAML, print the counts, and then each key that has not been undone."""
     if output_format() == "table":
         return
     revisions = {"first": written.first, "last": written.last} if written else None

@@ -36,8 +36,8 @@ def verify(file: Path, genesis: bytes | None, anchor: Path | None, data_dir: Pat
     """Check a receipt from `dwcp put --receipt`, and print what it proves. Works offline.
 
     Identify the cluster with --genesis, --anchor or --data. Get their values from a source that you
-    trust, not from the receipt's sender. Only --anchor and --data can show that the signers are
-    still members.
+    trust, not from the receipt's sender. With --genesis alone, the command cannot tell whether the
+    receipt's signers are still members of the cluster.
     """
     trusted = load_trusted(genesis, anchor, data_dir)
     try:

@@ -6,7 +6,7 @@
     ClientSource     a client's directory, which has only the files that are needed to connect
     plugin/top.py    a cluster on Kubernetes
 
-The write rate is the growth of the store's revision between two updates.
+Each write raises the store's revision, so the write rate is measured in revisions per second.
 """
 
 from __future__ import annotations
@@ -125,7 +125,8 @@ class LocalSource:
     def status(self) -> dict[str, Any]:
         """Read the status.
 
-        The first call may raise AdminError. Later calls return the error as the status's summary.
+        If the first read fails, AdminError is raised. If a later read fails, the returned status
+        has the error message in its `summary`.
         """
         try:
             self._status = self._read_status()

@@ -16,7 +16,7 @@ from dwcp_cli.plugin.data import on_kubernetes
 
 
 def _as_auditor(local: click.Command) -> click.Command:
-    """Adapt a command so that it acts as the first auditor whose Secret the user may read.
+    """Adapt a command to sign as an auditor. It uses the first auditor with a readable Secret.
 
     Unlike `on_kubernetes`, this function does not add the option --client. The `audit` command
     already has an option of that name, which filters the rows.

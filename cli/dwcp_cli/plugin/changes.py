@@ -151,7 +151,7 @@ def save(cluster: KubeCluster, change: ClusterChange) -> Resource:
 
     def current() -> Resource:
         if not isinstance(change, Hibernate):
-            # Check here, because this error's advice includes the user's kubectl flags.
+            # Refuse to change a hibernated cluster. The error shows the command that wakes it up.
             cluster.require_awake()
         return Resource(cluster.raw)
 

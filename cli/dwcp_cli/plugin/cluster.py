@@ -90,8 +90,8 @@ def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
 def check_format(raw: Object) -> None:
     """Raise KubeError if the resource belongs to an older, incompatible version of DWCP.
 
-    In such a resource, `spec.clients` is a list of plain names. We rely on that sign because the
-    user may lack permission to read the cluster's signed configuration, which states the format.
+    We recognize such a resource by `spec.clients`, which used to be a list of plain names. The
+    cluster's signed configuration would tell us the version too, but not every user may read it.
     """
     if any(isinstance(entry, str) for entry in raw["spec"].get("clients", ())):
         from dwcp.wire.records import OTHER_FORMAT
@@ -135,7 +135,8 @@ class KubeCluster:
         """Read the status as `dwcp status` prints it. If it is out of date, the result says so."""
         from dwcp_operator.diagnostics.status import resource_status
 
-        raw = self.read()  # unlike `kubectl get`, this request also gives us the API server's time
+        # Read again to learn the API server's time, which tells us how old the status is.
+        raw = self.read()
         return resource_status(raw, self.kubectl.answered_at_s)
 
     def patch(self, patch: Object) -> None:

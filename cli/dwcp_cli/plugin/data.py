@@ -15,7 +15,7 @@ from dwcp_cli.plugin.cluster import CLIENT_OPTION, KubeCluster, on_cluster
 
 
 def on_kubernetes(local: click.Command, exit_help: str = keys.EXIT_HELP) -> click.Command:
-    """Wrap a `dwcp` command, so that its argument `source` is a cluster on Kubernetes."""
+    """Wrap a `dwcp` command. The wrapper passes a `KubeCluster` as the command's `source`."""
 
     @click.command(
         local.name, cls=type(local), help=local.help, epilog=exit_help.replace(" in DIR", "")

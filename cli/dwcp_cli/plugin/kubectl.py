@@ -57,7 +57,7 @@ class KubeError(click.ClickException):
 
 
 def refusal(status: int, body: bytes) -> KubeError:
-    """Make an error from the API server's answer. Its message names any missing permission."""
+    """Convert the API server's error response to a KubeError, and keep the server's message."""
     try:
         message = str(json.loads(body)["message"])
     except (ValueError, KeyError, TypeError):

@@ -26,7 +26,7 @@ from dwcp_cli.plugin.kubectl import refusal
 LOOPBACK: Final = "127.0.0.1"
 CONNECTIONS_MAX: Final = 64
 _PROTOCOL: Final = Subprotocol("v4.channel.k8s.io")
-"""In this protocol, each message starts with a channel number.
+"""In this protocol, each message starts with a channel number: 0 for data, 1 for errors.
 
 The first message on each channel contains only the port number, and we skip it.
 """
@@ -53,7 +53,7 @@ class PortForward(socketserver.ThreadingTCPServer):
 
     def _accept(self) -> None:
         with suppress(OSError):  # the socket was closed
-            while True:  # unlike `serve_forever`, this loop does not need half a second to stop
+            while True:  # we avoid `serve_forever`, which takes up to half a second to stop
                 self.process_request(*self.get_request())
 
     def close(self) -> None:
@@ -83,8 +83,8 @@ class PortForward(socketserver.ThreadingTCPServer):
                     self._receive(tunnel, request)
         except InvalidStatus as error:
             answer = refusal(error.response.status_code, bytes(error.response.body))
-            # A Pod that is down usually comes back, but a missing permission does not fix itself.
-            # Without a warning, a long-running command would hang with no explanation.
+            # Warn about a missing permission, or a long-running command would hang with no
+            # explanation. Other errors, such as a Pod that is down, usually go away by themselves.
             if answer.status in (401, 403) and answer.message != self.problem:
                 warn(cell_text(answer.message))
             self.problem = answer.message
@@ -96,7 +96,7 @@ class PortForward(socketserver.ThreadingTCPServer):
                 request.shutdown(socket.SHUT_RDWR)  # wakes the thread that reads from this socket
 
     def _receive(self, tunnel: ClientConnection, local: socket.socket) -> None:
-        """Copy the Pod's data to the local socket. The other channel carries error messages."""
+        """Copy the Pod's data to the local socket, and save any error message in `problem`."""
         begun: set[bytes] = set()
         while True:
             message = tunnel.recv(decode=False)

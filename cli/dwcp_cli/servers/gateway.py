@@ -136,7 +136,7 @@ def gateway(
     from dwcp_operator.local.gateway_process import run
 
     with exit_on(EXIT_NO_CLUSTER, LocalError):
-        # If there is a user file, it assigns a DWCP client to each user.
+        # With a user file, the gateway needs no special key: the file names a client for each user.
         key_file = gateway_key_file(data_dir) if users is None else CLIENT_KEY_FILE
     timeout_ms = int(timeout_s * 1000)
     options = Options(

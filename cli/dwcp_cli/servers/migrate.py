@@ -1,8 +1,8 @@
 """`dwcp migrate`: copies etcd's keys to DWCP, and moves clients over without stopping them.
 
 The two stores are called sides. Without a subcommand, the command makes a one-time copy of the
-keys. For a live migration, the user runs `proxy` in front of both sides. One side "leads": it
-executes the writes. The other side "follows": the proxy copies the writes to it. The remaining
+keys. For a live migration, the user runs `proxy` in front of both sides. The side that executes the
+writes "leads". The proxy copies those writes to the other side, which "follows". The remaining
 subcommands control the proxy over HTTP:
 
     etcd leads  -- cut-over -->  DWCP leads  -- finish -->  etcd is no longer written
