@@ -204,8 +204,8 @@ spec:
             type: object
             properties:
               observedGeneration:
-                description: The last generation of the spec that the operator has acted on. It is -1
-                  until the operator first acts.
+                description: The last generation of the spec that the operator has acted on. Kubernetes
+                  fills in -1 until the operator writes the first status.
                 type: integer
                 default: 0
               last:
@@ -266,8 +266,8 @@ spec:
                           audit rows before they are archived, or if the cluster is restored from a backup.
                         type: integer
                       gapFoundAt:
-                        description: When the newest gap was found. Having to start a new archive also
-                          sets this time.
+                        description: When the newest gap was found. This time is also set if a new archive
+                          had to be started, for example because the old archive was deleted.
                         type: string
                         format: date-time
               tested:
@@ -328,8 +328,8 @@ spec:
                           audit rows before they are archived, or if the cluster is restored from a backup.
                         type: integer
                       gapFoundAt:
-                        description: When the newest gap was found. Having to start a new archive also
-                          sets this time.
+                        description: When the newest gap was found. This time is also set if a new archive
+                          had to be started, for example because the old archive was deleted.
                         type: string
                         format: date-time
               taken:

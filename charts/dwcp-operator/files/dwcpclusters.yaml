@@ -44,9 +44,9 @@ spec:
               replicas:
                 description: 'Number of members. If spec.trust is Byzantine, use 4 to 13. Four members
                   tolerate one member that lies or is down. Seven tolerate two, 10 tolerate three, and
-                  13 tolerate four. On three zones, use 6: two may be down, but only one may lie. If spec.trust
-                  is Crash, use 1, 3 or 5. A majority must then be up. This field is refused with spec.policy.
-                  Default: 4.'
+                  13 tolerate four. To survive the loss of one of three zones, use 6. Six members tolerate
+                  two faulty members, if at most one of them lies. If spec.trust is Crash, use 1, 3 or
+                  5. A majority must then be up. This field is refused with spec.policy. Default: 4.'
                 type: integer
                 format: int32
                 default: 4
@@ -6303,10 +6303,11 @@ spec:
                         maxLength: 1024
                       acceptUnproven:
                         description: 'Restore the backup even if its signers have since left the old cluster.
-                          Such a backup could have been forged with the keys of former members. The operator
-                          detects this case if the old cluster''s epoch records are still in this namespace.
-                          Set this field only if you are sure that nobody has replaced the backup. This
-                          field is ignored in a local cluster. Default: false.'
+                          Such a backup could have been forged with the keys of former members. By default,
+                          the operator refuses it, provided that the old cluster''s epoch records are
+                          still in this namespace to show who has left. Set this field only if you are
+                          sure that nobody has replaced the backup. This field is ignored in a local cluster.
+                          Default: false.'
                         type: boolean
                         default: false
                       machine:
@@ -6375,8 +6376,8 @@ spec:
                           maxLength: 4096
                       type:
                         description: 'The type of the Service. With NodePort, the site''s ports (see spec.site.address)
-                          are opened on the nodes. Use ClusterIP behind your own proxy, which must pass
-                          TLS through. Default: "LoadBalancer".'
+                          are opened on the nodes. Use ClusterIP if you run your own proxy. The proxy
+                          must not terminate TLS. Default: "LoadBalancer".'
                         type: string
                         default: LoadBalancer
                         enum:
@@ -7015,8 +7016,8 @@ spec:
                     description: 'Whether the operator has the private key. Default: true.'
                     type: boolean
                   foreignChanges:
-                    description: The last 8 changes that were not made by the operator. Each one added
-                      or changed a member, a client or the admin key.
+                    description: The last 8 changes that somebody other than the operator has made to
+                      the members, the clients or the admin key. Removals are not listed.
                     type: array
                     items:
                       description: A change that somebody other than the operator has signed with the
@@ -7162,8 +7163,8 @@ spec:
                         has not executed yet. Default: 0.'
                       type: integer
                     failingSince:
-                      description: When the member stopped voting or began to lag. It is set only if the
-                        other members had a quorum at that time.
+                      description: When the member stopped voting or began to lag. Normally, this time
+                        is set only while the other members have a quorum.
                       type: string
                       format: date-time
                     node:
