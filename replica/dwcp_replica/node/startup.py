@@ -127,12 +127,18 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
     )
     directory.note_version(core.record.version)
     checkpoints.stable(core.stable_index)
-    for record in records:
-        if not isinstance(record, EntryRecord):
-            continue
-        epoch_record = core.chain.record(record.entry.header.epoch)
-        if epoch_record is not None:
-            store.look_ahead(record.entry, epoch_record)
+    _look_ahead(store, core, records)
     return Recovered(
         core, verifier, journal, writable, state, store, checkpoints, damage, mute, keys
     )
+
+
+def _look_ahead(store: Store, core: Replica, records: list[Record]) -> None:
+    """Let the store search the log for operations that it must skip (store/failed_steps.py)."""
+    entries = (record.entry for record in records if isinstance(record, EntryRecord))
+    # A new leader can replace entries. Only the last entry that was written for an index counts.
+    by_index = {entry.header.index: entry for entry in entries}
+    for _, entry in sorted(by_index.items()):
+        epoch_record = core.chain.record(entry.header.epoch)
+        if epoch_record is not None:
+            store.look_ahead(entry, epoch_record)

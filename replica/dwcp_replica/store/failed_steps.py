@@ -27,11 +27,9 @@ from collections import Counter
 from typing import Final
 
 import lmdb
-import msgspec
 from msgspec import Struct, structs
 
 from dwcp.wire.constants import FAILED_REQUESTS_MAX, FAILED_TASK_PAUSE_MS, REPORTED_STEPS_MAX
-from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import Failure
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
@@ -39,7 +37,6 @@ from dwcp.wire.reports import FailureReport, FailureReported, Step
 from dwcp_replica.store.layout import decoder, encode
 from dwcp_replica.store.records import WritableRecords
 from dwcp_replica.store.refusals import STALE_REPORT
-from dwcp_runtime.wire.log import Batch
 
 FAILED: Final = b"\x06"
 
@@ -85,11 +82,8 @@ class FailedSteps:
         self._records = records
         data = records.get(FAILED)
         self.state = self._saved = _State() if data is None else _decode(data)
-        self._ahead: dict[int, dict[Step, set[bytes]]] = {}
-        """The reports that `look_ahead` has found, as {log index: {step: reporting members}}.
-
-        They are kept only in memory.
-        """
+        self._ahead: dict[bytes, FailureReport] = {}
+        """Each member's newest report that `look_ahead` has seen. It is kept only in memory."""
         self._known_failures: dict[int, dict[int, int]] = {}
 
     def save(self) -> None:
@@ -171,15 +165,7 @@ class FailedSteps:
             key: latest for key, latest in state.reports if record.member_with(key) is not None
         }
         reports[member] = report
-        votes = Counter(step for latest in reports.values() for step in set(latest.steps))
-        # Require a quorum. Suppose that two reports were enough in a cluster of four. The operation
-        # might have succeeded on the other two members, and a client accepts two equal answers. The
-        # client would then believe in an operation that the log records as failed (storage.md, When
-        # an operation fails unexpectedly).
-        needed = quorum(len(record.members), record.trust)
-        agreed = sorted(
-            step for step, count in votes.items() if count >= needed and step > state.confirmed
-        )
+        agreed = [step for step in _agreed_steps(reports, record) if step > state.confirmed]
         if agreed != [step for step, _ in state.pending[: len(agreed)]]:
             index, _, _ = agreed[0]
             raise OverruledError(
@@ -199,43 +185,44 @@ class FailedSteps:
 
     # --- looking ahead --------------------------------------------------------------------------
 
-    def look_ahead(self, index: int, batch: Batch, record: EpochRecord, applied_index: int) -> None:
-        """Collect the failure reports in entry `index`, before that entry is executed.
+    def look_ahead(
+        self, member: bytes, report: FailureReport, record: EpochRecord, applied_index: int
+    ) -> None:
+        """Count a report from an entry that is not executed yet. Call this in the log's order.
 
-        Reports about entries up to `applied_index` are ignored: those entries are already executed.
+        This method predicts which failures `take` will confirm, so it must use the same rules. In
+        particular, a report no longer counts after its member has sent a newer one.
         """
-        members = {member.identity for member in record.members}
-        for envelope in batch.envelopes:
-            # Ignore reports from clients. Otherwise a client could make us skip an operation.
-            if envelope.client not in members:
-                continue
-            for step in _reported(envelope.body):
-                failed_index, place, operation = step
-                if applied_index < failed_index < index:
-                    voters = self._ahead.setdefault(failed_index, {}).setdefault(step, set())
-                    voters.add(envelope.client)
-                    if len(voters & members) >= quorum(len(members), record.trust):
-                        self._known_failures.setdefault(failed_index, {})[place] = operation
+        if report.sequence <= self._latest_ahead(member).sequence:
+            return
+        self._ahead[member] = report
+        reports = {peer.identity: self._latest_ahead(peer.identity) for peer in record.members}
+        for index, place, operation in _agreed_steps(reports, record):
+            if index > applied_index:
+                self._known_failures.setdefault(index, {})[place] = operation
+
+    def _latest_ahead(self, member: bytes) -> FailureReport:
+        executed = self._latest(member)
+        ahead = self._ahead.get(member, _NO_REPORT)
+        return ahead if ahead.sequence > executed.sequence else executed
 
     def take_known_failures(self, index: int) -> dict[int, int]:
         """Remove and return an entry's confirmed failures, as {place: operation number}.
 
         The operation number 0 means that the whole envelope or housekeeping task failed.
         """
-        self._ahead.pop(index, None)
         return self._known_failures.pop(index, {})
 
 
-def _reported(body: bytes) -> tuple[Step, ...]:
-    try:
-        operations = decode_body(body).operations
-    except msgspec.DecodeError:
-        return ()
-    match operations:
-        case (FailureReport(steps=steps),):
-            return steps
-        case _:
-            return ()
+def _agreed_steps(reports: dict[bytes, FailureReport], record: EpochRecord) -> list[Step]:
+    """Return the steps that a quorum has reported, in order. `reports` has one for each member."""
+    votes = Counter(step for latest in reports.values() for step in set(latest.steps))
+    # Require a quorum. Suppose that two reports were enough in a cluster of four. The operation
+    # might have succeeded on the other two members, and a client accepts two equal answers. The
+    # client would then believe in an operation that the log records as failed (storage.md, When
+    # an operation fails unexpectedly).
+    needed = quorum(len(record.members), record.trust)
+    return sorted(step for step, count in votes.items() if count >= needed)
 
 
 class StepCursor:

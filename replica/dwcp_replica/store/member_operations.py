@@ -19,7 +19,7 @@ import msgspec
 
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.frontiers import FrontierVote
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body, envelope_signing_bytes
 from dwcp.wire.operations import Failure, MemberOperation, Operation, Result
 from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
@@ -29,6 +29,7 @@ from dwcp_replica.store.failed_steps import FailedSteps
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.modes import ModeTable
 from dwcp_replica.store.refusals import Refusal, RefusalReason, malformed
+from dwcp_runtime.wire.log import Batch
 
 
 def member_envelope(genesis: bytes, signer: Signer, operation: MemberOperation) -> Envelope:
@@ -70,6 +71,21 @@ class MemberOperations:
         """Return a refusal if the member has already sent a newer operation of this kind."""
         failure = self._stale[type(operation)](member, operation)
         return None if failure is None else Refusal(RefusalReason.SEQUENCE_REUSED, failure)
+
+    def look_ahead(self, batch: Batch, record: EpochRecord, applied_index: int) -> None:
+        """Count the failure reports in a batch that is not executed yet, see failed_steps.py."""
+        for envelope in batch.envelopes:
+            if record.member_with(envelope.client) is None:
+                continue
+            try:
+                body = decode_body(envelope.body)
+            except msgspec.DecodeError:
+                continue
+            if check_member(envelope, body, record) is not None:
+                continue
+            (operation,) = body.operations
+            if isinstance(operation, FailureReport):
+                self._failed.look_ahead(envelope.client, operation, record, applied_index)
 
     def take(self, member: bytes, operation: Operation, record: EpochRecord, now_ms: int) -> Result:
         """Execute an operation.

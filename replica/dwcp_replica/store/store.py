@@ -255,8 +255,8 @@ class Store:
         steps in advance, so that it can skip them (failed_steps.py). `record` describes the entry's
         epoch.
         """
-        if (index := entry.header.index) > self.applied_index + 1:
-            self.failed.look_ahead(index, decode_batch(entry.body), record, self.applied_index)
+        if entry.header.index > self.applied_index:
+            self.members.look_ahead(decode_batch(entry.body), record, self.applied_index)
 
     def apply(self, index: int, batch: Batch) -> tuple[Outcome, ...]:
         """Execute the batch of log entry `index`. Returns one outcome per envelope, in order."""

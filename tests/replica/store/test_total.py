@@ -201,7 +201,28 @@ def test_fewer_members_than_a_quorum_cannot_undo_an_operation() -> None:
     assert keys_in(log.store) == keys_in(log.replayed()) == [b"a"]
     log.report(0, 1)  # after an update, they withdraw their reports
     log.apply(of_member(2, FailureReport(1, ((2, 3, 1),))))
-    assert keys_in(log.store) == [b"a"]
+    assert keys_in(log.store) == keys_in(log.replayed()) == [b"a"]
+
+
+def test_a_replay_ignores_the_reports_that_the_members_refused() -> None:
+    log = Log()
+    log.run(PutRequest(b"a"))
+    report = FailureReport(1, ((2, 3, 1),))
+    in_a_session = Envelope(bytes([3]) * 32, log.signed(report).body, bytes(64))
+    log.apply(of_member(0, report), of_member(1, report), in_a_session)
+    log.apply(of_member(2, FailureReport(2, ())), of_member(2, report))
+    assert keys_in(log.store) == keys_in(log.replayed()) == [b"a"]
+
+
+def test_a_replay_counts_a_report_that_a_liar_sent_in_advance(bug: pytest.MonkeyPatch) -> None:
+    log = Log()
+    log.apply(of_member(3, FailureReport(1, ((3, 3, 1),))))
+    fail_to_put(bug)
+    log.run(PutRequest(b"bad"))
+    bug.undo()
+    log.report(0, 1)
+    assert log.store.failed.is_certain(3)
+    assert log.replayed().digest() == log.store.digest()
 
 
 def test_a_saved_state_keeps_failures_that_are_not_confirmed(bug: pytest.MonkeyPatch) -> None:

@@ -69,7 +69,7 @@ class Player:
         if entry.record:
             store.enter(msgpack.decode(entry.record, type=EpochRecord))
         if entry.ahead:
-            store.failed.look_ahead(index + 1, decode_batch(entry.ahead), store.record, index - 1)
+            store.members.look_ahead(decode_batch(entry.ahead), store.record, index - 1)
         outcomes = store.apply(index, decode_batch(entry.batch))
         results = sha256(msgpack.encode(store.key_store.take_documents()))
         for outcome in outcomes:

@@ -542,8 +542,9 @@ class Engine:
         in the middle of an entry.
         """
         since_s = time.monotonic()
-        for later in entries[1:]:
-            self._store.look_ahead(later, self.core.record_of(later.header.epoch))
+        if len(entries) > 1:
+            for entry in entries:
+                self._store.look_ahead(entry, self.core.record_of(entry.header.epoch))
         for entry in entries:
             index = entry.header.index
             self._enter(entry.header.epoch)
