@@ -28,6 +28,7 @@ from dwcp_replica.node.engine.disk_writer import Journal
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.store import ForeignStateError, Store
+from dwcp_runtime.wire.log import Entry
 
 _RANDOM: Final = SystemRandom()
 
@@ -135,10 +136,14 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
 
 def _look_ahead(store: Store, core: Replica, records: list[Record]) -> None:
     """Let the store search the log for operations that it must skip (store/failed_steps.py)."""
-    entries = (record.entry for record in records if isinstance(record, EntryRecord))
-    # A new leader can replace entries. Only the last entry that was written for an index counts.
-    by_index = {entry.header.index: entry for entry in entries}
-    for _, entry in sorted(by_index.items()):
+    entries: list[Entry] = []
+    for record in records:
+        if isinstance(record, EntryRecord):
+            # A record replaces the entry at its index, and all later entries.
+            while entries and entries[-1].header.index >= record.entry.header.index:
+                entries.pop()
+            entries.append(record.entry)
+    for entry in entries:
         epoch_record = core.chain.record(entry.header.epoch)
         if epoch_record is not None:
             store.look_ahead(entry, epoch_record)
