@@ -102,6 +102,8 @@ async def _add_rows(client: Client, location: Location) -> dict[str, object]:
         archived = await archiver.run(client)
     if archiver.added_gaps:
         warn("the cluster has dropped rows before they were archived: archive more often")
+    for restore in archived.restores:
+        warn(report.restore_text(restore))
     return _fields(archived) | {
         "addedRows": archiver.added_rows,
         "genesis": client.genesis.hash().hex(),

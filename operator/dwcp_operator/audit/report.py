@@ -21,7 +21,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dwcp.rights import rights_text
-from dwcp.wire.audit import CHANGES, OK, Log, Request, Span, TrailChange
+from dwcp.wire.audit import CHANGES, OK, Log, Request, Restore, Span, TrailChange
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member
 from dwcp.wire.sites import rights_in, sites_of
 from dwcp_operator.audit.history import History
@@ -83,6 +83,15 @@ def _gap_text(gap: Fields) -> str:
     )
 
 
+def restore_text(restore: Restore) -> str:
+    """Say which changes an archive does not cover because of a restore."""
+    return (
+        f"the old cluster's changes after revision {restore.archived_revision}, if any, are NOT "
+        "covered, even if the restored data includes them. "
+        f"The restored cluster began at revision {restore.first_revision}"
+    )
+
+
 def _warnings(history: History) -> Iterator[str]:
     archive = history.archive
     if archive and archive.gaps and not history.gaps:
@@ -90,7 +99,7 @@ def _warnings(history: History) -> Iterator[str]:
     restores = archive.restores if archive else ()
     for restore in restores:
         yield (
-            f"the cluster was restored at revision {restore.first_revision}. To audit the old "
+            f"{restore_text(restore)}. To audit the old "
             f"cluster, use --genesis {restore.genesis.hex()} in place of --data. That shows its "
             f"configuration, and any archived rows after revision {restore.archived_revision}"
         )

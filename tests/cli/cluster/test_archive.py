@@ -136,7 +136,7 @@ def test_a_run_repairs_the_id_or_the_receipt(cluster: Local, tmp_path: Path) -> 
 def test_an_archive_continues_after_a_restore(cluster: Local, tmp_path: Path) -> None:
     folder = tmp_path / "history"
     cluster.here("put", "c/before", "")
-    create(cluster, folder)
+    archived_revision = create(cluster, folder)["revision"]
     cluster.here("backup create", "--to", str(tmp_path))
     (file,) = tmp_path.glob("*.dwcpbackup")
     cluster.here("put", "c/lost", "")
@@ -153,6 +153,9 @@ def test_an_archive_continues_after_a_restore(cluster: Local, tmp_path: Path) ->
         assert create(new, folder)["addedRows"] >= 1
         assert keys(*question, "--data", new.root) == ["c/before", "c/after"]
         assert f"--genesis {old_genesis}" in audit(*question, "--data", new.root).stderr
+        for words in (["archive", "create", "--to"], ["archive", "verify"], ["audit"]):
+            result = CliRunner().invoke(dwcp, [*words, str(folder), "--data", str(new.root)])
+            assert f"after revision {archived_revision}, if any, are NOT covered" in result.stderr
     assert keys(*question, "--genesis", old_genesis, code=8) == ["c/before", "c/lost"]
     assert keys(*question, "--data", cluster.root, "--offline") == ["c/before", "c/lost"]
 
