@@ -59,6 +59,7 @@ NOT_FOLLOWED = {
     MENTION: {
         "cli/cluster/admin.py: admin client export",
         "cli/cluster/admin.py: admin verify-chain",
+        "cli/cluster/recover.py: admin client export",
         "cli/data/txn_syntax.py: txn",
         "cli/diagnostics/top.py: top",
         "client/wire/records.py: migrate",

@@ -28,6 +28,7 @@ import click
 from dwcp.errors import BadCluster
 from dwcp.trust_sources import load_history
 from dwcp_cli.cluster.lifecycle import up
+from dwcp_cli.cluster.recover import OLD_EXPORTS_WARNING
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
     EXIT_NO_ANSWER,
@@ -432,6 +433,7 @@ def restore(
     say(f"Restoring revision {verified.revision}, written at {when}, into {new_dir}.")
     if verified.warning:
         warn(verified.warning)
+    warn(OLD_EXPORTS_WARNING)
     manifest = new_dir / "manifest.yaml"
     context = click.get_current_context()
     is_port_named = (

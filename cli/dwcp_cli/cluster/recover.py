@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from shlex import quote
+from typing import Final
 
 import click
 
@@ -33,6 +34,11 @@ from dwcp_cli.common.trust import (
     ACCEPT_UNPROVEN,
     MACHINES,
     exit_on_backup_errors,
+)
+
+OLD_EXPORTS_WARNING: Final = (
+    "exported clients need new files, because their old files work only with the old cluster: "
+    "once the new cluster runs, export them from it with `dwcp admin client export`"
 )
 
 
@@ -106,6 +112,7 @@ def recover(
             accepts_unproven=accepts_unproven,
         )
     warn(verified.loss)
+    warn(OLD_EXPORTS_WARNING)
     start = f"Start the new cluster with `dwcp up {data_flag(new_dir)} -f {quote(str(manifest))}`"
     row = {"index": verified.origin.index, "directory": str(new_dir), "loss": verified.loss}
     show(row | {"verdict": verified.finding.verdict.value}, start)

@@ -112,7 +112,8 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         assert "--lose-above" in output
         assert not third.exists()
         index = output.split("--lose-above ")[1].strip()
-        dwcp("recover", "--data", new, "--to", third, "--lose-above", index)
+        output = dwcp("recover", "--data", new, "--to", third, "--lose-above", index)
+        assert "exported clients need new files" in output
         assert (third / "restored.dwcpbackup").stat().st_mode & 0o777 == 0o600
         dwcp("down", "--data", new)
         dwcp("up", "--detach", "-f", third / "manifest.yaml", "--data", third)
