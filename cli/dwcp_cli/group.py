@@ -172,7 +172,13 @@ class LazyGroup(click.Group):
     def invoke(self, ctx: click.Context) -> object:
         """Run a command."""
         with if_interrupted(), exit_on_os_errors():
-            return super().invoke(ctx)
+            try:
+                return super().invoke(ctx)
+            except click.NoSuchOption as error:
+                if error.option_name.startswith("--"):  # more likely a mistyped option
+                    raise
+                advice = "If an argument begins with a dash, put `--` before it, after all options."
+                raise click.UsageError(f"{error.format_message()} {advice}", error.ctx) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the commands, grouped by task, with all descriptions in one column."""

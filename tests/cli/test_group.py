@@ -130,3 +130,10 @@ def test_no_group_ignores_its_options_before_a_subcommand(name: str) -> None:
         for subcommand in command.commands:
             result = CliRunner().invoke(dwcp, [name, "--data", "staging", subcommand, "--help"])
             assert f"write --data after `{subcommand}`" in result.stderr
+
+
+def test_a_value_with_a_dash_gets_advice() -> None:
+    result = CliRunner().invoke(dwcp, ["put", "config/d", "-5s"])
+    assert result.exit_code == 2
+    assert "put `--` before it" in result.stderr
+    assert "`--`" not in CliRunner().invoke(dwcp, ["put", "--laese"]).stderr
