@@ -14,6 +14,7 @@ from typing import Final
 GITIGNORE: Final = ".gitignore"
 _DATA_COMMENT: Final = "# Added by DWCP: a cluster's private keys and data."
 _BACKUPS: Final = "/*.dwcpbackup*"
+_ARCHIVE: Final = "*.dwcpaudit*"
 _PRIVATE_DATA: Final = (
     "/*.key*",
     _BACKUPS,
@@ -47,10 +48,19 @@ def ignore_backups(directory: Path) -> None:
 
     Outside a repository, such as on a dedicated backup volume, a .gitignore would only be clutter.
     """
-    directory = directory.resolve()
-    is_in_repository = any((folder / ".git").exists() for folder in (directory, *directory.parents))
-    if is_in_repository and not _has_line(directory, _BACKUPS):
+    if _is_in_repository(directory) and not _has_line(directory, _BACKUPS):
         _append(directory, "# Added by DWCP: backups contain all of a cluster's data.", _BACKUPS)
+
+
+def ignore_archive(directory: Path) -> None:
+    """Make git ignore an audit archive, if its folder is in a repository."""
+    if _is_in_repository(directory) and not _has_line(directory, _ARCHIVE):
+        _append(directory, "# Added by DWCP: an archive says who changed which key.", _ARCHIVE)
+
+
+def _is_in_repository(directory: Path) -> bool:
+    directory = directory.resolve()
+    return any((folder / ".git").exists() for folder in (directory, *directory.parents))
 
 
 def _has_line(directory: Path, line: str) -> bool:

@@ -43,6 +43,8 @@ from dwcp_operator.audit.location import ArchiveError, Location
 from dwcp_operator.backups.encryption import read_key
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.runs import repeat, save_failure, save_result
+from dwcp_operator.backups.storage import is_bucket, open_storage
+from dwcp_runtime.gitignore import GITIGNORE, ignore_archive
 
 
 @click.group()
@@ -76,6 +78,9 @@ def create(
 
     async def run(client: Client) -> None:
         try:
+            if key_file is None and not is_bucket(url):
+                open_storage(url).make_folder_for(GITIGNORE)
+                ignore_archive(Path(url))
             row = await _add_rows(client, Location(url, read_key(key_file)))
         except (ArchiveError, BackupError, DWCPError, OSError) as error:
             save_failure(result, error)

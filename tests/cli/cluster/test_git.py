@@ -89,3 +89,10 @@ def test_a_backup_key_is_added_to_the_users_own_rules(tmp_path: Path, name: str)
 def test_the_directory_of_a_replica_that_was_started_by_hand_is_ignored(tmp_path: Path) -> None:
     DataDirectory.open(tmp_path, name="demo-0", cluster="demo").close()
     assert staged(tmp_path) == set()
+
+
+def test_an_unencrypted_archive_is_ignored(shared: Local, tmp_path: Path) -> None:
+    assert staged(tmp_path) == set()
+    shared.here("put", "archived", "")
+    shared.here("archive create", "--to", str(tmp_path / "history"))
+    assert staged(tmp_path) == {"history/.gitignore"}
