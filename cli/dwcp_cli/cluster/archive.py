@@ -40,6 +40,7 @@ from dwcp_operator.audit.archiver import Archiver, find_archives, forget_archive
 from dwcp_operator.audit.filter import Filter
 from dwcp_operator.audit.history import History
 from dwcp_operator.audit.location import ArchiveError, Location
+from dwcp_operator.backups.catalog import time_text
 from dwcp_operator.backups.encryption import read_key
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.runs import repeat, save_failure, save_result
@@ -86,6 +87,7 @@ def create(
             save_failure(result, error)
             raise
         save_result(result, row | {"file": url})
+        row["time"] = time_text(time.time())
         show(row, row_text(row))
 
     def try_run() -> bool:

@@ -152,6 +152,7 @@ def test_an_archive_continues_after_a_restore(cluster: Local, tmp_path: Path) ->
         assert "from before the restore" in new.refused("backup verify", str(file))
         new.here("put", "c/after", "")
         assert create(new, folder)["addedRows"] >= 1
+        assert "time" in create(new, folder)
         assert keys(*question, "--data", new.root) == ["c/before", "c/after"]
         assert f"--genesis {old_genesis}" in audit(*question, "--data", new.root).stderr
         for words in (["archive", "create", "--to"], ["archive", "verify"], ["audit"]):
