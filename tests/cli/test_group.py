@@ -137,3 +137,7 @@ def test_a_value_with_a_dash_gets_advice() -> None:
     assert result.exit_code == 2
     assert "put `--` before it" in result.stderr
     assert "`--`" not in CliRunner().invoke(dwcp, ["put", "--laese"]).stderr
+
+
+def test_the_help_for_a_new_client_names_the_rights_for_documents() -> None:
+    assert "documents/NAME" in CliRunner().invoke(dwcp, ["admin", "client", "add", "-h"]).stdout

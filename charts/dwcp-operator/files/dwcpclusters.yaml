@@ -7254,7 +7254,8 @@ spec:
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
             || self.spec.clients[0].name == oldSelf.spec.clients[0].name'
           message: 'the first name in spec.clients cannot be changed, since programs use this client by
-            default: add and remove others after it'
+            default: keep `default` first, unless the cluster began with another name. Add and remove
+            other clients after it'
           reason: FieldValueForbidden
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
             || !has(oldSelf.spec.site) || (has(self.spec) && has(self.spec.site) && has(self.spec.site.name))

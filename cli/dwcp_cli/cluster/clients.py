@@ -85,7 +85,8 @@ def add(
 
     Repeat --read and --write for more prefixes. --write does not include reading. Locks, elections
     and conditional updates need both rights. To send commands to a custom state machine, the client
-    needs `--write machine/`.
+    needs `--write machine/`. To edit a shared document, it needs both rights for the key
+    `documents/NAME`, where NAME is the document's name.
     """
     from dwcp.rights import rights_text
     from dwcp.wire.rights import ClientRights

@@ -214,7 +214,8 @@ FIXED: Final = (
 
 FIRST_CLIENT: Final = (
     "the first name in spec.clients cannot be changed, since programs use this client by default: "
-    "add and remove others after it"
+    "keep `default` first, unless the cluster began with another name. "
+    "Add and remove other clients after it"
 )
 SITE_NAME: Final = "spec.site.name cannot be changed: the members' names contain it"
 SHRINKS: Final = (

@@ -79,6 +79,7 @@ def test_an_allowed_change_increments_the_generation(tmp_path: Path) -> None:
     [
         (manifest("{trust: Crash, replicas: 3}"), "part of the cluster's genesis"),
         (manifest("{clients: [{name: a}]}"), "the first name in spec.clients cannot be changed"),
+        (manifest("{clients: [{name: a}]}"), "keep `default` first"),
         (manifest(name="other"), "metadata.name=demo, and the manifest says other"),
         (manifest(namespace="other"), "metadata.namespace=default, and the manifest says other"),
     ],
