@@ -24,8 +24,8 @@ _COLLECTIONS: Final = (abc.Sequence, abc.Collection, list, tuple, set, frozenset
 def checked(cls: _Class) -> _Class:
     """Check the arguments of a class's constructor and public methods at every call.
 
-    The types in the parameters' annotations must be imported at run time, and not only for type
-    checkers. An `async` method raises the TypeError when it is awaited, before its body runs.
+    The annotations are evaluated, so their types must not be imported under `if TYPE_CHECKING`.
+    An `async` method raises the TypeError when it is awaited, before its body runs.
     """
     for name, member in list(vars(cls).items()):
         if name == "__init__" or not name.startswith("_"):
@@ -39,7 +39,8 @@ def checked(cls: _Class) -> _Class:
 def check_created(cls: type, arguments: tuple[object, ...], inner: type) -> None:
     """Raise a helpful TypeError if a user calls a constructor directly, as in `Client("host")`.
 
-    The library's own calls of the constructor pass an instance of `inner` as the first argument.
+    Factory methods such as `connect` call the constructor too. We recognize their calls by the
+    first argument, which is an instance of `inner`.
     """
     if not arguments or not isinstance(arguments[0], inner):
         name = cls.__name__
@@ -118,7 +119,7 @@ def _fits(value: Any, hint: Any) -> bool:
         return type(value) in parts or any(_fits(value, part) for part in parts)
     if origin is Annotated:
         return _fits(value, parts[0])
-    # Check only the type. The method itself reports a value that it does not support.
+    # For `Literal["a", "b"]`, accept any string. The method itself reports an unsupported value.
     if origin is Literal:
         return isinstance(value, type(parts[0]))
     if origin in _COLLECTIONS:

@@ -4,9 +4,10 @@ sync.py builds `SyncClient` from this module. The asynchronous objects live on a
 background thread. A *twin* is a blocking proxy for such an object. The twin runs every method call
 and every attribute read on that loop, and waits for the result.
 
-While a thread edits a shared document, a lock keeps other threads away from the client's documents.
-The lock is reentrant, because a signal handler may interrupt the edit and use a document too. Each
-process has a separate lock. Otherwise a forked child could inherit the lock in a locked state.
+The client also holds shared documents (CRDTs). While one thread edits a document, a lock keeps
+other threads away from all documents. The lock is reentrant, because a signal handler may interrupt
+the edit and use a document too. A forked child creates its own lock, because the inherited lock may
+be held by a thread that exists only in the parent.
 
 The classes of `queue` and `threading` are looked up at each use, because gevent may replace them
 after the import.
@@ -39,7 +40,7 @@ CHECK_S: Final = 0.25
 On Windows, Ctrl-C takes effect only when the caller wakes up.
 """
 BUSY_S_MAX: Final = 1.0
-"""How long to wait for a busy loop, either before a fork or after a call's timeout."""
+"""How long a fork waits for the loop to pause. Also a grace period after a call's timeout."""
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -64,12 +65,12 @@ def _loop() -> asyncio.AbstractEventLoop:
     """
 
     def serve() -> None:
-        # Restart the loop after SystemExit or KeyboardInterrupt. These exceptions stop a loop even
-        # if they come from a logging handler.
+        # Code on the loop, such as a user's logging handler, may raise SystemExit or
+        # KeyboardInterrupt. asyncio then stops the loop, so we start it again.
         while _loops.setdefault(pid, new) is new:
             with suppress(SystemExit, KeyboardInterrupt):
                 new.run_forever()
-        new.close()  # another thread was faster
+        new.close()  # another thread has registered its loop first
 
     if (pid := os.getpid()) not in _loops:
         new = asyncio.new_event_loop()
@@ -84,8 +85,9 @@ def _pause_for_fork() -> None:
     While the loop is paused, its thread holds no lock of the import system, OpenSSL or SQLite. So
     the child cannot inherit such a lock in a locked state.
 
-    Only the parent resumes the loop. Under gevent, the child inherits the loop's thread, and that
-    thread must not continue the parent's work.
+    After the fork, the loop resumes in the parent and stays paused in the child. This matters under
+    gevent, whose threads survive a fork: the child's copy of the loop would otherwise repeat the
+    parent's work.
     """
     paused = threading.Event()
     forked = threading.Event()
@@ -207,8 +209,8 @@ class LoopThread:
     def _wait(self, future: Future[_T], jobs: _Jobs, timeout_ms: float) -> _T:
         """Run the caller's callbacks until the result arrives. Give up if the loop is stuck."""
         future.add_done_callback(lambda _: jobs.put(None))
-        # Add up the waits instead of reading a clock. A clock keeps running while the process is
-        # suspended, so the loop would appear to be stuck afterwards.
+        # `silent_s` is how long the loop has not responded. We add up our waits instead of reading
+        # a clock, so that a suspended process (Ctrl-Z) is not mistaken for a stuck loop.
         pid = os.getpid()
         silent_s = 0.0
         while True:
@@ -294,8 +296,8 @@ class ContextTwin(Twin):
     """The twin of an asynchronous context manager."""
 
     def __enter__(self) -> Self:
-        # `_entered_in` is the ID of the process that has entered the `with` block. Clear an ID that
-        # we inherited through a fork. Keep our own ID, because another thread may be in the block.
+        # `_entered_in` is the ID of the process that is inside the `with` block. In a forked child,
+        # it may still be the parent's ID. Clear it in that case, so that the child can enter.
         if self._entered_in not in (None, os.getpid()):
             self._entered_in = None
         entered = threading.Event()

@@ -107,8 +107,8 @@ class ClientKey:
         async def read() -> None:
             await self.read_new_key()
             on_new_key()
-            # This task must cancel itself. If a background task simply returns, the client treats
-            # that as a failure.
+            # End this task by cancelling it. The client treats a background task that returns
+            # normally as a failure.
             self.stop_reading()
 
         self._reader = start_task(read(), "dwcp-key")
@@ -177,8 +177,8 @@ def _successor(chain: RecordChain, key: bytes) -> ClientIdentity | None:
 def _why_gone(chain: RecordChain, key: bytes) -> str | None:
     """Explain why the newest record lacks this key. Returns None if the reason is a rotation."""
     if (listed := _last_listed(chain, key)) is None:
-        # No record has ever listed this key. That can happen if several organizations (sites) share
-        # the cluster: an evicted site gives its clients new keys, which the cluster does not know.
+        # No record has ever listed this key. If several organizations (*sites*) share the cluster,
+        # the key may have been issued by a site that is not part of the cluster.
         site = "its site was evicted or has not joined, " if chain.current.has_sites else ""
         return (
             f"{site}it belongs to another cluster, or epochs.msgpack in its directory is outdated. "
@@ -193,7 +193,7 @@ def _why_gone(chain: RecordChain, key: bytes) -> str | None:
 
 
 def _eviction(last_record: EpochRecord, current: EpochRecord, key: bytes) -> str | None:
-    """Return a message if the client's site was evicted or has replaced the site key."""
+    """Return a message if the client's site was evicted, or if the site's own key has changed."""
     last = sites_of(last_record)
     now = sites_of(current)
     if last is None or now is None:

@@ -108,8 +108,8 @@ class Client(Calls):
             via: The names of the members to sync documents with. None means all members.
             records: The epoch records after the genesis. The client verifies them. They are needed
                 if `key` was added later, or if the original members have been replaced.
-            short_lived: Whether to postpone a slow import. The client then starts about 0.3 s
-                faster, but pauses for 0.3 s when it first has to fetch an epoch record.
+            short_lived: Whether to import aiohttp only when it is needed. The client then starts
+                about 0.3 s faster, but pauses for 0.3 s when it first fetches an epoch record.
 
         Returns:
             A client that has not connected yet.
@@ -168,8 +168,8 @@ class Client(Calls):
                 necessary. Only one client at a time can use it. None keeps documents in memory.
             via: The names of the members to sync documents with. None means all members.
             key_file: The file with the client's private key, relative to `data_dir`.
-            short_lived: Whether to postpone a slow import. The client then starts about 0.3 s
-                faster, but pauses for 0.3 s when it first has to fetch an epoch record.
+            short_lived: Whether to import aiohttp only when it is needed. The client then starts
+                about 0.3 s faster, but pauses for 0.3 s when it first fetches an epoch record.
 
         Returns:
             A client that has not connected yet.
@@ -250,7 +250,7 @@ class Client(Calls):
             prefix: Instead of `key`: watch all keys that start with this. "" means all keys.
             start_revision: The first revision to report. 0 starts with the next change.
             filters: The kinds of events to leave out: `"NOPUT"`, `"NODELETE"`.
-            prev_kv: Whether events include the key's previous version, unless it is compacted.
+            prev_kv: Whether events include the key's previous version, if the store still has it.
             progress: Whether to also get a response without events about every 5 s. Such a response
                 confirms that there are no further changes up to its revision.
 
@@ -383,9 +383,9 @@ class Client(Calls):
 
         Args:
             prefix: Copy all keys that start with this. "" means all keys.
-            max_age_ms: The maximum age of the copy, in milliseconds. Reading an older copy raises
-                `Stale`. The age is the time since the mirror last confirmed that the copy is
-                current. The mirror checks this with a small read, three times per `max_age_ms`.
+            max_age_ms: How long the copy stays usable after it was last confirmed to be current, in
+                milliseconds. After that, reading the copy raises `Stale`. To confirm the copy, the
+                mirror sends a small read to the cluster, three times per `max_age_ms`.
 
         Returns:
             A `Mirror`, to be used in `async with`. The block begins when the copy is complete.

@@ -275,9 +275,9 @@ class Driver:
     def close_documents(self) -> None:
         """Drop all documents from memory. The next call of `doc` behaves as after a restart.
 
-        There is no way to close a single document. All documents share one editing session, and
-        edits are numbered within that session. A document that was reopened in the same session
-        could reuse the numbers of its earlier edits.
+        There is no way to close a single document. Edits are numbered within an editing session,
+        which all documents share. If one document were closed and reopened, it would stay in the
+        same session, and could give a new edit the number of an earlier edit.
         """
         self._documents.close()
 
@@ -417,9 +417,10 @@ class Driver:
         return ticket
 
     def check_room(self, owner: Owner | None) -> None:
-        """Raise errors.Busy if the queue would refuse a write from this owner now.
+        """Raise errors.Busy if the queue would refuse a write from `owner` now.
 
-        A caller can check this before it spends time preparing the write.
+        An owner is a party with its own share of the queue, such as a user of the gateway. Call
+        this method to avoid preparing a write that would be refused.
         """
         try:
             self._core.check_room(owner, self._now_ms())
@@ -721,8 +722,8 @@ class Driver:
     def _use_new_key(self) -> None:
         _log.warning("this client continues with its new key")
         self._core.use_key(self.key.signer)
-        # Forget which members have confirmed our record, before the old connections are closed.
-        # Otherwise a member could become usable while its connection still uses the old key.
+        # Forget which members have confirmed our epoch record, so that none is usable until it has
+        # reconnected. Otherwise we might use a connection that was opened with the old key.
         self._confirmations = Confirmations(self._core.checker)
         self._connections.reconnect("connecting with the new key")
         self._documents.reconnect()
@@ -756,9 +757,9 @@ class Driver:
         for member in sorted(before - self._usable):
             self.watches.changed(member, up=False)
             self._core.disconnected(member, self._now_ms())
-        # Add the nearest member first. A watch asks the nearest member added so far for the events,
-        # and the others only for hashes. If a distant member were added before a nearer one, both
-        # would be asked for the events.
+        # Add the nearest member first. A watch wants the full events from the nearest member, and
+        # only hashes from the others. But the watch asks each member as soon as it is added. So a
+        # distant member that was added first would be asked for the full events too.
         for member in sorted(self._usable - before, key=self._core.sources.round_trip_ms):
             self.watches.changed(member, up=True)
             self._connections.forget_claim()

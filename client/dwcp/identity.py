@@ -91,8 +91,8 @@ class Ed25519Signer:
     def save(self, path: Path | str) -> None:
         """Write the private key to a new file, and sync the file to disk.
 
-        Only the file's owner can read the file. On Windows, the file gets the permissions of its
-        folder instead.
+        On Unix, only the file's owner can read the file. On Windows, the file inherits the
+        permissions of its folder.
 
         Args:
             path: The file to create.
@@ -142,9 +142,9 @@ def _cache_key(public_key: bytes, message: bytes, signature: bytes) -> bytes:
     """Return the hash under which a signature is cached, or b"" if a length is wrong."""
     if len(public_key) != PUBLIC_KEY_BYTES or len(signature) != SIGNATURE_BYTES:
         return b""
-    # The length check is needed because the three parts are simply concatenated. Without the check,
-    # a forger could move the first byte of a cached message to the end of its signature. The hash
-    # would be the same, so the shortened message would pass as signed.
+    # The length check is needed because the three parts are simply concatenated. Suppose that the
+    # message "abc" is cached with the signature S. A forger sends "bc" with the signature S + "a".
+    # Both give the same hash, so without the check, "bc" would pass as signed.
     return sha256(public_key + signature + message).digest()
 
 

@@ -128,7 +128,7 @@ class KeyRights:
 
         As in etcd, even an empty interval requires access to `key`.
         """
-        key = key or b"\0"  # a watch on the empty key begins at the first key
+        key = key or b"\0"  # a watch may give an empty key, which stands for the smallest key
         denied = self.first_denied(key, write=write)
         if denied is None:
             return True
@@ -171,7 +171,7 @@ def is_filtered(request: Any) -> bool:
 
 
 def sorted_kvs(kvs: list[KeyValue], request: RangeRequest) -> list[KeyValue]:
-    """Sort the results as requested. Even a descending sort keeps ties in ascending key order."""
+    """Sort the results as requested. `kvs` must be in key order, and ties stay in that order."""
     if request.sort_order == "NONE" and request.sort_target == "KEY":
         return kvs
     return sorted(kvs, key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == "DESCEND")

@@ -3,7 +3,7 @@
 The cluster deletes a lease and its keys unless the lease is renewed within its time to live (TTL).
 `LeaseKeeper` does the granting, renewing and revoking. Both `Lease` and the client's locks use it.
 
-If the holder is cut off from the cluster, nobody can tell it that its lease has ended. The holder
+A holder that is cut off from the cluster cannot learn that its lease has ended. The holder
 therefore has a local timer, `LostSignal`, which fires shortly before the lease could expire. Each
 successful renewal restarts that timer.
 """
@@ -64,7 +64,8 @@ class LostSignal(asyncio.Event):
 
     def set_at(self, when_s: float | None) -> None:
         """Set the deadline to `when_s` on the loop's clock. None removes the deadline."""
-        # A deadline that has passed must stay in effect, even if its timer has not run yet.
+        # The old deadline may have passed before its timer could run. If so, set the event now,
+        # because we are about to cancel that timer.
         if self.is_set():
             self.set()
         if self._deadline is not None:
@@ -150,8 +151,8 @@ class LeaseKeeper:
     def report_loss(self, error: BaseException | None) -> None:
         """Raise LockLost if the lease was lost. Call this after `stop`.
 
-        `error` is the exception from the user's `async with` block, if any. If there is one, the
-        loss is added to it as a note, and nothing is raised.
+        If the user's `async with` block has already raised an exception, pass it as `error`. This
+        method then adds a note to `error` instead of raising LockLost.
         """
         if self._why_lost:
             self._lost.set()
@@ -206,7 +207,8 @@ class LeaseKeeper:
             case LeaseRevokeResponse(deleted=0) if self._lock:
                 self._why_lost = "its key was deleted"
             case LeaseRevokeResponse():
-                # The lease still existed when it was revoked, so `lost` was a false alarm.
+                # The lease still existed when it was revoked. If `lost` was set only because the
+                # renewals were late, that was a false alarm.
                 if self._why_lost == _UNCONFIRMED:
                     self._why_lost = ""
             case Failure(code=Code.NOT_FOUND):
@@ -227,9 +229,9 @@ class Lease:
     Attributes:
         id: The lease's ID, for `put`. It is 0 before the block begins.
         ttl_s: The granted time to live, in seconds.
-        lost: An `asyncio.Event` that is set when a renewal finds that the lease has ended. If
-            renewals keep failing, the event is also set shortly before the lease could expire. In
-            that case, the client still tries to renew the lease.
+        lost: An `asyncio.Event` that is set if the lease has ended, or if it could expire soon
+            because renewals keep failing. The client keeps trying to renew the lease until the
+            cluster says that the lease has ended.
 
     Example:
         >>> async with client.lease(10) as lease:

@@ -116,7 +116,7 @@ class Machine(ABC):
         that executed a command, or 0 if there was none. If this method raises an exception, the
         command fails, and the migration is tried again before the next command.
 
-        Check `self.version` as well as `previous`. When a member replays old commands,
-        `self.version` can be an old version, even 1. For example, put the code that converts to
-        version 2 under `if previous < 2 <= self.version:`.
+        Don't assume that `self.version` is your newest version. A member that replays old commands
+        also repeats the old migrations, such as the one from 0 to 1. So check both numbers. For
+        example, put the conversion to version 2 under `if previous < 2 <= self.version:`.
         """

@@ -134,10 +134,12 @@ def check_receipt(
         chain = verified_chain(file.genesis, file.records.unpacked())
         trusted.check_chain(chain)
         signers = _signers(file, chain)
-        # Check that the write's log index is not beyond the end of the epoch in which it was
-        # signed. Members that were restored from old snapshots could continue an ended epoch, and
-        # accept writes from a client that has since been revoked. The epoch comes from the
-        # signatures and not from the receipt's newest record, because anybody can append records.
+        # Refuse a write that was signed in an epoch that had already ended at the write's index.
+        # Members that were restored from old snapshots could continue an ended epoch, and accept
+        # writes from a client that has since been revoked.
+        #
+        # Take the epoch from the signatures. The receipt's newest record does not prove the epoch,
+        # because anybody can copy the cluster's later records into a receipt.
         trusted.check_index(max(signed.epoch for signed in file.signatures), file.index)
     except RefutedError as error:
         raise BadReceipt(f"the receipt is not valid: {error}") from None

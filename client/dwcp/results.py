@@ -29,8 +29,8 @@ class Header(Struct, frozen=True):
     Attributes:
         cluster_id: The cluster's ID.
         revision: The store's revision after the operation, as in etcd's ResponseHeader.
-        index: The index of the log entry that contained the operation. Most reads have no log
-            entry. They report the index of an entry that was executed before the read.
+        index: The index of the log entry that contained the operation. Most reads bypass the log.
+            For such a read, this is the index of an entry that was executed before the read.
         receipt: The proof for `verify_receipt`. Empty unless the call had `receipt=True`.
     """
 

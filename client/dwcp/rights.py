@@ -53,7 +53,8 @@ def refusal(
     if failure.reason != Reason.PERMISSION_DENIED:
         return _explained(failure)
     if isinstance(operation, AuditRead | AuditWrite):
-        return denied("`audit`", None)  # the sites' policy does not control this right
+        # Pass no record, so that the advice omits the sites' policy, which does not limit `audit`.
+        return denied("`audit`", None)
     needs = list(dict.fromkeys(_needs(operation)))
     if not needs and record and record.has_sites:
         return _explained(failure, "no client may administer a cluster of several sites")

@@ -1,11 +1,11 @@
 """Reads a key range of any size page by page, with all pages taken from the same revision.
 
-Pages are read in pairs. The first page of a pair is small, and its read is linearizable by default.
-This read ensures that the client still has permission. The very first page also determines the
-scan's revision.
+The very first page determines the scan's revision. Pages are read in pairs:
 
-The second page of a pair is large. It uses a serializable read, which is cheaper but may reach
-members that lag behind. This is safe because the data at a given revision never changes.
+1. A small page, with a linearizable read by default. Such a read sees the newest permissions, so it
+   fails if the client has lost access to the range.
+2. A large page, with a serializable read. Such a read is cheaper, but may reach members that lag
+   behind. The page is still correct, because the data at a given revision never changes.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ EVENTS_WAITING_MAX: Final = 1000
 BYTES_WAITING_MAX: Final = 4 * 1024 * 1024
 """A watch pauses when its queue reaches either of these two limits."""
 TICK_S: Final = 1.0
-"""How often `WatchCore.tick` runs. It limits the rate at which members may send empty pages."""
+"""How often `WatchCore.tick` runs. A member may send only so many empty pages between two ticks."""
 AFTER_DELETE_S: Final = 0.025
 """How long a watch of a single key delays its next pull after the key was deleted.
 
@@ -218,7 +218,11 @@ class Subscriptions:
         self._failure: errors.DWCPError | None = None
 
     def add(self, watch: Subscription, *, resumes: bool) -> None:
-        """Begin a watch. For `resumes`, see `Pull` in wire/watch.py."""
+        """Begin a watch.
+
+        If `resumes` is True, the members may skip compacted revisions that changed no watched key.
+        See `Pull` in wire/watch.py.
+        """
         if self._failure is not None:
             watch.fail(self._failure)
             return
@@ -234,7 +238,10 @@ class Subscriptions:
             self.streams.remove(watch)
 
     def has_waiter(self, prefix: bytes, newest: int = 64) -> bool:
-        """True if a recently added watch observes a single key that starts with `prefix`."""
+        """True if a recent watch is for a single key, and that key starts with `prefix`.
+
+        `newest` says how many of the most recent watches to check.
+        """
         interests = (watch.interest for watch in islice(reversed(self._watches), newest))
         return any(
             interest.key.startswith(prefix) and not interest.range_end for interest in interests

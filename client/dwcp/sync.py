@@ -227,8 +227,9 @@ class SyncDoc(Twin, of=Doc):
 
         The lock keeps other threads from seeing an unfinished edit.
         """
-        # The local copy is empty until its first sync. An edit of that empty copy would count as
-        # concurrent with all existing edits, so an old value could win over the new value.
+        # The local copy is empty until its first sync. Suppose that we wrote a key in that empty
+        # copy. Our write would conflict with the key's existing value instead of replacing it, and
+        # the existing value could win.
         if self._inner._documents.is_unread(self._inner.name):
             self.synced(self._thread.deadline_ms)
         return self._thread.using_documents()
@@ -271,9 +272,9 @@ class SyncClient(Twin, of=Client):
     threads must wait to use documents. You cannot send requests to the cluster from inside that
     block. Such a call raises `RuntimeError`.
 
-    Without `documents_dir`, documents are not stored locally. The first read or edit of a document
-    therefore sends a request to fetch it. The client calls `Doc.synced` for you, waits for at most
-    `deadline_ms`, and passes on any error.
+    If you create the client without `documents_dir`, documents are not stored on disk. The first
+    read or edit of a document must then fetch the document. For this, the client calls `Doc.synced`
+    with a timeout of `deadline_ms`, and passes on any error.
 
     All clients of a process share the background thread. If that thread is blocked, a call waits
     for its timeout plus 1 s, and then raises `ClientFailed`. The timeout is the keyword argument

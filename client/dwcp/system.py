@@ -49,8 +49,8 @@ private_files: Final[dict[object, Callable[[], int]]] = {}
 
 Maps each owning object to a function that returns the object's descriptor, or -1 if it has none.
 
-A forked child never removes the entries that it inherits. They keep the parent's connections and
-tasks from being garbage-collected, which would run their cleanup code in the child.
+A forked child never removes the entries that it inherits. Without these references, the child would
+garbage-collect its copies of the parent's connections and tasks, and would run their cleanup code.
 """
 
 _EPHEMERAL_DEFAULT: Final = 32_768  # Linux's default; the range of macOS starts at a higher port
@@ -157,8 +157,9 @@ if sys.platform != "win32":
 def keep_alive(transport: asyncio.BaseTransport) -> None:
     """Send TCP keepalive probes, so that firewalls remember an idle connection.
 
-    The connection is closed after 150 s without an answer, which matches Go's defaults. This
-    function is called for every new connection, so it also calls `prefer_bbr`.
+    The connection is closed after 150 s without an answer, as with the Go language's defaults.
+
+    Every new connection passes through here, so this is also the place to call `prefer_bbr`.
     """
     idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS
     set_options(transport, SO_KEEPALIVE=1, TCP_KEEPINTVL=15, TCP_KEEPCNT=9, **{idle: 15})
@@ -169,8 +170,9 @@ def prefer_bbr(transport: asyncio.BaseTransport) -> None:
     """Switch to BBR congestion control if the peer is far away and the host allows BBR.
 
     Linux's default algorithm, CUBIC, slows down at each lost packet, and needs many round trips to
-    recover. On short links the recovery is quick, and BBR's pacing would only add delay. A route
-    can change, so connections that send heartbeats call this function repeatedly.
+    recover. If the peer is near, that recovery is quick, and BBR's pacing would only add delay.
+
+    A route can become slower later, so connections that send heartbeats repeat this call.
     """
     if TCP_INFO is None:
         return

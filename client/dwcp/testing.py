@@ -41,7 +41,7 @@ def check_determinism(
 
     Args:
         machine: Your subclass of `Machine`.
-        commands: The commands, in order. Each is either bytes or a pair of bytes and a `Moment`.
+        commands: The commands, in order. Each is either `bytes` or a tuple `(bytes, Moment)`.
         versions: The machine's versions to check. The default is all versions. For each version,
             the check calls `migrate` and then runs all commands.
 
@@ -95,7 +95,7 @@ def pytest_terminal_summary(
 ) -> None:
     """Print the warnings about ignored fields in the manifest.
 
-    This avoids the `warnings` module, because a run with `-W error` would then fail.
+    We do not use `warnings.warn`, because that would make a run with `-W error` fail.
     """
     for warning in config.stash.get(_WARNINGS, []):
         terminalreporter.write_line(warning, yellow=True)

@@ -158,9 +158,9 @@ class TrustedHistory:
                 raise RefutedError(
                     f"its epoch {record.epoch} contradicts the records that you trust"
                 )
-        # A chain may skip epochs, so a forged chain could avoid all epochs that we know. Suppose
-        # that our newest epoch is 5, and the chain jumps from 3 to 7. It then claims that epoch 5
-        # had the same configuration as epoch 3. Check that claim against our record of epoch 5.
+        # A chain may leave out epochs in which the configuration did not change. A forger could use
+        # this to hide a change. Suppose that our newest epoch is 5, and the chain jumps from 3
+        # to 7. Then the chain's epoch 3 must have the same configuration as our epoch 5.
         in_force = chain.at(newest.epoch)
         if in_force is not None and in_force.configuration != newest.configuration:
             raise RefutedError(f"its epoch {newest.epoch} contradicts the records that you trust")
@@ -209,8 +209,8 @@ class TrustedHistory:
     def names_entry(self, index: int, entry_hash: bytes) -> bool:
         """True if a trusted record says that an epoch starts right after this log entry.
 
-        The entries form a hash chain, so a match proves the whole log up to this entry. It does not
-        prove the file's epoch records, checkpoint state or documents, which the hash doesn't cover.
+        The entries form a hash chain, so a match proves the whole log up to this entry. It proves
+        nothing else in the file, such as epoch records, a snapshot of the store, or documents.
         """
         return self._start_hashes.get(index) == entry_hash
 

@@ -297,7 +297,7 @@ def request_of(operation: object) -> Any:
 
 
 def _sound(compare: Compare) -> Compare:
-    """Raise ValueError if `compare` sets a field that does not belong to its target."""
+    """Raise ValueError if `compare` sets the wrong field, such as `value` for a VERSION check."""
     for target, field in _FIELDS.items():
         if target != compare.target and getattr(compare, field):
             raise ValueError(

@@ -157,8 +157,8 @@ class Calls:
             prefix: Instead of `key`: read all keys that start with this. "" means all keys.
             revision: Read the keys as they were at this revision. 0 means the newest.
             serializable: Whether to accept a value that may be stale. See `range`.
-            timeout_ms: How long to wait in total, in milliseconds. With None, each request may take
-                the client's `deadline_ms`. Reading a prefix takes one request per page of keys.
+            timeout_ms: How long to wait in total, in milliseconds. None uses the client's
+                `deadline_ms` for each request. A prefix is read with one request per page of keys.
 
         Returns:
             The key's `KeyValue`, or None if the key does not exist. For a prefix, a list of
@@ -411,8 +411,8 @@ class Calls:
 
         Args:
             when: The conditions, such as `Key("colour").value == "blue"`.
-            then: The operations to execute if all conditions hold, or if `when` is empty. Give up
-                to 128 operations. Each is a `Put`, `Get`, `Delete`, `Txn` or an etcd request.
+            then: The operations to execute if all conditions hold, or if `when` is empty. The limit
+                is 128 operations. Each is a `Put`, `Get`, `Delete`, `Txn` or an etcd request.
             otherwise: The operations to execute if a condition does not hold.
             receipt: Whether to return a proof that anyone can check with `verify_receipt`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.

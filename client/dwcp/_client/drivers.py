@@ -124,8 +124,8 @@ class Drivers:
     def _records(self) -> tuple[CertifiedRecord, ...]:
         """Return the membership records from memory or from the directory, whichever are newer.
 
-        The records in memory can be outdated. A parent process may be idle for so long before it
-        forks a worker that all members have been replaced in the meantime.
+        The records in memory can be outdated. Suppose that a parent process is idle while all
+        members are replaced, and then forks a worker. The worker inherits only the old records.
         """
         chain = self._latest.chain
         with suppress(OSError, msgspec.DecodeError):  # a worker may lack permission to read

@@ -25,7 +25,10 @@ from dwcp.machine import Machine, Moment
 
 TRIAL_S_MAX: Final = 60
 HASH_SEEDS: Final = range(1, 7)
-"""We try several seeds, because a new seed has only a 50% chance to reorder a two-element set."""
+"""Values for PYTHONHASHSEED, which affects the order of sets.
+
+We try several, because a set of two elements keeps its order under half of all seeds.
+"""
 _NEEDED_BY_PYTHON: Final = ("PYTHON", "SYSTEMROOT", "LD_", "DYLD_")
 
 
@@ -101,6 +104,8 @@ def _variations(
     """
     yield "the clock, random numbers, a file or its process", first
     yield "the clock", replace(first, trial=structs.replace(first.trial, shifts_clocks=True))
+    # With `known_effects`, the trial runs the commands in reverse order. Each command still gets
+    # the same stored data as before.
     backwards = structs.replace(first.trial, known_effects=expected)
     yield "a variable that outlives a command", replace(first, trial=backwards)
     names = [name for name in first.variables if name.startswith(_NEEDED_BY_PYTHON)]

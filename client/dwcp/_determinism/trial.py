@@ -43,8 +43,9 @@ class Effect(Struct, frozen=True):
 class Trial(Struct, frozen=True):
     """The input of one process: the machine (as MODULE:CLASS), the steps, and how to run them.
 
-    If `known_effects` is given, the steps run in reverse order. Each step still sees the same state
-    as in a forward run. That state is rebuilt from the known effects of the preceding steps.
+    `known_effects` are the results of an earlier, forward run. If they are given, the steps run in
+    reverse order. Each step still sees the same state as in the forward run, because that state is
+    rebuilt from `known_effects`.
     """
 
     machine: str
@@ -121,7 +122,8 @@ class _ShiftedDatetime(dt.datetime):
 class _ShiftedDate(dt.date):
     """A `date` that uses the shifted clock.
 
-    The class needs no methods. In a subclass, the inherited `today` already calls `time.time`.
+    The class needs no methods. `date.today` may read the system clock directly, but it uses
+    `time.time` when it is called on a subclass.
     """
 
 

@@ -8,9 +8,9 @@ in *rounds* until it is up to date. A round does not wait for answers, so a sile
 delay.
 
 A member that reports an epoch newer than the client's is called a *claimant*. Claimants are asked
-in every round. But a claimant may be lying, and then the rounds never end. To avoid flooding the
-other members, the client asks them only in rounds 1, 2, 4, 8 and so on. The numbering restarts at 1
-when a new claimant appears.
+in every round. The other members are asked only in rounds 1, 2, 4, 8 and so on. The reason is that
+a lying claimant can report an epoch that does not exist. The rounds then never end, and would flood
+the honest members with requests. When a new claimant appears, the client starts again at round 1.
 """
 
 from __future__ import annotations
@@ -58,9 +58,11 @@ class Confirmations:
     four. Together they could fool a client that still uses the old record.
 
     The client therefore believes no member until a quorum has *confirmed* the record. Each member
-    reports its epoch when the client connects. The report is a confirmation if that epoch is not
-    newer than the client's. A confirmation stays valid after the member disconnects, so that
-    serializable reads still work without a quorum.
+    reports its epoch when the client connects. A member confirms the record by reporting the
+    client's epoch or an older one, which shows that it knows of no newer record.
+
+    Confirmations last as long as the client is connected to at least one member. So if the cluster
+    loses its quorum later, the client can still do serializable (possibly stale) reads.
     """
 
     def __init__(self, checker: ReplyChecker) -> None:
@@ -138,8 +140,9 @@ class EpochFollower:
         """Handle a record that a member has pushed, which saves the client from fetching it."""
         checker = self._checker
         epoch = certified.record.epoch
-        # Each member may push only one record per epoch. Otherwise a liar could keep the client
-        # busy with verifying false records.
+        # Verify only one pushed record per member and epoch, so that a liar cannot keep the client
+        # busy with false records. `heard_of` makes the member a claimant, so a second push is
+        # ignored.
         if epoch == checker.epoch + 1 and member not in checker.claimants:
             checker.heard_of(epoch, member)
             self._learn((certified,))

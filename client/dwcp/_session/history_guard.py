@@ -8,13 +8,13 @@ the store's revision.
 Each request is tagged with the client's position at the time of signing. The log up to that
 position was committed before the request existed. The answer must therefore obey these rules:
 
-- A write is executed later in the history than the position, by both index and revision. The epoch
-  in the replies is not checked, because a member that is catching up may still name an old epoch.
-- A linearizable read returns at least the position's revision (reads.py). The index in the replies
-  is not checked. Members need not agree on a read's index, so a liar could report a low value.
-- A quorum never answers a linearizable read in an epoch older than the position's epoch. A quorum
-  has agreed to end the older epoch, and its honest members have stopped answering such reads in
-  that epoch. The remaining members are too few to form a quorum.
+- A write gets a higher log index than the position, and starts from at least the position's
+  revision. We do not check a write's epoch: a member that is catching up may name an old epoch.
+- A linearizable read returns at least the position's revision (reads.py). We do not check a read's
+  index: members need not agree on that index, so a liar could report a low value.
+- A linearizable read is answered in the position's epoch or in a later one. Each older epoch was
+  ended by a quorum. The honest members of that quorum no longer answer such reads in the ended
+  epoch. Without them, the read cannot get enough replies.
 
 Late, repeated or reordered answers cause no false alarm, because each answer is compared with the
 position of its own request. Serializable reads and watches are allowed to lag. They can advance the
@@ -23,8 +23,8 @@ at least one honest member has signed every verified answer.
 
 The restored cluster accepts new writes, so its index and revision will eventually exceed the
 client's position. From then on, its answers look correct, although the old writes are still lost.
-The guard therefore never forgets a violation. A client that is idle until then does not notice the
-loss, unless the epoch went back too.
+The guard therefore never forgets a violation. If a client sends no request before the cluster has
+passed its position, only an older epoch can still reveal the loss.
 
 This module does no I/O. Several sessions may share a guard, even across threads. At worst, a race
 loses an update. The position is then lower than it could be, which cannot cause a false alarm.

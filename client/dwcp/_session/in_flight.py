@@ -34,7 +34,8 @@ NEVER_EXECUTED: Final = {
 }
 """The rejection reasons which prove that an envelope was never executed, with their gRPC codes.
 
-These reasons depend only on the envelope's bytes, so every copy of the envelope is rejected.
+The client may have sent the envelope several times. These reasons depend only on the envelope's
+bytes, so the members must have rejected the earlier copies too.
 """
 
 _CODES: Final = {
@@ -123,9 +124,9 @@ class InFlight(Struct):
     def allow_for_transfer(self, now_ms: int) -> None:
         """Postpone the first retry, so that a large envelope has time to cross a slow link.
 
-        The retry is postponed by at most half of the callers' timeout, because the link may not be
-        slow at all: the leader may be ignoring the envelope. The other half of the timeout remains
-        for the retry, which goes to all members.
+        The retry is postponed by at most half of the callers' timeout. Suppose that the link is
+        fast, but the leader ignores the envelope. The retry, which goes to all members, then still
+        has the other half of the timeout to succeed.
         """
         if not self.broadcast and now_ms + transfer_ms(self.size_bytes) > self.resend_at_ms:
             allowed_ms = int(min(transfer_ms(self.size_bytes), self.timeout_ms / 2))
@@ -141,7 +142,8 @@ class InFlight(Struct):
             heard=frozenset(collector.heard),
             busy=frozenset(self.was_busy),
             rejected=collector.rejected,
-            # If part of the call ran in an earlier envelope, that part may have included writes.
+            # `group.done` holds the results of operations that ran in an earlier envelope. Those
+            # may have been writes, so such a call does not count as a read.
             is_read=not group.done and all(map(reads_only, group.operations)),
         )
 

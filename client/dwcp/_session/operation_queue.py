@@ -99,9 +99,9 @@ class Limits(Struct, frozen=True):
         waiting_operations_max: How many operations may wait to be sent. Beyond this limit, new
             calls raise `Busy`.
         waiting_bytes_max: The same limit in encoded bytes.
-        retry_ms: The time after which an unanswered envelope is sent to all members. For a large
-            envelope, the client waits longer, because the link may be slow. This longer wait is at
-            most half of the call's timeout.
+        retry_ms: How long to wait for an answer before resending an envelope to all members. A
+            large envelope takes time to transfer, so its wait is extended, up to half of the call's
+            timeout.
         retry_ms_max: The longest time between two retries. The time doubles with each retry.
         session_idle_ms_max: The idle time after which the client opens a new session.
         read_ms: How long a read waits for the slowest members. If the replies are not enough by
@@ -162,7 +162,10 @@ class Group(Struct):
     owner: Owner | None = None
     """The gateway user who made the call. None for the program's own calls."""
     queued_ms: float = 0
-    """When the group was queued, by `SendWindow.served_ms`. That clock stops during an outage."""
+    """The value of the clock `SendWindow.served_ms` when the group was queued.
+
+    That clock stops during an outage, so that an outage is not mistaken for overload.
+    """
     line: tuple[Owner | None, bool] = (None, False)
     """The line in which the group waits, as (owner, is_vital)."""
     weight_bytes: int = 0
@@ -217,9 +220,12 @@ class OperationQueue:
         self._weight_bytes = 0
         self._now_ms = 0
         self._overtaking = 0
-        """The first ticket of the latest extra request for vital calls (see `fold`)."""
+        """Identifies the latest request of vital calls that was sent despite a full window."""
         self._has_backlog = False
-        """Set when a group is put back or wants a receipt. Cleared once the queue is empty."""
+        """True if `fold` must pick the groups one by one, instead of taking the whole queue.
+
+        Set when a group is put back or wants a receipt. Cleared once the queue is empty.
+        """
         self.due_ms = 0
         """The earliest `due_ms` of any group since the queue was last empty."""
 
@@ -274,8 +280,8 @@ class OperationQueue:
         own = lines.get(group.line, ())
         if not is_vital:
             self.check_room(group.owner, group.began_ms)
-        # One owner must not lock out the others by filling the queue. The limits are therefore
-        # doubled for a line that holds less than its fair share.
+        # One owner must not lock out the others by filling the queue. So a line with less than its
+        # fair share of the groups can still add to a full queue, up to twice the queue's limits.
         is_below_share = len(own) * (len(lines) + 1) < len(self.groups)
         factor = 2 if is_below_share else 1
         if (
@@ -326,8 +332,9 @@ class OperationQueue:
         overtake the large requests in flight.
 
         The replicas execute only a few expensive operations per envelope, and defer everything
-        after those. So if groups have been put back, cheap calls go first in the envelope.
-        Otherwise a renewal could be deferred again and again, until its lease expires.
+        after those. Deferred groups return to this queue through `put_back`. Once that has
+        happened, cheap calls go first in the envelope. Otherwise a renewal behind expensive calls
+        could be deferred again and again, until its lease expires.
         """
         self._now_ms = now_ms
         limits = self._limits
@@ -381,8 +388,9 @@ class OperationQueue:
         renewals = [
             group for group in taken if type(group.operations[0]) in _RENEWING and group.is_vital
         ]
-        # All results of a request arrive in one reply, so a large result would delay the renewals.
-        # Send the renewals in the next request instead.
+        # Don't send lease renewals together with an expensive call. All results of a request arrive
+        # in one reply, so the renewals would have to wait for that call's large result. Put the
+        # renewals back, so that they go into the next request.
         if renewals and any(_may_be_expensive(group) for group in taken if not group.is_vital):
             self.put_back(renewals)
             taken = [group for group in taken if group.ticket not in self.groups]

@@ -106,9 +106,9 @@ class PendingQuery(Struct, kw_only=True):
         """The revision of the accepted answer."""
         if self.page is None:
             return self.accepted[0].revision
-        # Return a revision that an honest member has reached. The replies for a page may report
-        # different revisions, and a liar may report one that is too high. The lowest reported
-        # revision is safe, and so is the requested revision. We take the higher of the two.
+        # Return a revision that an honest member has reached. Each reply reports its sender's
+        # current revision, and a liar may exaggerate. At least one sender is honest, so the lowest
+        # report is safe. The page's revision is safe too, because that sender has read the page.
         lowest = min(reply.revision for reply in self.accepted)
         return max(lowest, self.page.revision)
 
@@ -158,14 +158,15 @@ class PendingQuery(Struct, kw_only=True):
     def supporters(self, reply: QueryReply, index: int) -> set[int]:
         """Return the members whose votes support `reply`.
 
-        Precondition: an honest member gave this reply when its log index was at least `index`.
+        The caller has checked that `reply` is genuine: an honest member gave this reply at log
+        index `index` or later. Two kinds of vote support the reply:
 
-        A vote with the same content always supports the reply. In a fast read, an *older* vote also
-        supports the reply, because it shows that the voter knew of no newer write. A vote is older
-        if its revision is below `reply.revision`, or if its log index is below `index`.
+        - A vote with the same content.
+        - In a fast read, a vote from an older state: its revision is below `reply.revision`, or its
+          log index is below `index`. Such a voter knew of no write that `reply` has missed.
 
-        A vote with the same revision may still come from a newer state, because leases and
-        permissions can change without a new revision.
+        An equal revision alone is not enough. Leases and permissions can change without a new
+        revision, so the voter might know of such a change that `reply` has missed.
         """
         content = self.content(reply)
         return {
@@ -196,9 +197,9 @@ class PendingQuery(Struct, kw_only=True):
         first = self.with_results(first)
         second = self.with_results(second)
         results = (*(results_of(first.results) or ()), *(results_of(second.results) or ()))
-        # A reply that has only a hash may hide a failed read, and then it proves no lie. This is
-        # possible only if the query has several reads. If a query's only read fails, the member
-        # sends the short error itself instead of a hash.
+        # If we have only a reply's hash, we must rule out that it stands for a failed read. With a
+        # single read we can, because a member sends a lone error in full, never as a hash. With
+        # several reads we cannot, so no lie is proven.
         lacks_results = first.is_hash_only or second.is_hash_only
         has_several_reads = max(self.order) > 0
         if lacks_results and (has_several_reads or not results):

@@ -11,13 +11,13 @@ Each new record starts a new *epoch*.
 *A fast read* is linearizable. Its result must meet two conditions:
 
 - f+1 members have sent this result. One of them is honest, so the result is genuine.
-- A quorum of members have replied from a state that is no newer than the result. This shows that
-  the result is up to date.
+- A quorum of members have each sent either this result or an older one. This shows that the result
+  is up to date.
 
 To see why, take any write that was visible before the read began. A quorum has voted to commit that
 write. Any two quorums overlap in an honest member, so one honest voter is among the quorum that
 replied. An honest member executes every entry that it has voted to commit before it replies. So the
-voter's state includes the write. The result is at least as new, so it includes the write too.
+voter's reply reflects the write. The result is at least as new, so it reflects the write too.
 
 A cluster with *Crash trust* assumes that no member lies, so one reply is enough. The leader answers
 after a quorum has confirmed its leadership (the read index; Ongaro 2014, section 6.4). The other
@@ -43,9 +43,10 @@ fastest. If they are slow, it asks all members. If concurrent writes make the re
 asks all members again, and keeps the earlier replies too. As a last resort, the read goes through
 the log.
 
-If at most f replies are missing, the client waits only briefly before it uses the log. If more are
-missing, it waits for the caller's full timeout. The likely cause is then the client's own slow link
-or very large replies. The log would not help, because the same bytes would have to be sent again.
+If a quorum has replied without agreeing, the client waits only briefly for the other members before
+it uses the log. If fewer members have replied, the client waits for the caller's full timeout. The
+likely cause is then the client's own slow link or very large replies. The log would not help,
+because the same bytes would have to be sent again.
 
 This module does no I/O. Its owner, `SessionCore`, supplies the time and forwards the queries.
 """
@@ -282,8 +283,8 @@ class Reads:
         if member in asked.senders:
             self._take_from_sender(asked, member, message)
         finding = self._count(asked, member, message) if request == asked.request else NOTHING
-        # After a hash is accepted, we only need results with that hash. It does not matter if the
-        # message that carries them is invalid in some other way.
+        # `download` is set if we have accepted a hash, and are only waiting for matching results.
+        # The hash alone verifies those results, so ignore any fault that `_count` has found.
         if finding.refused and asked.download is not None:
             finding = NOTHING
         if asked.request in self._asked and not finding.refused:
@@ -356,9 +357,9 @@ class Reads:
     # --- inside --------------------------------------------------------------------------------
 
     def _may_send(self, queue: OperationQueue) -> bool:
-        # Fast and serializable reads share `in_flight_max`, and pages have a separate limit. But
-        # each kind may always have one query in flight. Suppose that the cluster loses its quorum.
-        # Unanswered fast reads then use up the limit, but serializable reads must still work.
+        # Fast and serializable reads share the limit `in_flight_max`. Pages have a separate limit.
+        # A queue with no query in flight may exceed the shared limit. Otherwise, if the cluster
+        # lost its quorum, the unanswered fast reads would block all serializable reads.
         pages = self._waiting["page"]
         in_flight = sum([asked.page is None for asked in self._asked.values()])
         has_room = queue is pages or in_flight < self._limits.in_flight_max or not queue.window.sent
@@ -387,7 +388,7 @@ class Reads:
             asked.votes = {m: own for m, own in asked.votes.items() if own[0].epoch == epoch}
 
     def _limit_grace(self, now_ms: int) -> None:
-        """Don't let the slowest f members delay a read for long."""
+        """Shorten a query's deadline if only a few members have not replied. They may be down."""
         for asked in self._asked.values():
             if not asked.others and self._checker.may_be_faulty(asked.waits_for):
                 until_ms = asked.began_ms + max(self._read_ms, 2 * (now_ms - asked.began_ms))
@@ -430,7 +431,8 @@ class Reads:
         for_others = replace(query, hash_only=not is_for_leader)
         read_ms = self._limits.read_ms
         timeout_ms = max(read_ms, *[group.timeout_ms for group in groups])
-        # With a backlog, all members are slow, and asking more of them would double the work.
+        # If more reads are queued, wait longer before asking the remaining members. Under such load
+        # all members are slow, so asking more of them would only add work.
         slow_ms = 0
         if queue.groups:
             slow_ms = round(min(2 * queue.window.usual_ms, self._limits.retry_ms))
@@ -490,12 +492,13 @@ class Reads:
     def _note_outdated(self, asked: PendingQuery, member: int, epoch: int) -> None:
         """Note a reply from an epoch that had already ended when the query was signed.
 
-        A quorum of such replies proves that the cluster has lost history (history_guard.py).
+        If a quorum sends such replies, the cluster has gone back to that epoch, and so has lost
+        history (history_guard.py).
         """
         checker = self._checker
         record = checker.records.record(epoch)
-        # The replies prove nothing if the members have changed since that epoch. By now, more than
-        # f of that epoch's members may be liars.
+        # Ignore the reply if the members have changed since that epoch. The limit of f liars holds
+        # only for the current members, so a quorum of an earlier membership proves nothing.
         if record is None or record.members != checker.records.current.members:
             return
         asked.outdated[member] = epoch
@@ -528,8 +531,8 @@ class Reads:
         if not asked.waits_for or len(asked.waits_for.union(asked.votes)) < needed:
             if asked.others:
                 self._widen(asked)
-            # Fall back, unless we might still get a quorum of replies from an old epoch. Such a
-            # quorum would prove that the cluster has lost history (see `_note_outdated`).
+            # The query has failed, so fall back to the log. But first wait for the missing replies
+            # if they could still prove that the cluster has lost history (see `_note_outdated`).
             elif len(asked.waits_for.union(asked.outdated)) < needed or not asked.waits_for:
                 self._fall_back(asked, "different")
 
@@ -545,8 +548,8 @@ class Reads:
 
     def _fetch(self, asked: PendingQuery, download: Download) -> None:
         """Ask for the accepted results again, if they are overdue or nobody is sending them."""
-        # The original source stays a candidate, because it is the cheapest member to ask. Its
-        # results may have differed only because it had not executed the latest write yet.
+        # We may ask the original source again, even if it has sent different results. It is the
+        # cheapest member to ask, and it may just have been one write behind.
         candidates = {asked.source, *asked.holders()}.intersection(self._members)
         source = download.next_source(asked.senders, candidates, self._checker.faulty_max)
         if source is not None:
@@ -650,7 +653,8 @@ class Reads:
 def _may_be_page(reply: QueryReply) -> bool:
     """False if the reply holds an error instead of a page.
 
-    A hash or a large result may be a page: errors are small, and honest members send them in full.
+    Errors are small, so an honest member never replaces an error with a hash. We therefore need to
+    inspect only small results that were sent in full.
     """
     if reply.is_hash_only or len(reply.results) > SMALL_RESULTS_BYTES:
         return True
@@ -661,7 +665,7 @@ def _aged(result: Result, age_s: int) -> Result:
     """Subtract the age of the last log entry from a lease's remaining time.
 
     Members report how much time the lease had left at their last log entry, `age_s` seconds ago.
-    They cannot use their own clocks, because their replies would then not match.
+    If each member subtracted the age itself, their results would differ, because their clocks do.
     """
     if type(result) is LeaseTimeToLiveResponse and result.ttl > 0:
         return replace(result, ttl=max(1, result.ttl - age_s))

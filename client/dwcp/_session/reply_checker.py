@@ -5,8 +5,9 @@ answers only after the request's log entry can no longer be undone. The primary'
 enough, and neither is a majority of the replies received so far. Replies with invalid signatures
 are ignored.
 
-Refusals have their own limit, d (`refusals_max`). Up to d members may be faulty or cut off. They
-could refuse a request that the rest of the cluster executes, so d refusals prove nothing.
+Refusals are counted against a different number, d (`refusals_max`). Up to d members may be faulty
+or cut off. They could refuse a request that the rest of the cluster executes, so it takes d+1
+refusals to convince the client.
 
 Each version of the cluster's membership is an *epoch*, and is described by a signed *record*.
 
@@ -18,8 +19,8 @@ or whose signing keys have since been stolen.
 A client's signed request is called an *envelope*. A member answers with one of three messages:
 
     - `Reply` is a *vote* for an answer. Two replies agree if they have the same log index, revision
-      and results. Their epochs may differ, because all epochs share one log. Their views may differ
-      too, because the view is only a hint.
+      and results. The epoch is not compared, because the log continues across epochs. The view is
+      not compared either, because it is only a hint.
     - `BusyReply` says nothing about the request's outcome.
     - `Rejected` refuses the request. The client gives up when d+1 members give the same reason,
       because one of them must be honest. It also gives up when a quorum rejects the request, even
@@ -471,9 +472,9 @@ class Collector:
             self.heard.add(member)
             return NOTHING
         own = self._votes.get(member, [])
-        # Skip the checks for a repeated reply, unless it names a newer epoch than we know. Such a
-        # reply goes on to `_refuse`, which notes the epoch. It might be our only news of that
-        # epoch.
+        # A repeated reply needs no second check, as long as we know its epoch. A reply with an
+        # unknown epoch must reach `_refuse` below. That call notes the epoch, so that the client
+        # fetches the missing record.
         if reply.epoch <= self._checker.epoch and any(content_of(vote) == content for vote in own):
             # Count again: the cluster may have shrunk, so that fewer votes are needed now.
             return self._decide(reply) if self.answer is None else NOTHING
@@ -538,8 +539,8 @@ def message_for(reason: str, rejections: Iterable[Rejected]) -> str:
 class SettledRequests:
     """Keeps the collectors of finished requests for a while, to detect lies in late replies.
 
-    Both the number of collectors and their total size are limited. A collector's size is measured
-    when the collector is added, so late replies do not count toward the size.
+    Both the number of collectors and their total size are limited. The size counts only the replies
+    that made up the accepted answers, not the late replies.
     """
 
     def __init__(self, requests_max: int = 256, bytes_max: int = 8 * 1024 * 1024) -> None:

@@ -62,9 +62,9 @@ OVERLAP_MAX: Final = 3
 class RequestPacer:
     """Paces the requests of one kind, such as writes. All times are in milliseconds.
 
-    If the leader is nearby and a request is still unanswered, the next request follows at least
-    `apart_ms` later. An `apart_ms` of 0 turns pacing off. `full` is the number of calls that fill a
-    request.
+    - `apart_ms`: the minimum time between sending a request and sending the next one, while the
+      first is unanswered. It applies if the leader is nearby. 0 turns all pacing off.
+    - `full`: the number of calls that fill a request.
     """
 
     def __init__(self, apart_ms: int, full: int) -> None:

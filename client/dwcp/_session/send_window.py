@@ -5,8 +5,9 @@ backlog should therefore stay in the client, where calls can still be dropped. T
 as much work as they can execute in a short time (docs/design/limits.md).
 
 After each answer, the window is adjusted as in FAST TCP (Wei, Jin, Low and Hegde 2006). The new
-size is `bytes in flight * allowed latency / measured latency + BYTES_MIN`. Adding `BYTES_MIN`
-matters more for a small window than for a large one, so competing clients end up with equal shares.
+size is `bytes in flight * allowed latency / measured latency + BYTES_MIN`. Under load, all clients
+lose the same fraction of their windows, and gain the same `BYTES_MIN`. A large window thus loses
+more bytes than a small one, until all windows are equal.
 
 This module does no I/O and reads no clock. Each `OperationQueue` has one window.
 """
@@ -83,8 +84,9 @@ class SendWindow:
         self.served_ms += min(answered_ms - self._answered_ms, took_ms, 2 * self.usual_ms)
         self.usual_ms += (took_ms - self.usual_ms) / NEWEST_SHARE
         self._answered_ms = answered_ms
-        # If answers are slow even with a small window, a disk or a link may have become permanently
-        # slower. In that case, raise `_quickest_ms` gradually, so that the window can grow again.
+        # A tiny window means that answers are slow although we send little. A disk or a link may
+        # have become permanently slower, so that `_quickest_ms` is outdated. Raise it by 1 ms per
+        # answer. This raises the allowed latency, so that the window can grow again.
         forgotten_ms = 1 if self.size_bytes < 4 * BYTES_MIN else 0
         self._quickest_ms = min(self._quickest_ms + forgotten_ms, took_ms, QUICKEST_MS_MAX)
         ratio = (2 * self._quickest_ms + QUEUED_MS) / took_ms

@@ -3,14 +3,14 @@
 Each call gets a number, its *ticket*, under which the outcome is reported. The call's operations
 form a *group*. Several groups are combined (*folded*) into one signed request, an *envelope*.
 
-Up to f members may lie, so an answer needs f+1 matching replies. A request can be executed even
-though a few members have refused it. Their maximum number is d (`ReplyChecker.refusals_max`), so
-the client gives up only after d+1 rejections. The current members are listed in a signed *record*,
-and each new record starts a new *epoch*.
+Up to f members may lie, so an answer needs f+1 matching replies. The cluster can still execute a
+request that up to d members have rejected, where d is `ReplyChecker.refusals_max`. So the client
+gives up only after d+1 rejections. The current members are listed in a signed *record*, and each
+new record starts a new *epoch*.
 
     submit ──> waiting ──fold──> in flight ──f+1 matching──> Answered
                   │                  ├──d+1 rejected, never executed──> Declined
-                  │                  └──d+1 rejected otherwise──> Unknown, session given up
+                  │                  └──d+1 rejected, perhaps executed──> Unknown, session given up
                   └──cancel──> gone, never sent
 
 Besides the operations, an envelope contains a session number, a sequence number and `acked`.
@@ -35,12 +35,14 @@ so that the backups can also notice a slow primary (request_sampler.py).
 The client finds the primary from the views that the members report. It uses the (f+1)-th highest
 view, because at least one honest member has reached that view.
 
-A large envelope gets a longer timeout, and is normally sent to each member only once. A member gets
-a second copy if it has refused the first or has sent an unusable reply. The envelope is also resent
-once even the slowest link should have delivered it.
+A large envelope gets a longer timeout, and retries skip the members to which it was already sent.
+Such a member gets another copy in these cases:
 
-A small envelope can be stuck behind large ones on the link to the primary. It still times out
-quickly. The retry then goes to the other members, which forward it to the primary.
+- The member has refused the envelope, or has sent an unusable reply.
+- So much time has passed that even the slowest link should have delivered the first copy.
+
+A small envelope keeps its short timeout, even if it is stuck behind large envelopes on the link to
+the primary. Its retry bypasses that link, because the other members forward it to the primary.
 
 Only one member sends large results in full. The other members send a hash (large_reply.py).
 
@@ -51,7 +53,8 @@ session. The client replaces its session in three cases:
 - The session has been idle for a long time.
 - The replicas reject the session.
 - The session is blocked, and a lease renewal is waiting to be sent. One overdue answer can block a
-  session, because sequence numbers may be at most `Limits.window` ahead of `acked`.
+  session: `acked` stops advancing, and the client may send only `Limits.window` envelopes beyond
+  `acked`.
 
 A session is tied to the client's signing key. After that key is rotated, the members no longer
 answer the session's envelopes. Writes in flight then get the outcome `Unknown`. Sending them again
@@ -409,8 +412,8 @@ class SessionCore:
             if pending.large_reply is None:
                 source = self.sources.choose(self._connected | {member})
                 pending.large_reply = LargeReply(self.sources, source, pending.timeout_ms)
-            # If we have asked this member for the full results but get only a hash, our message may
-            # have been lost. Ask again, because the member keeps the results until we answer.
+            # If we have asked this member for the full results but get only a hash, our request may
+            # have been lost. Ask again. The member keeps the results until a ReleaseReply arrives.
             if isinstance(message, ReplyHash) and pending.large_reply.has_asked(member):
                 self._out.releases.append((member, ReleaseReply(request, is_wanted=True)))
             for signer, reply in pending.large_reply.add(member, message):
@@ -648,8 +651,9 @@ class SessionCore:
         if pending.session:
             took_ms = now_ms - pending.started_ms
             self._waiting.window.remove(pending.groups[0].ticket, now_ms)
-            # Tell the pacer how many callers will probably make their next call at once. Leave out
-            # the callers that allowed a delay (`due_ms` is not 0).
+            # Each answered caller will probably make another call at once, and the pacer waits
+            # briefly to batch those calls. Count only the callers that are in a hurry: `due_ms` is
+            # 0 if the caller passed no `wait_ms` to `submit`.
             callers = [group.due_ms for group in pending.groups].count(0)
             self._pacer.answered(callers, len(self._waiting.groups), took_ms, now_ms)
             self._pacer.note_readers(self.reads.callers if self.reads else 0, now_ms)
@@ -774,9 +778,9 @@ class SessionCore:
     def _give_up_session(self, pending: InFlight, now_ms: int) -> None:
         """Continue in a new session, and resend the other envelopes to learn their outcomes.
 
-        One refused envelope makes a session useless. Suppose that envelope 5 is refused, and thus
-        never executed. The replicas then accept no `acked` above 4. All later envelopes stay
-        unacknowledged, and the session soon reaches `Limits.window`.
+        One refused envelope makes a session useless. Suppose that envelope 5 is refused. The
+        replicas never execute it, so they accept no `acked` above 4. The client can then never
+        acknowledge a later envelope. After `Limits.window` envelopes, the session is blocked.
         """
         if pending.session != self._session.number:
             return

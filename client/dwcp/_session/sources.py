@@ -15,10 +15,10 @@ when to ask another member for the data. `read_ms` and `retry_ms` are timeouts f
 Asking one more member does not cancel the running transfers. The bottleneck may be the client's own
 link, and then a new source would be no faster.
 
-If a source fails to deliver, the client avoids it for a while, so that one member cannot delay
-every answer. If a source is merely slow, the client only adds a penalty to the source's distance. A
-slow source can still be chosen, because a busy member nearby may be quicker than a member in
-another region.
+If a source fails to deliver, the client *avoids* it: for a while, that member is the last choice.
+So one member cannot delay every answer. If a source is merely slow, the client treats it as a bit
+farther away than it is. Such a source can still be chosen, because a busy member nearby may be
+quicker than a member in another region.
 
 This module is used for direct reads, for watches, and for requests that go through the log. It does
 no I/O and reads no clock.
@@ -34,7 +34,7 @@ from dwcp._session.operation_queue import Limits
 
 AVOIDED_MS: Final = 10_000
 SLOW_MEMORY_FACTOR: Final = 20
-"""If a slow delivery took 100 ms, its source is penalized for 20 * 100 ms."""
+"""If a slow delivery took 100 ms, the penalty on its source lasts 20 * 100 ms."""
 SLOW_MS_MIN: Final = 20
 SLOW_BYTES_PER_MS: Final = 20_000
 """A delivery is slow if it takes longer than `SLOW_MS_MIN + size / SLOW_BYTES_PER_MS`."""
@@ -130,8 +130,8 @@ class Download:
         """When the client began to wait for each source, in the order in which they were asked."""
         self._last_asked_ms = sources.now_ms
         usual_ms = max(sources.limits.retry_ms, 2 * sources.last_download_ms)
-        # A liar may send slowly on purpose, which looks just like a slow link. So give a source at
-        # most a third of the timeout, and keep the rest for other members.
+        # A liar could send slowly on purpose, which looks just like a slow link. So wait at most a
+        # third of the timeout for one source. That leaves time to ask other members.
         sending_ms_max = timeout_ms // 3
         if not sending_ms_max:
             sending_ms_max = sources.limits.retry_ms_max
@@ -171,7 +171,10 @@ class Download:
         return source
 
     def finish(self, source: int, size_bytes: int) -> None:
-        """Note that `source` has delivered. Avoid the members that were asked before `source`."""
+        """Note that `source` has delivered.
+
+        The members that were asked before `source` have failed to deliver in time, so avoid them.
+        """
         if source not in self._since_ms:
             return
         for member in self._since_ms:

@@ -271,8 +271,9 @@ class Streams:
         self._common_from: float = 0
         """The lowest position at which a new common stream may start.
 
-        If a stream fails at a revision, the next common stream must start after that revision. If
-        the client was denied access to the common stream, the value is infinite.
+        After a stream has failed at some revision, this is that revision. A common stream that
+        started earlier would fail there too. If the client was denied access to the common stream,
+        the value is infinite, so that we never open a common stream again.
         """
 
     def __len__(self) -> int:
@@ -281,7 +282,7 @@ class Streams:
     def add(self, subscriber: Subscriber, *, resumes: bool = True) -> None:
         """Subscribe to all events after the subscriber's position.
 
-        `resumes` is False for a new watch, which may not start at a compacted revision.
+        `resumes` is False for a new watch, which must fail if its start revision is compacted.
         """
         if (stream := self._find(subscriber)) is not None:
             return self._join(stream, subscriber)
@@ -298,7 +299,8 @@ class Streams:
     def remembers(self, subscriber: Subscriber) -> bool:
         """True if a new subscriber would get past events from a stream's buffer.
 
-        The cluster may have compacted those events since, so the caller must check for that.
+        The caller must then check whether the cluster has compacted those events. If so, the watch
+        must fail, even though the buffer still has the events.
         """
         stream = self._find(subscriber)
         return stream is not None and subscriber.position < stream.position
@@ -452,7 +454,9 @@ class Streams:
         for subscriber in subscribers:
             if subscriber.interest == stream.interest and subscriber.position < denied.revision:
                 subscriber.fail(refused)
-            elif subscriber.interest.filters:  # `add` would open another stream without filters
+            elif subscriber.interest.filters:
+                # Open a stream with the watch's filters. `add` would open an unfiltered stream,
+                # which could fail in the same way again.
                 self._join(self._open(subscriber.interest, subscriber.position), subscriber)
             else:
                 self.add(subscriber)

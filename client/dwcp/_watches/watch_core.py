@@ -2,10 +2,10 @@
 
 Up to f members may lie. The client therefore asks each member separately: it sends a *pull*, and
 gets a signed *page* of events (wire/watch.py). A member's reports are only *claims* until others
-confirm them. All claims describe the same history, so they can be compared revision by revision:
+confirm them. The client compares the claims revision by revision. A watch advances in two ways:
 
-    quiet    f+1 members claim that nothing happened up to a revision
-    events   f+1 members report exactly the same events for the first revision that is not quiet
+    quiet    f+1 members claim that there were no events up to a revision: skip to that revision
+    events   f+1 members report exactly the same events for the next revision: deliver the events
 
 At least one of these f+1 members is honest, so their claim is true. If another member has signed a
 contradicting claim, that member has lied and is not asked again. After a member reconnects, the
@@ -24,18 +24,19 @@ would fall further and further behind.
 Honest members answer at different times, so they may have lost different previous values. The
 client therefore normalizes each report: if one event of a revision has lost its previous value, the
 client removes all previous values of that revision. An honest report then has either all previous
-values or none, and neither form counts as a lie. With only two forms, at least f+1 of the 2f+1
-honest members agree.
+values or none, and neither form counts as a lie. The 2f+1 honest members are split between only two
+forms, so at least f+1 of them report the same form.
 
 *Membership changes.* An *epoch* is a period with fixed members, who are listed in a signed record.
 The history continues across epochs. So when a new epoch begins, only the claims of removed members
 are dropped. All open pulls are sent again, because their answers may have been discarded: the
 client cannot verify an answer from the new epoch until it has that epoch's record.
 
-*Compaction.* A member reports a compaction if the watch may have missed events that are now
-compacted. The report can be a false alarm, for example after the member has restarted. So after f+1
-such reports, the client briefly waits for f+1 other members to continue the watch. If that fails,
-the watch is cancelled.
+*Compaction.* Suppose that the history is compacted past a watch's position. A member continues the
+watch if it remembers that the compacted revisions changed no watched key. Otherwise it reports the
+compaction. That can be a false alarm: a restarted member, for example, no longer remembers. So
+after f+1 such reports, the client briefly waits for f+1 other members to continue the watch. If
+they do not, the watch is cancelled.
 
 *Limits.* To limit memory, the client stops pulling from a member that has many unconfirmed events.
 It also stops pulling while the consumer is behind. Empty pages use no memory, but they cost time.
@@ -49,8 +50,8 @@ members report such a revision, the watch ends with an error.
 agreeing, they are asked again. If more than f members have lied, all watches end with an error.
 
 *Progress requests.* The caller can ask to be notified when a watch has reached a given revision.
-The request stays open until f+1 members have reported up to that revision. Each member has at most
-one pull open for this purpose, so repeated requests cause no extra work for the member.
+The request stays open until f+1 members have reported up to that revision. If a member already has
+a pull for a progress request, repeating the request sends no new pull to that member.
 
 This module does no I/O. Its caller (subscription.py) sends the pulls and runs the timers.
 """
@@ -91,7 +92,7 @@ AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 REVISION_BYTES_MAX: Final = 256 * 1024 * 1024
 """The limit for the events of one revision. A larger revision ends the watch."""
 DOWNLOAD_BYTES: Final = 256 * 1024
-"""A download ends after this many bytes have arrived. One full page is enough to reach it."""
+"""A download ends after this many bytes have arrived. A full page has at least this size."""
 EMPTY_PAGES_MAX: Final = 128
 """Between two ticks, a member may send this many empty pages, plus one per watch."""
 COMPACTION_TICKS_MAX: Final = 3
@@ -490,8 +491,8 @@ class WatchCore:
     def _deny(self, watch: _Watch, member: int, message: Rejected) -> None:
         """Count a refusal, and end the watch once all but f members have refused it.
 
-        Fewer refusals are not enough, because even honest members may refuse by mistake. If the
-        client has just been granted access, perhaps only f+1 members have executed the grant yet.
+        Fewer refusals are not enough. Suppose that the client was just granted access, and only
+        f+1 members have executed the grant. All others refuse, but those f+1 can serve the watch.
         """
         claims = watch.claims[member]
         self._forget(member, claims)
@@ -641,8 +642,8 @@ class WatchCore:
     def _settle(self, watch: _Watch, revision: int, data: bytes | None) -> None:
         """Compare each member's claims with the agreed history, to detect lies.
 
-        The members have agreed that the revisions between the last delivery and `revision` have no
-        events. `data` holds the agreed, hashed events of `revision`, or is None if it has none.
+        The agreed history has no events after the last delivery and before `revision`. `data` holds
+        the agreed, hashed events of `revision` itself. It is None if `revision` has no events.
         """
         self._checker.history.advance(revision)
         watch.resumes = True

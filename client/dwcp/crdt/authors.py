@@ -39,16 +39,16 @@ class EpochAuthors:
             self.add(record)
 
     def add(self, record: EpochRecord) -> None:
-        """Add a newer record. Any epochs in between keep the clients of the previous record."""
+        """Add a newer record. If it skips epochs, those keep the clients of the previous record."""
         if record.epoch <= self._newest:
             return
         self._names.update({client.key: client.name for client in record.clients})
         clients = {key: rights.write for key, rights in rights_in(record).items()}
         if (sites := sites_of(record)) is not None:
             if self.policy is None and sites.approvals:
-                # This is the cluster's first policy, so earlier authors have no site yet. Make the
-                # site that founded the cluster responsible for them. It may still have their
-                # private keys, and could sign new edits that claim to be from an earlier epoch.
+                # This is the cluster's first policy, so earlier authors have no site yet. Assign
+                # them to the site that founded the cluster. The founder may still have their
+                # private keys, so it could sign new edits in their names and backdate the edits.
                 founder = sites.policy.founder or sites.approvals[0].site
                 self._sites = {key: founder for earlier in self._clients for key in earlier}
             self._sites.update(sites.owners())
@@ -80,11 +80,11 @@ class EpochAuthors:
         return (_KEY_PREFIX + document).startswith(writable)
 
     def vouches(self, member: bytes, author: bytes) -> bool:
-        """True if the member and the author belong to different sites.
+        """True if we can accept an edit by `author` because `member` has sent it to us.
 
-        `member` is the member that has sent us an edit by `author`. We assume that at most one site
-        is hostile. If their sites differ, then the edit was either written by an honest author or
-        checked by an honest member. So we can accept it (documents.md, Sites).
+        The member and the author must belong to different sites. We assume that at most one site is
+        hostile. So the edit was either written by an honest author, or checked by an honest member
+        (documents.md, Sites).
         """
         member_site = self.site_of(member)
         author_site = self.site_of(author)

@@ -1,6 +1,7 @@
 """Finds the conflicts in a document, and defines the strategies that choose a value to show.
 
-A *register* holds the value at one path. Its kind is "lww" (last write wins) or "mv" (multi-value).
+A document is a tree of maps that several clients edit. A *register* holds the value at one path in
+that tree. A register's kind is "lww" (last write wins) or "mv" (multi-value).
 
 Two writes conflict if neither author had seen the other's write. The document keeps all such
 concurrent values, in a total order that is the same on every replica. A strategy receives the
@@ -157,7 +158,7 @@ Resolver = Callable[[Sequence[Value]], Value]
 
 @dataclass(frozen=True, slots=True)
 class Custom:
-    """Use a user's function. Users can test their function with resolver_check.py."""
+    """Show the value that a custom function returns. resolver_check.py can test such a function."""
 
     name: str
     function: Resolver

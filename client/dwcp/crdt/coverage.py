@@ -40,7 +40,11 @@ from dwcp.wire.documents.operations import DOT_BYTES, OperationHeader
 from dwcp.wire.signing import Count
 
 NO_DOT: Final = bytes(DOT_BYTES)
-"""Replaces the dot of a lost operation. Every image covers this dot, so nobody waits for it."""
+"""A placeholder for the dot of a lost operation (see resign.py).
+
+Normally, an operation waits for the operations that it builds on. Every image covers this dot, so
+an operation that builds on a lost one need not wait.
+"""
 _AUTHOR_END: Final = 8
 _SESSION_END: Final = 14
 
@@ -83,8 +87,8 @@ def stamp_of(dot: bytes) -> int:
 class Coverage(Struct, frozen=True, array_like=True):
     """The operations that an image contains.
 
-    - `sessions` maps each session to two stamps. The first is the floor that the author had when
-      the session was added. The second is the session's last stamp.
+    - `sessions` maps each session to (floor, last). `last` is the session's last included stamp.
+      `floor` is the author's floor at the time when the session was added. `proves` needs it.
     - `floors` maps each author to the last stamp of its forgotten sessions.
     - `closed` maps each author to the stamp up to which its operations are late.
     """
@@ -112,7 +116,8 @@ class Coverage(Struct, frozen=True, array_like=True):
     def proves(self, dot: bytes) -> bool:
         """True if the image certainly contains the operation.
 
-        This is stricter than `covers`, because a floor can also cover missing operations.
+        This is stricter than `covers`. An operation at or below the author's floor is covered even
+        if it never arrived. So only stamps above the floor that is stored with the session count.
         """
         floor, last = self.sessions.get(session_of(dot), (0, 0))
         return floor < stamp_of(dot) <= last

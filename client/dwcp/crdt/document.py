@@ -8,19 +8,21 @@ configuration that gives its author the right to write.
 Replicas that received the same operations have the same state. `receive` accepts operations from
 anybody, in any order and any number of times. Whether an operation is valid depends only on its
 bytes and its predecessors, so all honest replicas refuse the same operations. `edit` creates new
-operations. This module uses no clock and no random numbers.
+operations. This module reads no system clock and uses no random numbers.
 
 Compaction replaces old operations with a snapshot, called the *image*. The newest of the replaced
 operations form the *frontier*. All other operations are merged on top of the image, even if they
-were made on a much older version. If a check needs an operation that compaction has deleted, the
-check is skipped. Compaction therefore never makes an operation invalid.
+were made on a much older version. Some validity checks compare an operation with its predecessors.
+If compaction has deleted a predecessor, we skip the checks that need it. Compaction therefore never
+makes an operation invalid.
 
 An operation identifies each predecessor in two ways: by hash and by *dot*. A dot consists of the
 author, the session (one run of the author's program) and a timestamp. An image drops most hashes,
 but remembers which dots it *covers*, meaning which operations it has replaced (coverage.py).
 
 Dots are less reliable than hashes, because a lying author can give two operations the same dot. So
-edits are validated only against predecessors found by hash. Merging also uses those found by dot.
+validation relies only on the predecessors that we can find by hash. Once an edit has passed
+validation, merging it also uses the predecessors that we can find only by dot.
 
 If a bug raises an exception while an operation is merged, the document is computed again without
 that operation. The operation has no effect, and is not retried until the document is next loaded.
@@ -169,8 +171,9 @@ class _Unseen:
     def __contains__(self, number: object) -> bool:
         if not isinstance(number, int) or number >= self._graph.floor:
             return number in self._concurrent
-        # This operation is in the image, where we cannot follow links. So use timestamps instead.
-        # For each session, `_stamps` has the newest timestamp that the author says it has seen.
+        # The operation that we are asked about is in the image, which has no links to predecessors.
+        # So compare timestamps instead. For each session, `_stamps` has the newest timestamp that
+        # the author claims to have seen. Anything newer is unseen.
         dot = self._graph.dot(number)
         return stamp_of(dot) > self._stamps.get(session_of(dot), -1)
 
@@ -369,10 +372,10 @@ class Document:
         for name, dot in zip((*body.heads, *body.names), dots_in(body), strict=True):
             number = graph.numbers.get(name)
             if number is None or graph.dot(number) != dot:
-                # Either we don't know this hash, or the author has stated a false dot. A replica
-                # that doesn't know the hash cannot detect a false dot. All replicas must decide
-                # alike, so both cases follow one rule: if the image covers the dot, the
-                # predecessor counts as deleted by compaction.
+                # Either we don't know this hash, or the author has stated a false dot for it. We
+                # must treat both cases alike. Otherwise we could refuse a false dot that another
+                # replica accepts, because that replica's image has dropped the hash. In both cases,
+                # the predecessor counts as deleted by compaction if the image covers the dot.
                 if name != NO_HASH and not graph.coverage.covers(dot):
                     raise OperationRefused("links", "a dot is not that of its predecessor")
                 number = FORGOTTEN
@@ -392,9 +395,10 @@ class Document:
             if graph.coverage.covers(dot):
                 number = graph.row_with(dot)
             else:
-                # The author has already compacted this predecessor, but we have not. Look for the
-                # dot only among the operation's ancestors, which are the same on all replicas.
-                # Searching the whole graph could give different results on different replicas.
+                # The author gave no hash, because the author's replica has already compacted this
+                # predecessor. We have not compacted it yet. Look for the dot only among the
+                # operation's ancestors, which are the same on all replicas. Searching the whole
+                # graph could give different results on different replicas.
                 if past is None:
                     past = graph.past_by_dot(parent for parent in by_hash if parent != FORGOTTEN)
                 number = past.get(dot, FORGOTTEN)
@@ -485,10 +489,11 @@ class Document:
             if own.author != author:
                 raise OperationRefused("links", "`previous` refers to another author's operation")
             counter = own.counter + 1
-        # Never use the Lamport time that the author states without checking it: a huge time would
-        # win every conflict. Without an image, a mismatch proves a lie, so we refuse the operation.
-        # With an image, a mismatch can be honest, because we may have deleted a predecessor. We
-        # then accept the operation, but give it the time that we computed above.
+        # We compute the Lamport time ourselves, because an author could state a huge time to win
+        # every conflict. If the stated time differs from ours, there are two cases:
+        # - The document was never compacted. The author has lied, so we refuse the operation.
+        # - The document has an image. The author may have counted a predecessor that we have
+        #   deleted. So we accept the operation, but use our own Lamport time.
         has_false_lamport = body.lamport != lamport and self._image is None
         if body.counter != counter or has_false_lamport:
             raise OperationRefused("links", f"lamport must be {lamport}, and counter {counter}")

@@ -1,8 +1,10 @@
 """The content of a document: a tree of objects. This module checks edits and applies them.
 
-Authors group their edits into signed *operations*. Each replica gives the operations its own local
-numbers. The caller passes in the edits of one operation at a time, together with `names`, a list of
-such numbers. `names[0]` is the current operation. The other entries are its predecessors: the
+Authors group their edits into signed *operations*. Each replica numbers the operations locally, so
+an operation may have different numbers on different replicas.
+
+The caller passes in the edits of one operation at a time, together with `names`, a list of
+operation numbers. `names[0]` is the current operation. The other entries are its predecessors: the
 operations that it builds on. An edit points to an operation with a *reference*, which is an index
 into `names`.
 
@@ -180,9 +182,10 @@ class DocumentState:
                 count = sequence.elements.count_of(names[reference])
             if not count and names[reference] < self._floor:
                 return
-        # An edit identifies an element by an operation and an offset. Each replica numbers elements
-        # in their order of arrival. So an offset past the operation's last element would select
-        # whatever arrived next, and that can differ between replicas.
+        # Suppose that an operation has inserted 3 elements, and an edit refers to a fourth. A
+        # replica stores elements in their order of arrival, so the edit would hit an element of
+        # whichever operation arrived next. That order differs between replicas, so they would
+        # diverge.
         if count < needed:
             raise BadEdit(f"an edit refers to element {needed - 1} of {count} inserted ones")
 
@@ -192,8 +195,9 @@ class DocumentState:
         """Apply edits that have passed `check`. The result is the same as applying them in order.
 
         Removing a key is expensive, because it visits all objects nested under that key. A hostile
-        operation could remove the same key many times. So we remove each key only once, before the
-        other edits. We then skip any edit that is followed in `edits` by a removal of its key.
+        operation could remove the same key many times. So we do all removals first, once per key.
+        Then we apply the other edits, but skip those that a removal would have undone. For example,
+        [set x=1, remove x, set x=2] is applied as [remove x, set x=2].
         """
         removals = _Removals()
         undone = [removals.undo(edit) for edit in reversed(edits)]
@@ -246,7 +250,8 @@ class _Removals:
     """Collects the keys that an operation removes. Pass its edits to `undo` from last to first."""
 
     def __init__(self) -> None:
-        # Nested dicts that mirror the document's maps. For a removed key, we store the key's path.
+        # Nested dicts that mirror the document's maps. A removed key maps to its own path.
+        # For example, removing the key "b" from the map "a" gives {"a": {"b": ("a", "b")}}.
         self._tree: dict[str, Any] = {}
 
     def undo(self, edit: Edit) -> bool:

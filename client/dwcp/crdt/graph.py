@@ -42,10 +42,11 @@ from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, digest
 
 NO_AUTHOR: Final = bytes(32)
 _FOLLOWED_STAMP_MAX: Final = STAMP_MAX // 4 * 3
-"""`Graph.last_stamp` caps the stamps of an author's other sessions at this value.
+"""The highest stamp that a session can inherit from its author's other sessions.
 
-A new session normally starts above all earlier stamps of its author. Without the cap, one bogus
-stamp near STAMP_MAX would leave no stamps for later sessions. No real clock reaches the cap.
+A new session continues after the highest stamp of its author (`Graph.last_stamp`). Without this
+cap, one bogus stamp near STAMP_MAX would leave no stamps for later sessions. No real clock reaches
+the cap.
 """
 # `Graph.beyond` searches from two sides. These bits record which sides have reached an operation.
 _FROM_TIPS: Final = 1
@@ -260,9 +261,10 @@ class Graph:
     def last_stamp(self, dot: bytes) -> int:
         """The stamp that the next operation of this dot's session must exceed, or -1.
 
-        The next operation must also exceed the stamps of the author's other sessions, even if the
-        author's clock is behind. The reason is that an image sums up old sessions as "contains all
-        edits of this author up to stamp 100". A new edit with stamp 90 would look like a duplicate.
+        The result also takes the author's other sessions into account. Suppose that an old session
+        reached stamp 100, and the author's clock now shows only 90. An image may record just "I
+        contain all edits of this author up to stamp 100". A new edit with stamp 90 would then be
+        dropped as a duplicate.
         """
         newest = self.newest_in_session(dot)
         stamp = -1 if newest is None else self._stamp[newest]
@@ -270,7 +272,10 @@ class Graph:
         return max(stamp, others, self.coverage.last_stamp(dot))
 
     def is_late(self, number: int) -> bool:
-        """True if the operation's stamp is so old that compaction may lose it (see coverage.py)."""
+        """True if the operation is so old that the next image may treat it as a duplicate.
+
+        coverage.py explains how that can happen.
+        """
         return number >= self.floor and self.coverage.is_late(self.dot(number))
 
     def late(self) -> set[int]:
@@ -396,8 +401,8 @@ class Graph:
     def table(self, rows: Sequence[int], hashed: Collection[int], coverage: Coverage) -> Table:
         """Export the table of the next image, with a row for each of these operations.
 
-        An operation keeps its hash if it is in `hashed`, or if its dot is not unique. Only a lying
-        author uses a dot twice.
+        An operation keeps its hash if the operation is in `hashed`, or shares its dot with another
+        row. Only a lying author uses a dot twice.
         """
 
         def column(numbers: Sequence[int]) -> Column:

@@ -29,11 +29,11 @@ from dwcp.crdt.values import BadValue, Value
 HISTORY_MAX: Final = 1000
 QUEUE_MAX: Final = 1000
 KNOWN_MAX: Final = 256
-"""Limits how often custom strategies are called, because they run user code that may be slow.
+"""A limit for custom strategies, which run user code and may be slow. It has two uses:
 
-`Resolutions` caches this many results of custom strategies. Also, custom strategies are called for
-at most this many conflicts per document. For further conflicts, the last write is shown, and the
-outcome is "failed".
+- `Resolutions` caches at most this many results of custom strategies.
+- `show` uses custom strategies for at most this many conflicts in a document. If more conflicts
+  have a custom strategy, `show` displays their last write, and counts them as "failed".
 """
 
 Outcome = Literal["resolved", "failed", "waiting"]
@@ -159,7 +159,7 @@ class Resolutions:
     def follow(self, strategies: Strategies) -> None:
         """Replace the strategies and forget all results.
 
-        The queue fills again when conflicts are shown.
+        This also empties the queue. The next `show` queues the conflicts that still need a person.
         """
         self.strategies = strategies
         self.queue.clear()

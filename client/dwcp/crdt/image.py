@@ -136,12 +136,11 @@ def _load(encoded: bytes) -> tuple[Graph, DocumentState, int]:
 def content_bytes(edits: Iterable[Edit]) -> int:
     """Estimate the memory that one operation's edits will take in an image.
 
-    The edits touch objects, such as maps and texts. We count all but one of these objects, because
-    the caller adds a fixed cost per operation that covers one object. The caller also adds the size
-    of the written values.
+    The caller adds the size of the written values, and a fixed cost per operation. That fixed cost
+    already pays for one object, such as a map or a text. So if the edits touch three objects, this
+    function counts only two.
 
-    The estimate decides when the next image is built. If it were too low, images would be built too
-    rarely.
+    The sum of these estimates decides when the next image is built.
     """
     objects: set[object] = set()
     size_bytes = 0
@@ -162,7 +161,8 @@ def bytes_by_payer(data: bytes, payer_of: Callable[[bytes], str]) -> Tally[str]:
     """Estimate how much of an image's memory to charge to each payer.
 
     A payer is a group of authors that share a storage quota. If several payers have changed an
-    object, each pays the object's full overhead. Their totals therefore don't depend on each other.
+    object, each pays the object's full overhead. If they split the overhead, one payer's edits
+    could change another payer's total.
     """
     image = _decode(decompress_image(data))
     table = image.table

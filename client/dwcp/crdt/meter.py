@@ -60,7 +60,8 @@ _CONTAINERS: Final = {
 }
 """For maps and arrays: (is a map, number of entries, size in bytes of the length field).
 
-A small container has no length field. For a large one, the number of entries is in that field.
+A small container has its number of entries in the first byte, and needs no length field. A large
+container has that number in its length field, so this table lists 0 entries for it.
 """
 _STRINGS: Final = frozenset((*range(0xA0, 0xC0), 0xD9, 0xDA, 0xDB))
 

@@ -4,10 +4,10 @@ These types are CRDTs: an object's value depends only on which *operations* (sig
 arrived, not on their order. An object stores each operation's change separately, as that
 operation's *contribution*. Operations are identified by numbers that are local to this replica.
 
-A contribution is dropped in three cases, which are the same on all replicas:
+All replicas drop a contribution in the same three cases:
 
-- A later edit refers to it explicitly. Such an edit overwrites a register's value, deletes an
-  element of a sequence, or removes a value from an observed-remove set (or-set).
+- A later edit names the contribution. This is how edits overwrite a register's value, delete an
+  element of a sequence, or remove a value from an observed-remove set (or-set).
 - A value is removed from a two-phase set (2P-set), where removal is permanent.
 - A map key is removed. This drops all contributions under the key that the removal's author had
   seen. Concurrent contributions are kept (`retain`).
@@ -90,8 +90,8 @@ class Object:
     def contributors(self) -> Iterator[int]:
         """The operations that contributed to this object.
 
-        Compacting a document shortens `touched`. Some subclasses therefore override this method, to
-        add the operations that their content refers to.
+        After a document is compacted, `touched` may lack operations whose content still exists.
+        Some subclasses therefore override this method to add those operations.
         """
         return iter(self.touched)
 
@@ -104,8 +104,8 @@ class Object:
     def _retain(self, operations: Container[int]) -> bool:
         """Do the type-specific part of `retain`.
 
-        Return True if content may remain. A type can always return False if `touched` alone shows
-        whether content remains, because `retain` checks `touched` itself.
+        Return True to make `retain` report remaining content even if `touched` becomes empty.
+        Return False to let `touched` alone decide.
         """
         raise NotImplementedError
 
@@ -153,9 +153,11 @@ class Register(Object):
 
     def assign(self, operation: int, value: Value, over: Collection[int]) -> None:
         """Write a value and drop the writes of the operations in `over`."""
-        # One operation can write twice. `history` then lists everything that either write replaced.
-        # But if the operation removed the key in between, forget the first write. Other replicas
-        # never apply such a write (document_state.py), and all replicas need the same history.
+        # One operation can contain two writes to this register. There are two cases:
+        # - The first write is still in `writes`. Then `history` lists what both writes replaced.
+        # - The operation removed the register's key between the writes. Then `history` lists only
+        #   what the second write replaced. Other replicas skip the first write (document_state.py),
+        #   and our history must equal theirs.
         earlier = self.history[operation][1] if operation in self.writes else set()
         for replaced in over:
             self.writes.pop(replaced, None)
@@ -198,7 +200,8 @@ class Register(Object):
 
     def ordered(self) -> list[tuple[int, Value]]:
         """The remaining writes as (operation, value). The last write comes last."""
-        # Don't sort a single write. If its transaction is still open, it has no sort key yet.
+        # Don't sort a single write. It may belong to an unfinished local edit, which has no sort
+        # key yet.
         if len(self.writes) == 1:
             return list(self.writes.items())
         orders = {number: self._orders.order(number) for number in self.writes}
@@ -363,7 +366,11 @@ class SetObject(Object):
 
 
 class SequenceObject(Object):
-    """A list or a text. Deleted elements keep their positions, even if the object is removed."""
+    """A list or a text.
+
+    A deleted element stays as an invisible placeholder, because other edits may refer to it. The
+    placeholders stay even if the whole object is removed.
+    """
 
     def __init__(self, kind: Literal["list", "text"], orders: Orders) -> None:
         super().__init__(orders)
@@ -467,7 +474,7 @@ class MapObject(Object):
             objects = place.ordered(key) if isinstance(place, MapObject) else ()
             values = [value[key] for value in values if isinstance(value, dict) and key in value]
             place = None
-            # A map is the top layer. If the key has one, the loop leaves it in `place`.
+            # After this loop, `place` is the key's top layer. That is the map, if the key has one.
             for place in objects:
                 if isinstance(place, Register) and place.kind == "lww" and place.touched:
                     values = [value for _, value in place.ordered()]
@@ -523,9 +530,10 @@ class MapObject(Object):
                     view[key] = layered(child, view.get(key))
                     if child not in resolved:
                         continue
-                    # Resolving a conflict may change the type, for example from a number to a list
-                    # of numbers. A counter on top could not add to that list. So accept a new type
-                    # only if the register is the top layer.
+                    # The resolved value can have a different type than the last write. For example,
+                    # the conflicting numbers 1 and 2 may be resolved to [1, 2]. A counter in a
+                    # higher layer could not add to that list. So accept a different type only if
+                    # the register is the top layer.
                     keeps_type = type(resolved[child]) is type(view[key])
                     if keeps_type or child is self.kinds(key)[-1]:
                         view[key] = plain(resolved[child])

@@ -5,9 +5,10 @@ An operation waits here for one of two things:
 - A *predecessor*: an earlier operation that it builds on.
 - Its *epoch*: the version of the cluster's configuration that says whether its author may write.
 
-Each author gets a limited share of the space, so that one author cannot crowd out the others. But
-all operations that wait for an epoch use one common share. We cannot check their authors yet, so an
-attacker could otherwise get any number of shares by inventing authors.
+The space is divided into limited *shares*. An operation that waits for a predecessor uses its
+author's share, so that one author cannot crowd out the others. All operations that wait for an
+epoch use one common share, because we cannot check their authors yet. An attacker therefore gains
+no space by inventing authors.
 
 If a share is full, new operations are dropped. A later synchronization fetches them again.
 

@@ -35,7 +35,9 @@ class Violation:
 
 
 def check_resolver(resolver: Resolver, samples: Sequence[Value]) -> list[Violation]:
-    """Test a resolver. Returns one example for each law that it breaks, or an empty list.
+    """Test a resolver against the three laws, and also check that it is total.
+
+    Returns one example for each property that the resolver violates:
 
     - total: it always returns a JSON value, and never raises an exception.
     - idempotent: if all values are equal, it returns that value.

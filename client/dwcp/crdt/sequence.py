@@ -18,9 +18,9 @@ operation. A deleted element keeps its number and loses its content.
 To insert an element after a sibling, we must find the end of the sibling's subtree. We never walk
 the tree, because a hostile author could make it very deep. Instead, each element has a depth called
 `rights`: the number of right turns on the path from the root. Suppose that the sibling has
-`rights == 3`. Its subtree then continues as long as the following elements have `rights > 3`. In
-the same way, `lefts` counts the left turns, and is used to find the start of a subtree. The class
-`Spans` does both searches in logarithmic time.
+`rights == 3`. Reading on from the sibling, the first element with `rights <= 3` is outside the
+sibling's subtree. In the same way, `lefts` counts the left turns, and is used to find the start of
+a subtree. The class `Spans` does both searches in logarithmic time.
 
 An *image* is a snapshot of the sequence. To save space, it should leave out deleted elements. But a
 deleted element may be the parent of a visible element. So the image rearranges the tree:
@@ -131,7 +131,7 @@ class ElementSequence:
         self._span_of: list[Span | None] = [None]
         # One flag for each element. `bytearray.find` can then skip deleted elements quickly.
         self._visible = bytearray(1)
-        # One flag for each element of the loaded image.
+        # Two flags for each element of the loaded image: is it flat, and was it visible there?
         self._flat = bytearray(1)
         self._was_visible = bytearray(1)
         self._anchors: list[tuple[int, int]] = []  # the image's visible spans: (position, start)
@@ -141,7 +141,8 @@ class ElementSequence:
         self._owner = array("q")
         # The place of an element is (parent, True if it is a right child).
         self._parents: dict[int, tuple[int, bool]] = {}
-        # The first child that arrived at each place. The usual case (e+1 right of e) is not stored.
+        # The first child that arrived at each place. As in `_parents`, the usual case is left out:
+        # element e+1 as the right child of e.
         self._first_child: dict[tuple[int, bool], int] = {}
         # For places with several children: one (rank, child) for each operation, sorted.
         self._siblings: dict[tuple[int, bool], list[tuple[Any, int]]] = {}
@@ -291,7 +292,8 @@ class ElementSequence:
     def uninsert(self, first: int) -> None:
         """Remove the newest insertion, which starts at the element `first`.
 
-        That element must have no siblings. This holds if the method `place` chose its parent.
+        That element must have no siblings. This is true of local edits, because the method `place`
+        always picks a side on which the parent has no child yet.
         """
         element = first
         end = len(self._span_of)
@@ -362,8 +364,8 @@ class ElementSequence:
     def _siblings_of_old(self, old_end: int) -> set[int]:
         """Find the recent elements that must become flat too.
 
-        When an old element becomes flat, it is sorted last among its siblings. It could thus swap
-        places with a recent sibling. To keep the order, we flatten its recent siblings as well.
+        A flat element is sorted after its siblings. Suppose that an old element A comes before its
+        recent sibling B. If only A became flat, A would move behind B. So B becomes flat too.
         """
         places = {
             place
@@ -504,14 +506,15 @@ class ElementSequence:
         return is_flat, self._ranker(self._owner[bisect_right(self._first, element) - 1])
 
     def _adopt(self, child: int, parent: int, *, right: bool) -> int | None:
-        """Add a child to the tree, and return the sibling next to it on the parent's side.
+        """Add a child to the tree, and return the sibling next to which it must be inserted.
 
         For a right child, that is the previous sibling. For a left child, it is the next sibling.
         The result is None if there is no such sibling.
 
-        Siblings from the same operation form a block, and a new child never lands inside a block.
-        So `_siblings` stores only the sibling that we may have to return: the last one in a block
-        of right children, and the first one in a block of left children.
+        Siblings from the same operation have the same rank, so they form a block that a new child
+        never splits. The result is therefore always the last sibling in a block of right children,
+        or the first in a block of left children. `_siblings` stores only that one sibling per
+        block.
         """
         place = self._parents[child] = (parent, right)
         siblings = self._siblings.get(place)

@@ -157,9 +157,9 @@ class Spans:
         return None if leaf.before is None else leaf.before.spans[-1]
 
     def last_deeper(self, span: Span, rights: int) -> Span:
-        """Go forward from `span` as long as the next span is deeper, and return the span reached.
+        """Return the last span in the unbroken run of deeper spans that follows `span`.
 
-        A span `s` is *deeper* if `s.rights > rights`. The result can be `span` itself.
+        A span `s` is *deeper* if `s.rights > rights`. If the run is empty, return `span` itself.
         """
         node: Any = span
         parent: Any = span.leaf

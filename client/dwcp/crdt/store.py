@@ -67,9 +67,9 @@ class DocumentStore:
     def keep(self, document: Document) -> bool:
         """Store a document that `find` has returned. Returns True if it is in the store afterwards.
 
-        A new document is stored only if there is room, and if it has an operation from an
-        authorized author. An operation doesn't count if it refers to an *epoch* (a version of the
-        cluster's configuration) that we don't have yet. We need the epoch to check the author.
+        A new document is stored only if there is room, and if it has an operation from an author
+        who is known to be authorized. The author's rights depend on the operation's *epoch* (a
+        version of the cluster's configuration), so we must already have that epoch.
         """
         if document.name in self._documents:
             return True

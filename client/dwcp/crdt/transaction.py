@@ -107,13 +107,14 @@ class _Cut:
 class Transaction:
     """The changes of one `with doc.edit()` block. Each takes effect in the local copy at once.
 
-    A path is a key, or a tuple of keys in nested maps. Objects and the maps above them are created
-    when they are first changed. A transaction cannot be used after its block.
+    A path is a key, or a tuple of keys in nested maps. It has 1 to 32 keys, each of at most 256
+    characters. The first edit at a path creates the object there, such as a counter or a text, and
+    any missing parent maps. A transaction cannot be used after its block.
 
-    `set` and `remove` work on a value of any type. The other methods raise `BadEdit` if the value
-    has the wrong type. All methods raise `BadEdit` if the path leads through something other than
-    a map. A path has 1 to 32 keys, each of at most 256 characters. A key that is not valid Unicode
-    raises `BadValue`. A call that raises one of these errors changes nothing.
+    `set` and `remove` work on any existing value. The other methods raise `BadEdit` if the existing
+    value has the wrong type. All methods raise `BadEdit` if the path leads through something other
+    than a map, and `BadValue` if a key is not valid Unicode. A call that raises one of these errors
+    changes nothing.
 
     Attributes:
         operation: The signed edit, which is set when the block ends. None if nothing was changed.
@@ -143,7 +144,7 @@ class Transaction:
         self._undo.pop_all()
 
     def _roll_back(self) -> bool:
-        """Undo all edits. Returns False if that is impossible, as after an interrupted edit."""
+        """Undo all edits. Returns False if we cannot, for example if an edit was interrupted."""
         if self._is_half_done or len(self._graph) != self._number:
             return False
         self._undo.close()
@@ -328,8 +329,9 @@ class Transaction:
         self._apply(self._removal(keys))
         *_, (_, values) = self._state.root.along(keys)
         if values:
-            # The key is a field of a dict that `set` stored as one value, so the removal missed it.
-            # Create an empty "lww" object at the same path. Such an object hides the field.
+            # The key is still visible. This happens if `set` stored the parent dict as one JSON
+            # value, because a removal cannot delete part of a value. So hide the key by creating
+            # an empty "lww" object at its path.
             self._apply(Make(keys[:-1], "map"), Make(keys, "lww"))
         elif parent and was_present and not parent.present:  # keep the map, which is now empty
             self._apply(Make(keys[:-1], "map"))
@@ -475,14 +477,15 @@ class Transaction:
     def _removal(self, keys: tuple[str, ...]) -> Remove:
         """Prepare a removal, which must drop only the changes that its author has seen.
 
-        The operation must list what the author has seen, because a replica cannot work that out
-        after compacting its history. We group the operations that changed the key by *session* (one
-        run of an author's program), and add a reference to the newest operation of each session.
+        Other replicas may have compacted their history, and then cannot work out what the author
+        has seen. So the new operation lists the earlier operations that changed the key. It is
+        enough to list the newest one from each *session* (one run of an author's program).
         """
         objects, _ = self._at(keys)
         numbers = {number for layer in objects for number in layer.contributors()} - {self._number}
-        # Pick the newest operation by timestamp, because other replicas compare timestamps too. The
-        # order of arrival can differ: a lying author can give a later operation a lower timestamp.
+        # "Newest" means the highest timestamp, because other replicas compare timestamps when they
+        # apply the removal. A *dot* is a session plus a timestamp. Sorting by arrival would be
+        # wrong: a lying author can give a later operation a lower timestamp.
         dots = sorted((self._graph.dot(number), number) for number in numbers)
         newest_by_session = {session_of(dot): number for dot, number in dots}
         for number in newest_by_session.values():
@@ -559,7 +562,7 @@ class Transaction:
         return self._reference(operation), offset
 
     def _cut(self, sequence: SequenceObject, cut: _Cut, first: int, count: int) -> None:
-        """Delete elements with consecutive numbers, and record the ranges by operation."""
+        """Delete `count` elements. Add a range to `cut` for each operation that inserted some."""
         sequence.elements.delete(first, count)
         while count:
             operation, offset = sequence.elements.name(first)

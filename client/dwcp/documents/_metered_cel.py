@@ -1,7 +1,7 @@
 """Evaluates a user's CEL expression with `cel-python`, and stops it after a number of steps.
 
 Users write expressions in CEL (Common Expression Language) to resolve conflicts in documents: see
-`resolvers`. The library has no limit of its own, so an expensive expression could block a process.
+`resolvers`. `cel-python` has no step limit, so an expensive expression could block a process.
 
 Visiting one node of the syntax tree costs one step. We charge extra steps for the size of the
 input, of each node's result, and of each regular expression. The total depends only on the
@@ -114,7 +114,7 @@ class _Steps:
     def take_for(self, value: Any, factor: int = 1) -> None:
         """Charge for a value's size, unless we have just charged for the same object.
 
-        Many nodes only pass on their child's result. That result is thus charged only once.
+        Many nodes just return their child's result, and we want to charge for that result once.
         """
         if value is self._last:
             return
@@ -165,6 +165,7 @@ class _Metered(Evaluator):  # type: ignore[misc, unused-ignore]
         """For `all` and `exists`: report only the first error.
 
         The library would quote each error in the next one, doubling the message's length each time.
+        So later errors are replaced by a value without effect: true for `all`, false for `exists`.
         """
         condition = super().build_ss_macro_eval(child)
         neutral = celtypes.BoolType(child.children[1] == "all")

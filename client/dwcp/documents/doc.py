@@ -109,8 +109,8 @@ class Doc:
             kind: Its type, such as `"lww"`, `"text"`, `"list"`, `"or-set"` or `"pn-counter"`.
 
         Returns:
-            The object as JSON, or None if the path has no object of this type. A value written
-            with `Transaction.set` is returned with any later increments or field changes applied.
+            The object as JSON, or None if the path has no object of this type. The result includes
+            edits made on top of a value. For example, `set` to 5 and then `increment` gives 6.
 
         Raises:
             DocumentDeleted: If the document was deleted.
@@ -174,10 +174,12 @@ class Doc:
         background. If the client has a `documents_dir`, the edit is saved there first. If the block
         raises an exception, the document stays unchanged.
 
-        Call `synced` before the first edit. (A `SyncClient` without `documents_dir` does this for
-        you.) Otherwise you may write to a path whose current value has not arrived yet. Your value
-        then conflicts with the old value instead of replacing it. If this client wrote the old
-        value in an earlier run, your new value wins. If another client wrote it, yours may lose.
+        Call `synced` before the first edit. Otherwise you may write to a path whose old value has
+        not arrived yet. Your value then conflicts with the old value instead of replacing it. If
+        this client wrote the old value in an earlier run, your value wins. If another client wrote
+        the old value, your value may lose.
+
+        A `SyncClient` without `documents_dir` calls `synced` for you.
 
         Returns:
             A context manager that gives a `Transaction`.
@@ -213,8 +215,8 @@ class Doc:
     def settle(self, path: tuple[str, ...], value: Value) -> None:
         """Resolve a conflict with an edit that overwrites all conflicting values.
 
-        Like `Transaction.set`, this also discards any increments and field changes that were made
-        on top of these values.
+        The new value replaces everything at the path, as with `Transaction.set`. For example, if
+        somebody has incremented one of the conflicting values, that increment is discarded too.
 
         Args:
             path: The conflict's path, as a tuple of keys.
@@ -288,12 +290,13 @@ class Doc:
     async def synced(self, timeout_ms: int = 15_000) -> None:
         """Wait until a quorum of members has reported the same version as this client.
 
-        The local copy then has every edit that was safe before this client opened the document.
-        Later edits arrive in the background.
+        The local copy then normally has every edit that was safe before this client opened the
+        document. Such an edit can be missing in only two cases:
 
-        There are two exceptions. A safe edit may still be missing if one of its confirmations came
-        from a lying member. It may also be missing if the `via` option restricts the client to
-        fewer members than a quorum. In both cases, the edit arrives later.
+        - A lying member confirmed the edit, but does not pass it on.
+        - The client's `via` option lets it talk to fewer members than a quorum.
+
+        Missing edits and later edits arrive in the background.
 
         Args:
             timeout_ms: How long to wait, in milliseconds.
@@ -324,10 +327,10 @@ class Doc:
         Raises:
             NotEnoughReplies: If that does not happen in time. The client keeps sending the edits,
                 so don't repeat them. Call `safe` again.
-            Indeterminate: If some edits were delayed for so long that they may be lost. This can
-                happen if programs with the same signing key were started 1,024 times during the
-                delay, and edited this document each time. Check the document's content before you
-                repeat the edits.
+            Indeterminate: If some edits are too old to merge, and may be lost. A document remembers
+                the last 1,024 program runs that edited it with the same signing key. An unconfirmed
+                edit from an earlier run is too old. Check the document's content before you repeat
+                the edits.
             DocumentDeleted: If the document was deleted.
 
         Example:
@@ -373,8 +376,9 @@ class Doc:
                 await self._owner.edits.until_none()
                 event.clear()
                 heads = tuple(self.heads)
-                # A compaction of the history also counts as a new version. It keeps the heads, but
-                # can change the content by moving an insertion that arrived very late.
+                # A compaction replaces old edits with a snapshot, and keeps the same heads. It can
+                # still change the content: text that arrived very late may end up at a different
+                # position. So a compaction also counts as a new version.
                 version = (heads, self.document.compactions)
                 if version != seen:
                     seen = version
@@ -396,8 +400,8 @@ class Doc:
         if self._owner.is_forbidden(self.name):
             message = f"{MAY_NOT_READ} {self.name!r}: it needs the right to read the key"
             raise errors.Refused(Code.PERMISSION_DENIED, f"{message} {'documents/' + self.name!r}")
-        # Collect matching members over time. While other clients keep editing, a whole quorum
-        # rarely has our version at the same moment.
+        # A member counts if it has matched our version at any time during this wait. While other
+        # clients keep editing, a whole quorum rarely has our version at the same moment.
         seen.update(self._owner.members_in_sync(self.name))
         return len(seen) >= self._owner.sync_quorum
 

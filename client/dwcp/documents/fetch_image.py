@@ -8,8 +8,8 @@ We ask all sources for the first part in parallel, so that an unresponsive sourc
 The fastest source gets the *turn*: it sends the remaining parts while the other downloads wait.
 
 A lying source could answer first, and then send a huge false image slowly. The other downloads
-therefore wait only for a limited time, and then continue in parallel. Each download waits about as
-long as it would need to fetch the whole image, judging by the speed of its first part.
+therefore wait only for a limited time, and then continue in parallel. Each download estimates from
+its first part how long the whole image would take, and waits about that long for the turn.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class ImageFetcher:
     async def obtain(
         self, sources: Iterable[int], document: Document, frontier: Frontier
     ) -> bytes | None:
-        """Get the image that `frontier` describes.
+        """Get a document's image. `frontier` has the agreed digest, and names the included edits.
 
         First try to compute it from the edits that we already have. If that fails, download it.
         """

@@ -71,7 +71,7 @@ class Loaded:
 
 
 class DocumentFile:
-    """The file of one replica's documents. Any thread may write, and writes are serialized."""
+    """The documents file of a client or member. Any thread may write; writes are serialized."""
 
     def __init__(self, path: Path) -> None:
         """Open or create the file. Raises DocumentFileError."""
@@ -130,8 +130,8 @@ class DocumentFile:
         _, image, incarnation, _ = head
         damaged = 0
         if head != _head(name, image, incarnation):
-            # The CRC does not match, so drop the image. Keeping the incarnation is safe: if that
-            # number is damaged, the operations will fail their signature checks below.
+            # The CRC does not match, so drop the image. Keeping the incarnation is safe, because
+            # the operations' signatures cover it. If it is wrong, `receive` rejects the operations.
             image = None
             damaged = 1
         operations, lost = self._operations(name)
@@ -172,8 +172,9 @@ class DocumentFile:
         Raises DocumentFileError. After DocumentFileFull, nothing was written.
         """
         with self._transaction() as db:
-            # Copy `operations` only now, under the lock. While we waited for the lock, another
-            # thread may have removed the operations of a replaced document from the caller's list.
+            # Read `operations` only now, under the lock. While we waited, another thread may have
+            # replaced a document and removed its outdated operations from the caller's list. We
+            # must not write those operations back.
             _insert(db, list(operations))
             heads = (_head(name, None, number) for name, number in (incarnations or {}).items())
             db.executemany("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?)", heads)
@@ -267,8 +268,9 @@ def _as_file_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except (sqlite3.Error, msgspec.DecodeError, OSError) as error:
-        # `_NO_SPACE` includes SQLite's generic write error, because a disk quota or a file size
-        # limit causes that error. It excludes a failed fsync, which is not safe to retry.
+        # Callers retry after DocumentFileFull. `_NO_SPACE` includes SQLite's generic write error,
+        # because a disk quota or a file size limit causes that error. A failed fsync is not in
+        # `_NO_SPACE`, because retrying an fsync is unsafe.
         if getattr(error, "sqlite_errorcode", 0) in _NO_SPACE:
             raise DocumentFileFull(f"no disk space for documents in {path}") from error
         raise DocumentFileError(f"the documents in {path} cannot be used: {error}") from error

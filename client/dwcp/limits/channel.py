@@ -24,11 +24,11 @@ PART_BYTES: Final = 32 * 1024
 QUEUE_FRAMES_MAX: Final = 4096
 QUEUE_BYTES_MAX: Final = 2 * MAX_FRAME_BYTES
 QUEUE_MS_MAX: Final = 15_000
-"""A frame is dropped after waiting this long. Members would refuse an older log entry anyway."""
+"""A queued frame expires after this long. Members would refuse a proposal of that age anyway."""
 SHORT_QUEUE_BYTES: Final = 4 * PART_BYTES
-"""Frames do not expire while the connection is up and the queue has at most this size.
+"""While the connection is up, frames expire only if the queue is larger than this.
 
-Dropping so little data would cost more than sending it.
+Sending a short queue is cheaper than recovering from the loss of its frames.
 """
 PAUSE_MS_MAX: Final = transfer_ms(4 * PART_BYTES)
 """The longest expected pause in a transfer. TCP stalls for seconds if it loses a packet twice."""
@@ -53,8 +53,8 @@ class Channel:
     Invariants:
 
     - Large frames and frames with `is_ordered` (a leader's proposals) go through the queue, and
-      keep their order. Other frames skip the queue. They can overtake only frames that have not
-      been written completely.
+      keep their order. Other frames skip the queue, so they can overtake a frame that is still
+      queued or only partly written.
     - A duplicate of a frame is ignored while the original is queued or unconfirmed. A reconnect
       forgets the unconfirmed frames, so the caller can send them again.
     - If a peer sends late or false receipts, only the window for that peer is affected.
@@ -130,8 +130,9 @@ class Channel:
         window = self._window_bytes
         self._round_trip_ms = min(self._round_trip_ms, took_ms)
         # Shrink the window if it exceeds its target (see BUFFERED_MS). The link's rate is estimated
-        # as `window / took_ms`. The fixed PART_BYTES in the target helps slow connections most, so
-        # connections that share a link converge to the same rate, as in TCP Vegas.
+        # as `window / took_ms`. The target includes a fixed PART_BYTES, which is a bigger boost for
+        # a small window than for a large one. So if connections share a link, the slow ones catch
+        # up until all have the same rate, as in TCP Vegas.
         if (window - PART_BYTES) * took_ms > window * (self._round_trip_ms + BUFFERED_MS):
             self._window_bytes = max(2 * PART_BYTES, window - self._part_bytes // 2)
         elif 2 * (self._sent_bytes - self._confirmed_bytes + PART_BYTES) >= window:
@@ -235,8 +236,8 @@ class Assembler:
         if mark == LAST_OF_QUEUE:
             self.busy_until_ms = -inf
         else:
-            # Each part extends the deadline by a fixed time. If parts arrive quickly, the unused
-            # time adds up, to at most PAUSE_MS_MAX.
+            # Each part extends `busy_until_ms` by the time that a part takes on the slowest link.
+            # A fast sender thus saves up time for a later pause, but at most PAUSE_MS_MAX.
             earned_ms = max(self.busy_until_ms, now_ms) + transfer_ms(PART_BYTES)
             self.busy_until_ms = min(earned_ms, now_ms + PAUSE_MS_MAX)
         if mark == PART:

@@ -19,9 +19,10 @@ V = TypeVar("V")
 class FairQueue(Generic[K, V]):
     """A fair queue of items. The items of one owner keep their order.
 
-    The caller chooses the unit of cost, such as turns, bytes or processor time. An idle owner earns
-    no credit, and all counters are reset when an item is added to an empty queue. The queue has no
-    size limit, because only the caller knows how to refuse an item.
+    The caller chooses the unit of cost, such as turns, bytes or processor time. An owner cannot
+    save up turns by staying idle. Once the whole queue is empty, all owners start again as equals.
+
+    The queue has no size limit, because only the caller knows how to refuse an item.
     """
 
     def __init__(self) -> None:
@@ -29,7 +30,10 @@ class FairQueue(Generic[K, V]):
         """The waiting items, by owner. No line is empty. Callers must not change this."""
         self._used: dict[K, float] = {}
         self._heap: list[tuple[float, int, K]] = []
-        """A tuple (usage, ticket, owner) for each owner. `peek` updates outdated usages."""
+        """A tuple (usage, arrival number, owner) for each owner.
+
+        `charge` changes only `_used`. `peek` corrects a tuple when it reaches the top of the heap.
+        """
         self._level = 0.0
         """The usage with which a new owner starts."""
         self._tickets = 0
@@ -60,9 +64,9 @@ class FairQueue(Generic[K, V]):
                 self._level = used
                 return owner, self.lines[owner][0]
             else:
-                # This owner's turn has come, but its line is empty, so forget its usage. If we did
-                # that as soon as a line became empty, an owner could reset its usage after every
-                # item, by queueing only one item at a time.
+                # This owner's turn has come, but its line is empty, so forget the owner. We must
+                # not forget it earlier, when its last item is served. Otherwise an owner that
+                # queues one item at a time would always count as new, and never pay for its items.
                 heappop(self._heap)
                 del self._used[owner]
 

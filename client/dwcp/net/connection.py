@@ -86,7 +86,7 @@ class Connection(Generic[MessageT]):
         """Estimated from how long it took to open the connection."""
         self.epoch = 0
         self.stamp_ms = 0
-        """The cluster's time. Like `epoch`, it comes from the replica's greeting."""
+        """The cluster's time, as stated in the replica's greeting."""
         self._problem = "not tried yet"
         self.faults: Counter[str] = Counter()
         self._identity = identity
@@ -107,7 +107,7 @@ class Connection(Generic[MessageT]):
 
     @property
     def problem(self) -> str:
-        """Why the connection is down. DNS problems are reported before the attempt times out."""
+        """Why the connection is down. A DNS problem is shown even while we still try to connect."""
         return "" if self.up else explained(self.url, self._problem)
 
     @property
@@ -192,8 +192,9 @@ class Connection(Generic[MessageT]):
             hello = _decode_hello(frame)
         except msgspec.DecodeError:
             raise FrameError("bad-hello") from None
-        # Sign only a greeting that has this member's key. Otherwise a malicious member A could send
-        # us the greeting of member B, and then use our signature to log in to B as us.
+        # Sign the greeting only if it has the public key of the member that we dialed. Otherwise a
+        # malicious member A could send us the greeting of member B, and then use our signature to
+        # log in to B as us.
         if hello.identity != self._identity:
             self._on_refusal()  # the member may have changed its key
             raise FrameError("another-member")
@@ -204,8 +205,9 @@ class Connection(Generic[MessageT]):
 
     def _confirm(self) -> None:
         self._receipts += 1
-        # Limit the receipts in proportion to the bytes received. Otherwise a malicious member could
-        # send millions of tiny parts and stop reading. Our unsent receipts would fill the memory.
+        # Close the connection if the parts average less than half of PART_BYTES. Otherwise a
+        # malicious member could send millions of tiny parts, and never read our receipts. The
+        # unsent receipts would fill our memory.
         if self._socket and self._receipts * PART_BYTES > 2 * self._socket.received_bytes:
             raise FrameError("malformed-frame")
         self.send(b"")

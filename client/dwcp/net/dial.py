@@ -41,7 +41,7 @@ ATTEMPT_DELAY_S: Final = 0.25
 FIRST_LOOKUP_S_MAX: Final = 6.0
 """Long enough to reach a second name server. The C library gives up on the first one after 5 s."""
 PLAINTEXT_AGE_S_MAX: Final = 30.0
-"""This age adds little risk, because Kubernetes' own DNS may cache an answer for just as long."""
+"""The oldest DNS answer that we use without TLS. Kubernetes' DNS may cache answers just as long."""
 
 ProtocolT = TypeVar("ProtocolT", bound=asyncio.Protocol)
 
@@ -67,7 +67,8 @@ async def connect(
     """Open a connection, like asyncio's `create_connection`. Raises OSError.
 
     `new_protocol` is called at most once. `certificate` is the expected certificate's SHA-256.
-    If the event loop has a method `forwarded(host, port)`, we dial the address that it returns.
+    For port forwarding, the event loop may define a method `forwarded(host, port)`. We then dial
+    the address that this method returns.
     """
     assert tls is not None or certificate is None, "only TLS has certificates"
     loop = asyncio.get_running_loop()
@@ -213,8 +214,9 @@ class _Race:
             for attempt in attempts:
                 if attempt.done() and attempt.exception() is None:
                     return cast("_Socket", attempt.result())
-            # Read `finished` before the addresses. The DNS thread stores the addresses before it
-            # sets `finished`. So if `is_answered` is True, the addresses are up to date.
+            # Check whether the lookup has finished before reading its addresses. The lookup runs in
+            # another thread. In the opposite order, it could finish between our two reads, and we
+            # would mistake the old addresses for its answer.
             is_answered = self._lookup.finished.done()
             addresses = self._addresses()
             if is_answered and not addresses:
@@ -230,8 +232,9 @@ class _Race:
             elif not addresses:
                 await self._answer
             elif not is_answered and self._lookup.age_s < OVERDUE_S:
-                # Wait only briefly for new addresses. The server may just be restarting, and then
-                # the caller should soon retry the old address.
+                # All old addresses have failed, and DNS has not answered yet. Wait only briefly for
+                # DNS. The server may just be restarting at its old address, and a quick failure
+                # lets the caller try that address again.
                 await self._wait_for_answer(OVERDUE_S)
             elif self._rejected:
                 # Don't put the error in a variable: its traceback would form a reference cycle.

@@ -32,9 +32,9 @@ class Connector(aiohttp.BaseConnector):
 
     `ssl` and `local_addr` work as in `aiohttp.TCPConnector`. `options` go to `BaseConnector`.
 
-    aiohttp stops tracking a connection when closing begins, for example after a timeout. But TLS
-    then waits up to 30 s for the other side, and the socket leaks if the event loop ends first.
-    So this class tracks the connections itself.
+    This class tracks its connections itself, so that `close` can abort them all. aiohttp forgets a
+    connection as soon as it starts to close it, for example after a timeout. But closing a TLS
+    connection can take 30 s. If the event loop ended during that time, the socket would leak.
     """
 
     allowed_protocol_schema_set = frozenset({"http", "https", "ws", "wss"})
@@ -132,9 +132,9 @@ class _Handler(ResponseHandler):
             part = data[start : start + SLICE_BYTES]
             if not self._is_ended:
                 super().data_received(part)
-                # Stop after a parse error, because aiohttp has closed the transport. Parsing the
-                # next slice would close it a second time. After two closes, asyncio can no longer
-                # abort a TLS transport.
+                # Stop after a parse error. aiohttp has closed the transport, and would close it
+                # again if we passed on the next slice. We must avoid that, because asyncio cannot
+                # abort a TLS transport that was closed twice.
                 if isinstance(self.exception(), HttpProcessingError):
                     self._end()
 
@@ -167,7 +167,8 @@ def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.
     hooks.on_request_redirect.append(_refuse_redirect)
     # Do not limit the number of connections. Hanging members could otherwise use them all up.
     connector = connector or Connector(limit=0)
-    # A member could set cookies for a whole domain, and so change the requests to other members.
+    # Keep no cookies. A member could set a cookie for a whole domain, and we would then send that
+    # cookie to the other members.
     cookies = aiohttp.DummyCookieJar()
     # Set no timeout, because MemberClient has its own. Do not decompress, because a tiny response
     # could expand to a huge size.

@@ -46,7 +46,7 @@ ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
 BRIEF_BYTES_MAX: Final = 64 * 1024
 """The size limit for a status, a confirmation or an error.
 
-The size limit also limits the time, because every received byte extends a request's timeout.
+Every received byte extends a request's timeout, so a small limit also keeps the request short.
 """
 PROOFS_MAX: Final = 256
 """An honest member keeps at most this many proofs. A liar could send thousands to slow us down."""
@@ -124,7 +124,8 @@ class MemberClient:
                 raise ValueError("the signature does not verify")
         with contained(f"the status of {self.name} is malformed"):
             status = _decode_status(body)
-            msgspec.msgpack.encode(status)  # JSON lets a liar send numbers beyond 64 bits
+            # A liar's JSON may contain integers beyond 64 bits. This call raises an error for them.
+            msgspec.msgpack.encode(status)
         # Callers identify a status by this name, so a member must not use another member's name.
         if status.name != self.name:
             raise MemberError(f"{self.name} signed the status of {plain(status.name, 63)}")
@@ -340,8 +341,9 @@ async def follow_chain(
 
     while True:
         known = chain.current
-        # Wait for a new record or for a quorum of answers. With fewer answers, a fast liar could
-        # hide a newer record. If we waited for all members, one hung member would delay us.
+        # Wait for a new record or for a quorum of answers. If we took the first answer, a fast liar
+        # could claim that there is no new record. If we waited for all answers, one hung member
+        # would delay us.
         answers, _ = await ask_all(
             connect((*chain.genesis.members, *known.members)),
             ask,

@@ -1,8 +1,8 @@
 """Looks up host names in the background for dial.py, and remembers each name's last addresses.
 
-Each name is looked up on its own thread. An event loop has only a few threads for DNS lookups, and
-a lookup cannot be cancelled. A malicious cluster member could block all those threads, by using a
-host name whose name server never answers.
+Each name is looked up on its own thread, instead of in the event loop's small thread pool. Suppose
+that a malicious cluster member uses a host name whose name server never answers. A lookup cannot be
+cancelled, so the lookups of that name would soon block the whole pool.
 
 An answer is remembered even if everybody has stopped waiting, so the next attempt can use it.
 """
@@ -118,9 +118,9 @@ def _ask(host: str, lookup: Lookup) -> None:
     try:
         lookup.name.addresses = _addresses_of(host)
     except socket.gaierror as error:
-        # Forget the addresses if the name no longer exists, for example because its Pod was
-        # deleted. Dialing them would only waste time. But keep the addresses if the lookup was
-        # slow, because some systems report a timeout as "no such name".
+        # A quick "no such name" means that the name is gone, for example because its Pod was
+        # deleted. Forget the addresses then, because dialing them would only waste time. A slow "no
+        # such name" proves nothing, because some systems report a timeout that way.
         if error.errno in _NO_SUCH_NAME and lookup.age_s < OVERDUE_S:
             lookup.name.addresses = ()
         _finish(host, error.strerror or str(error))

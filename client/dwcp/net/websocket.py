@@ -63,8 +63,8 @@ class WebSocket(asyncio.Protocol):
 
         `trust` is either a TLS context with trusted authorities, or the certificate's SHA-256.
         """
-        # We use `parser_exc`, an undocumented attribute in `websockets`. Check that it exists.
-        # Otherwise the user would see the AttributeError as a connection failure.
+        # We use `parser_exc`, an undocumented attribute that another version of `websockets` may
+        # lack. Check for it now. A later AttributeError would be reported as a connection failure.
         if not hasattr(Protocol(Side.CLIENT), "parser_exc"):
             raise RuntimeError("this version of websockets is not supported: install 16")
         with frame_rules.connecting():

@@ -173,8 +173,8 @@ class Lock:
                 break
             else:  # we are first in the queue, but our lease may have expired meanwhile
                 await self._keeper.renew()
-        # The token is the revision at which we got the lock. `etcdctl lock` uses the same rule for
-        # its ETCD_LOCK_REV, so tokens keep growing even if we share the lock with etcdctl.
+        # The token is the revision at which we got the lock. `etcdctl lock` chooses its token
+        # (ETCD_LOCK_REV) in the same way. So tokens keep growing even if some holders use etcdctl.
         self._own = own
         self.key = own.key
         self.token = revision
@@ -206,7 +206,10 @@ class Lock:
         self.lost.set()
 
     async def _release(self) -> None:
-        """Revoke the lease. This deletes our key, and makes a delayed put of that key fail."""
+        """Revoke the lease, which deletes our key.
+
+        If the request that creates the key is still in transit, it will fail without the lease.
+        """
         if self._monitor is not None:
             self._monitor.cancel()
         try:

@@ -69,7 +69,7 @@ async def join(store: QueueBackend, name: bytes, lease: int, value: bytes) -> Ke
 async def position(store: QueueBackend, name: bytes, own: KeyValue) -> tuple[int, KeyValue | None]:
     """Return the store's revision, and the key just ahead of `own` in the queue.
 
-    If no key is ahead, return `own` as the key. If `own` was deleted, return None as the key.
+    The second item is `own` itself if `own` is first in the queue, and None if `own` was deleted.
     """
     request = RangeRequest(
         *_interval(name),

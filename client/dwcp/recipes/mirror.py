@@ -71,7 +71,8 @@ class Mirror:
     """An in-memory copy of all keys under a prefix. Get one from `Client.mirror`.
 
     Inside the `async with` block, a watch keeps the copy current. All changes of a transaction
-    appear together. If changes are compacted before they arrive, the mirror reads all keys again.
+    appear together. If the cluster compacts its history before the watch has delivered all changes,
+    the mirror reads all keys again.
 
     The mirror regularly checks with the cluster that the copy is current. If no check succeeds for
     `max_age_ms`, the mirror logs a warning. `get` and `snapshot` then raise `Stale` until the
@@ -293,8 +294,9 @@ class Mirror:
                 async for response in watch:
                     self._apply(response)
         except errors.Refused as refused:
-            # RESOURCE_EXHAUSTED means that a revision was too large for a watch, or that there are
-            # too many watches. In both cases, the next call of this method scans the keys again.
+            # RESOURCE_EXHAUSTED means that one revision had more changes than a watch can deliver,
+            # or that there are too many watches. In both cases we drop the watch, so the next call
+            # of this method scans the keys again.
             if refused.code != Code.RESOURCE_EXHAUSTED:
                 raise
             if refused.reason == TOO_MANY_WATCHES:  # poll with scans until a watch is accepted

@@ -63,9 +63,9 @@ async def update(
             Key(key).mod_revision == (old[key].mod_revision if key in old else 0)
             for key in names.values()
         ]
-        # Don't retry after `Indeterminate`, which means that the write may have been applied.
-        # Reading the keys would not settle that, because another caller may have written the same
-        # values. A retry could therefore apply the change twice.
+        # `txn` raises `Indeterminate` if it cannot tell whether the write was applied. We pass that
+        # error on, because a retry could apply the change twice. Reading the keys would not help:
+        # if we found our new values, another caller might have written them.
         done = await calls.txn([*guards, *unchanged], writes, check_guard, timeout_ms=left_ms())
         if done.succeeded:
             return changes

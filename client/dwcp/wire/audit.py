@@ -10,9 +10,9 @@ hashes, even future members can confirm that a part is genuine.
     stores the part        <─────────────────
     ArchiveCommitRequest   ─────────────────>  add its hash to the archive
 
-The auditor stores a part before it commits the part. So even after a crash, the archive never lists
-a part that was not stored. The commit does not read the rows again, so it succeeds even if the
-trail has dropped them in the meantime.
+The auditor stores a part before it commits the part. So even if the auditor crashes, the members
+never list a part that was not stored. The commit needs only the prepared hash, so it succeeds even
+if the trail has dropped the part's rows in the meantime.
 
 To save space, the parts form binary hash trees, and the members keep only the O(log n) root hashes.
 If the two newest trees have the same size, the next part becomes their parent. Otherwise it starts
@@ -46,7 +46,7 @@ ATTEMPTS: Final = 1
 OK: Final = "ok"
 """The outcome of a TrailChange that took effect."""
 SITE_OWNER: Final = b"site:"
-"""A lease is owned by a client or by a site (an organization). A site's name gets this prefix.
+"""The prefix in `TrailChange.owner` if a lease's owner is a site (an organization), not a client.
 
 Client names cannot contain a colon, so a client is never mistaken for a site.
 """
@@ -55,8 +55,8 @@ EXPIRED: Final = "expired:"
 FORGOTTEN: Final = "forgotten:"
 """The made-up client name of a placeholder log.
 
-The logs of former clients are eventually deleted. The placeholder has no rows, and only counts the
-deleted bytes, so that readers can tell that they have missed rows.
+The logs of former clients are eventually deleted. Their sizes are then added to this placeholder,
+which has no rows. When the placeholder grows, readers know that rows were deleted.
 """
 
 
@@ -76,9 +76,9 @@ class Detail(StrEnum):
 class Request(Struct, frozen=True, array_like=True, gc=False):
     """The request that caused some rows.
 
-    `index` and `place` locate the request in the consensus log. `wall_ms` comes from the leader's
-    clock and is not verified. `client` and `site` are the sender's names at that time. Both are
-    empty if the cause was an expired lease or a configuration change.
+    `index` is the request's entry in the consensus log, and `place` is its position in that entry.
+    `wall_ms` comes from the leader's clock and is not verified. `client` and `site` name the
+    sender. Both are empty for an expired lease or a configuration change, which have no sender.
     """
 
     index: int
@@ -188,8 +188,8 @@ class TrailPosition(Struct, frozen=True, array_like=True):
 class TrailRequest(Struct, frozen=True, array_like=True, tag="trail"):
     """Read the next page of the trail.
 
-    The members may leave out rows that do not concern `key`. They may also leave out rows from
-    before `from_revision`.
+    `key` and `from_revision` are only hints for filtering. The page may still contain rows about
+    other keys or earlier revisions.
     """
 
     position: TrailPosition = TrailPosition()
@@ -257,7 +257,8 @@ class Archive(Struct, frozen=True, array_like=True):
     """The state that the members keep for an archive.
 
     - `owner`: the name of the client that may add parts.
-    - `holder`: the owner or the owner's site. The number of archives is limited per holder.
+    - `holder`: whose quota of archives this archive counts towards. In a cluster with sites, that
+      is the owner's site. In any other cluster, it is the owner.
     - `gaps`: the number of gaps. Rows that were dropped before archiving began are not counted.
     - `is_new`: true until the auditor's first run.
     """

@@ -79,8 +79,8 @@ StateDigest = Annotated[bytes, Meta(max_length=32)]
 class Certificate(Struct, frozen=True, array_like=True):
     """Votes of one kind, from a quorum, for one entry.
 
-    - `prepare`: the first round of votes, which forms the *prepared certificate*. The leader's
-      signature on the header counts as the leader's vote.
+    - `prepare`: the first round of votes (PBFT's *prepared certificate*). The leader's signature on
+      the header counts as the leader's vote.
     - `commit`: the second round of votes. The entry is final and will never be undone.
     - `checkpoint`: a stable checkpoint, with the digest of the state after the entry.
     """

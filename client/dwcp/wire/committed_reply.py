@@ -29,13 +29,14 @@ plus the entries in flight.
 class Committed(Struct, frozen=True, array_like=True, tag="committed"):
     """A reply, and the proof that its entry is committed.
 
-    `headers` is the hash chain from the reply's entry to the certificate's entry, including both
-    ends. There are two exceptions:
+    The proof has one of three forms:
 
-    - The entry has been cut from the log at a stable checkpoint: `headers` is empty, and
-      `certificate` holds the votes for that checkpoint.
-    - The entry is older than the epoch in which the reply was signed: there is no certificate. The
-      epoch's record, which the client has verified, is the proof.
+    - Normally, `certificate` holds the votes for the reply's entry or for a later entry. `headers`
+      is the hash chain from the reply's entry to the certified entry, including both ends.
+    - If the reply's entry has been cut from the log at a stable checkpoint, `certificate` holds the
+      votes for that checkpoint. `headers` is empty.
+    - If the reply's entry is older than the epoch in which the reply was signed, there is no
+      certificate. The epoch's record proves that all entries before the epoch are committed.
     """
 
     reply: Reply
@@ -94,8 +95,8 @@ def _is_certified(
 ) -> bool:
     header = certificate.header
     voters = {vote.member: vote.sig for vote in certificate.votes}
-    # A vote identifies its member by a number that is valid only in one epoch. No member may be
-    # counted twice.
+    # The certificate must be from the record's epoch, because votes name members by number, and the
+    # numbers can change between epochs. Also, no member may appear twice.
     if header.epoch != record.epoch or len(voters) != len(certificate.votes):
         return False
     if any(member >= len(record.members) for member in voters):

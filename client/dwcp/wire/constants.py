@@ -57,7 +57,8 @@ MAX_TXN_DEPTH: Final = MAX_TXN_OPERATIONS + 1
 
 In etcd, each level of nesting uses up one of the 128 allowed operations. The deepest valid request
 is therefore an empty transaction inside 128 others. Anything deeper is rejected as malformed.
-Without a fixed limit, a member's Python version would decide whether it can decode a deep request.
+
+Without a fixed limit, the depth that a member can decode would depend on its Python version.
 """
 MAX_QUERY_BYTES: Final = 256 * 1024
 """The maximum size of a query's body. Queries contain only keys, no values, so this is plenty."""
@@ -78,10 +79,10 @@ BODY_BYTES_MAX: Final = BATCH_BYTES_MAX + MAX_ENVELOPE_BYTES + 65_536
 WINDOW_INTERVALS: Final = 2
 """The distance between the water marks, in checkpoint intervals (L = 2K in the PBFT paper)."""
 PROPOSED_INTERVALS: Final = 3
-"""Limits the bytes in the log after the stable checkpoint.
+"""Limits the bytes that the leader may add to the log after the stable checkpoint.
 
-The unit is the number of bytes that triggers a checkpoint (see CHECKPOINT_BYTES_MAX). At the limit,
-the leader stops proposing until the next checkpoint is stable.
+For example, if a checkpoint is due every 8 MiB (CHECKPOINT_BYTES_MAX), the limit is 3 * 8 MiB. At
+the limit, the leader stops proposing until the next checkpoint is stable.
 """
 ACCEPTED_INTERVALS: Final = 6
 """The same limit for followers.
@@ -92,15 +93,16 @@ MEMBER_REQUEST_BYTES_MAX: Final = 64 * 1024
 AHEAD_MS: Final = 40_000
 """How far a proposal's time may be ahead of a follower's clock.
 
-It also limits how far a member's clock may run ahead of the time in the last final entry.
+Members keep a special clock for these times. That clock also pauses when it is this far ahead of
+the last final entry's time.
 """
 BEHIND_MS: Final = 20_000
 """How far a proposal's time may be behind a follower's clock."""
 INHERITED_MS: Final = 2 * AHEAD_MS
 """How far the time of an entry from an earlier view may be ahead of a member's clock.
 
-Another member may have accepted the entry AHEAD_MS ahead of its own clock, and that clock may
-itself have been AHEAD_MS ahead. So the limit is doubled.
+Suppose that member B accepted the entry. The entry's time can be AHEAD_MS ahead of B's clock, and
+B's clock can be AHEAD_MS ahead of ours. The two differences add up.
 """
 VIEW_CHANGE_HEADERS_MAX: Final = 8192
 """The maximum number of headers in a VIEW-CHANGE.
@@ -122,7 +124,7 @@ No honest member gets that far ahead.
 # --- Epoch records and sites (site_rules.py) ------------------------------------------------------
 
 CLIENTS_MAX: Final = 256
-"""Each epoch record lists all clients, and many epoch records must fit into one answer."""
+"""Limited because each epoch record lists all clients, and one answer carries many such records."""
 CLIENTS_BYTES_MAX: Final = 96 * 1024
 """The maximum size of the clients and their rights in one epoch record, for the same reason."""
 CLIENT_PREFIXES_MAX: Final = 64
@@ -130,8 +132,8 @@ CLIENT_PREFIXES_MAX: Final = 64
 SITE_MEMBERS_MIN: Final = 3
 """The minimum number of members in a cluster of sites.
 
-It is 3 so that four sites with one member each can evict a site. The remaining three members still
-give correct answers if one of them lies, but they stop if one of them is down.
+Suppose that four sites have one member each. They must be able to evict a site, which leaves three
+members. Those three still give correct answers if one of them lies, but stop if one is down.
 """
 SITES_MAX: Final = 13
 """The maximum number of sites. The total number of members has the same limit."""
@@ -145,7 +147,7 @@ MEMBER_BYTES: Final = 16 * 1024**2
 Each site then has room for its history and leases, even if the key prefixes have small quotas.
 """
 QUOTA_PER_PREFIX_BYTE: Final = 2
-"""The policy gives each key prefix a quota. The store doubles it to leave room for history."""
+"""The store sets aside twice each key prefix's quota, to leave room for the prefix's history."""
 CHANGES_AT_ONCE: Final = 10
 CHANGE_EVERY_MS: Final = 3_600_000
 """A site may change its members or clients CHANGES_AT_ONCE times in a burst, then once per hour.
@@ -170,7 +172,8 @@ CHECKPOINT_BYTES_MAX: Final = 8 * 1024**2
 REPLACED_PER_LOG_BYTE: Final = 4
 """When deciding if a checkpoint is due, this many bytes of new history count as one byte of log.
 
-Ordinary writes stay below this ratio, so their history causes no extra checkpoints.
+An ordinary write adds less than 4 bytes of history per byte of log. So the log reaches the
+threshold first, and the history causes no extra checkpoints.
 """
 PENDING_KEYS_STEP: Final = 16_384
 """A checkpoint is also due when large deletes have removed this many keys.
@@ -191,7 +194,10 @@ MERGED_RANGE_PART: Final = 2
 SPLIT_RANGE_SIXTEENTHS: Final = 12
 """The pieces of a split range are at most this full."""
 REBALANCE_EVERY: Final = 100
-"""A restore makes no checkpoints, so it splits large ranges after every 100 entries instead."""
+"""While a restore replays the log, large ranges are split after every 100 entries.
+
+Ranges are normally split at checkpoints, but a restore makes no checkpoints.
+"""
 KEY_BYTES_MAX: Final = MAX_KEY_BYTES + 16
 """The maximum size of a record's key, which is a user's key plus an internal prefix."""
 VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -202,15 +208,16 @@ VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
 OPERATION_BUDGET: Final = 150_000
 """An operation that needs more work is undone and refused."""
 VOTE_BUDGET: Final = 65_536
-"""Limits the work of deleting keys when a member votes that leases have expired.
+"""Limits the work of one vote in which a member lists the leases that have expired.
 
-At this limit, the remaining leases in the vote are ignored. The member votes for them again later.
+Ending a lease deletes its keys. When that work reaches this limit, the remaining leases in the vote
+are ignored. The member lists them again in a later vote.
 """
 ENVELOPE_BUDGET: Final = 70_000
 """After this much work, the remaining operations of an envelope are deferred."""
 ENTRY_BUDGET: Final = 200_000
 SMALL_BUDGET: Final = 256
-"""Once a client has used up ENTRY_BUDGET in an entry, each further request gets this budget."""
+"""While a client's recent work exceeds ENTRY_BUDGET, each of its requests gets only this budget."""
 
 # --- Costs, in units of work ----------------------------------------------------------------------
 
@@ -226,7 +233,7 @@ The bytes of an answer are charged at this rate too.
 """
 SCANNED_KEY_BYTES_PER_UNIT: Final = 128
 WRITTEN_KEY_BYTES_PER_UNIT: Final = 64
-"""Keys cost more than values: the database stores each segment of a long key separately."""
+"""Keys cost more than values, because the database splits a long key and stores each piece."""
 UNCHARGED_KEYS_MAX: Final = 32
 """While keys are being listed, the meter is updated once for this many keys."""
 LOOKUP_UNITS: Final = 2
@@ -272,9 +279,9 @@ PREVIEW_BYTES: Final = 512
 """A Preview has at most this many bytes of its value."""
 SMALL_PAGE_BYTES: Final = 16 * 1024
 PAGE_KEYS_MAX: Final = 4096
-"""A member does nothing else while it reads a page.
+"""The maximum number of keys in a *page*, which is one portion of a large read.
 
-The page limits keep that pause to about 15 ms.
+A member does nothing else while it reads a page. The limits keep that pause to about 15 ms.
 """
 READ_HELD_BYTES_MAX: Final = 32 * 1024**2
 """A read holds at most about this much in memory, however large its range is."""
@@ -341,22 +348,22 @@ FULL_SIXTEENTHS: Final = 15
 RECOVERED_SIXTEENTHS: Final = 14
 """A store becomes full above FULL_SIXTEENTHS of its quota, and recovers at RECOVERED_SIXTEENTHS."""
 QUOTA_EXCESS_BYTES: Final = 4 * 1024**2
-"""How far the store may exceed its quota during a request, before the history is compacted.
+"""How far the store may exceed its quota during a request.
 
-This is normally enough for the history that one request adds. A put with etcd's `ignore_value`
-option can need more: the request is small, but it copies the key's existing value.
+A request adds history, and old history is compacted only after the request. This margin normally
+covers the added history.
 """
 HISTORY_SIXTEENTHS: Final = 12
 """The history may use this share of the *room*, which is the quota minus the current data."""
 HISTORY_ROOM_PART: Final = 16
 """The room never counts as less than this fraction of the quota, even in a full store."""
 SITES_SIXTEENTHS: Final = HISTORY_SIXTEENTHS - 1
-"""The share of the quota for the sites' data and history. The `- 1` leaves space for leases."""
+"""The share of the quota for the sites' data and history. One sixteenth is set aside for leases."""
 SITE_BURST_PART: Final = 2
 SITE_WINDOW_MS: Final = 5000
-"""Each site gets an equal share of the history. A burst of writes may fill half of that share.
+"""Each site gets an equal share of the space for history. A token bucket enforces that share.
 
-This allowance refills over a period of at least SITE_WINDOW_MS.
+The bucket holds half of the share, and takes at least SITE_WINDOW_MS to refill.
 """
 USAGE_SLICE_BYTES: Final = 2 * 1024**2
 """The size of a slice when the store measures how much data a new prefix holds.
@@ -382,9 +389,10 @@ For fewer events, a block would be no cheaper than separate records.
 """
 EVENTS_PER_SLICE: Final = 512
 IDLE_EVENTS_PER_SLICE: Final = 2048
-"""An entry without requests deletes this larger number of events, to finish in fewer entries.
+"""The number of old events that are deleted during an entry without requests.
 
-Agreeing on an entry costs as much as deleting hundreds of events.
+The number is high so that a compaction needs fewer such entries. Agreeing on one entry costs as
+much as deleting hundreds of events.
 """
 SLICES_PER_REQUEST: Final = 512
 """Enough to free QUOTA_EXCESS_BYTES, even if the history consists of the smallest events."""
@@ -395,14 +403,14 @@ This makes room for new writes sooner.
 """
 COMPACT_AHEAD_PART: Final = 64
 COMPACT_AHEAD_BYTES_MAX: Final = 32 * 1024
-"""A request frees a little extra space, so that most small requests need not compact."""
+"""When a request forces a compaction, extra space is freed for the next few small requests."""
 RETENTION_STEPS: Final = 16
 """Old history is compacted this many times per retention period."""
 RETENTION_MARKS_MAX: Final = 2 * RETENTION_STEPS
-"""The maximum number of *marks*. A mark notes the store's revision at one of those compactions.
+"""The maximum number of *marks*. A mark says which revision the store had at a certain time.
 
-One period needs RETENTION_STEPS marks. The factor 2 leaves room for old marks, which remain for a
-while if the user changes the period.
+The store adds RETENTION_STEPS marks per retention period, to know which revisions are old enough to
+compact. The factor 2 leaves room for marks from before a change of the period.
 """
 COMPACT_BYTES_MAX: Final = 8 * 1024**2
 """`Mvcc.collect` stops after this many bytes of events."""
@@ -428,11 +436,11 @@ COUNTED_LISTS_MAX: Final = 16_384
 KEY_OVERHEAD_BYTES: Final = 48
 """Added to the length of each pending key's name when the store adds up their sizes."""
 HIDDEN_PASSED_MAX: Final = 8
-"""If a scan meets many pending keys in a row, it pays for about this many and skips the rest."""
+"""If a scan meets many pending keys in a row, it reads about this many and jumps over the rest."""
 DELETE_SLICE_KEYS_MAX: Final = 2048
 DELETE_SLICE_BYTES_MAX: Final = 4 * 1024**2
 WEIGHED_PER_FINISHED: Final = 4
-"""Measuring (*weighing*) a pending key is faster than removing (*finishing*) it.
+"""Measuring a pending key's size (*weighing*) is faster than removing the key (*finishing*).
 
 A slice that only measures keys is therefore larger by this factor.
 """
@@ -486,9 +494,9 @@ Each client has one log of changes and one of failed attempts. The limit applies
 separately. At the limit, starting a new log deletes the log of a removed client.
 """
 TRAIL_PAGE_BYTES: Final = 768 * 1024
-"""After this many bytes, a page ends as soon as the rows of the current request are complete."""
+"""A page of the trail ends after this many bytes, but not amid the rows of one audited request."""
 TRAIL_PAGE_BYTES_MAX: Final = 896 * 1024
-"""After this many bytes, a page ends immediately, so that a session can still store the page."""
+"""The hard limit for a page of the trail. The page must fit into a session's stored answers."""
 ARCHIVES_MAX: Final = 64
 HELD_ARCHIVES_MAX: Final = 4
 """The maximum number of archives per client, or per site if the cluster has sites."""

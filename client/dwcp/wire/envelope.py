@@ -45,11 +45,12 @@ other members can send a hash.
 SAMPLE_MS: Final = 250
 """The interval between *samples*, which are requests that a client sends to all members.
 
-A client that sends its requests only to the leader also sends occasional samples, so that the other
-members can notice a slow leader. Only time spent waiting for the leader counts toward the interval.
+A client may send most requests only to the leader. Samples let the other members see how long the
+leader takes. The interval is measured with a stopwatch that runs only while the client is waiting
+for the leader.
 """
 SAMPLE_EVERY_MIN: Final = 3
-"""Even on slow links, at most one request in this many is a sample."""
+"""Limits samples to every third request, even if each request takes longer than SAMPLE_MS."""
 
 
 class EnvelopeBody(Struct, frozen=True, array_like=True):
@@ -58,9 +59,10 @@ class EnvelopeBody(Struct, frozen=True, array_like=True):
     The sequence numbers of a session start at 1. `acked` is a sequence number: the client has
     received all replies up to that number, so replicas can forget those replies.
 
-    `time_ms` is the latest timestamp that the client has received from the cluster. It matters when
-    the replicas have evicted (deleted) the session. Suppose that they did so at time 100, and
-    `time_ms` is 120. The envelope was then created after the eviction, so it was never executed.
+    `time_ms` is the latest timestamp that the client has received from the cluster. It can show
+    that an envelope is safe to retry after the replicas have deleted its session. Suppose that the
+    session was deleted at time 100, and `time_ms` is 120. The session was already gone when the
+    envelope was created, so the envelope cannot have been executed.
 
     A gateway is a client that acts for many users. It lists the user of each operation in `users`.
     This field is only for the audit trail.
@@ -91,7 +93,10 @@ class Envelope(Struct, frozen=True, array_like=True, tag="envelope", dict=True):
 
     @property
     def opens_session(self) -> bool:
-        """True if the body's first field, the session, is 0. This does not decode the body."""
+        """True if the session number is 0, which asks for a new session.
+
+        The number is the body's first field, so we can read it without decoding the body.
+        """
         return self.body[1:2] == b"\0"
 
     @cached_property
@@ -230,10 +235,12 @@ def refusal_signing_bytes(
 ) -> bytes:
     """The bytes that a replica signs when it refuses a request.
 
-    They include the client's signature (`envelope_sig`, 64 bytes, or zeros if the envelope could
-    not be decoded). Otherwise an attacker could damage the signature on a copy of a request, have
-    the copy rejected, and show this rejection to the client. The client would believe the
-    rejection, because the copy has the same digest as the original.
+    They include `envelope_sig`, the client's 64-byte signature. Pass zeros if the envelope could
+    not be decoded.
+
+    Including that signature prevents an attack. Suppose that an attacker copies a request, damages
+    the copy's signature, and gets the copy rejected. The copy has the same digest as the original.
+    Without `envelope_sig`, the client could mistake the rejection for an answer to the original.
     """
     parts = [refusal.request, envelope_sig, refusal.epoch.to_bytes(8, "big")]
     if isinstance(refusal, BusyReply):

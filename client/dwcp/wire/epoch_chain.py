@@ -11,9 +11,9 @@ lists the members who signed record 9, so record 9 can be verified without recor
 therefore keeps only the records that changed the configuration, plus the most recent records.
 
 An attacker who steals the signing keys of former members could fork the chain at an old epoch. A
-client that was offline therefore starts from a fresh *anchor*. An anchor is the hash of the current
-record, signed with the admin key. Without an anchor, the client must assume that nobody has stolen
-a quorum of old keys.
+client that was offline could not tell which branch is real, so it starts from a fresh *anchor*. An
+anchor is the hash of the current record, signed with the admin key. Without an anchor, the client
+is safe only if nobody has stolen a quorum of old keys.
 
 Clients and replicas both use this module. It uses no clock, no randomness and no I/O.
 """
@@ -263,9 +263,8 @@ def variable_bytes(certified: CertifiedRecord) -> int:
 
 
 def _configuration(record: EpochRecord) -> tuple[object, ...]:
-    # The settings and the version are included, because they affect the results of log entries.
-    # Anyone who executes the log must learn of each change to them, so a chain must not be able to
-    # skip or falsify such a change.
+    # The settings and the version affect the results of log entries, so anyone who executes the log
+    # must see every change to them. Including them here ensures that no chain skips such a change.
     owners = record.admin, record.encoded_sites
     return (record.members, record.clients, *owners, record.encoded_settings, record.version)
 
@@ -307,13 +306,13 @@ def successor_fault(
     is_next = record.epoch == previous.epoch + 1
     if record.epoch <= previous.epoch or (is_next and record.previous != previous.hash()):
         return f"record {record.epoch} does not follow record {previous.epoch}"
-    # Below, we check the votes against the members of `previous`. If a skipped epoch changed the
-    # members, these are the wrong voters, and their votes prove nothing. The digest reveals any
-    # skipped change (epochs.md, The chain of records).
+    # Refuse the record if a skipped epoch has changed the configuration. The digest reveals such a
+    # change (epochs.md, The chain of records). Below, we check the votes against the members of
+    # `previous`, which is sound only if those members have not been replaced in between.
     if record.configuration != _configuration_digest(previous, record):
         return f"record {record.epoch} needs a record after {previous.epoch} that is missing"
-    # `trust` (Byzantine or Crash) must never change, because it affects the results of log entries.
-    # A record forged with stolen old keys could otherwise change those results.
+    # `trust` says whether members may lie (Byzantine) or only stop (Crash). It affects the results
+    # of log entries, so no record may change it, even with a quorum of votes.
     if (record.cluster_id, record.trust) != (genesis.cluster_id, genesis.trust):
         return f"record {record.epoch} belongs to another cluster"
     if (fault := admin_fault(genesis, previous, record, verifier)) is not None:
@@ -419,8 +418,10 @@ class RecordChain:
         """Find the record of `epoch`, in order to verify a proof that a member lied in that epoch.
 
         If the chain has skipped the epoch, we use `shown`, the encoded record that came with the
-        proof. `shown` must have the configuration that the chain knows for that epoch. It needs no
-        votes, because the accused member has signed its hash as part of each message in the proof.
+        proof. `shown` must have the configuration that the chain knows for that epoch. We need no
+        votes for `shown`, because the accused member's signatures in the proof cover the record's
+        hash. With a forged record, those signatures would not verify.
+
         Returns None if there is no usable record.
         """
         if (known := self.record(epoch)) is not None:

@@ -28,8 +28,8 @@ class ServerHello(Struct, frozen=True, omit_defaults=True):
     """A replica's first frame: a random nonce, its public key, and the newest epoch that it knows.
 
     An epoch is one version of the cluster's configuration. If `traces` is true, the replica accepts
-    `TraceNote`. `stamp_ms` is a recent time on which the members have agreed. A client needs this
-    time to open a session.
+    `TraceNote`. `stamp_ms` is a recent reading of the clock that the members share. A client needs
+    this reading for the request that opens its session.
     """
 
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
@@ -88,6 +88,7 @@ class RefusalNote(Struct, frozen=True, array_like=True, tag="refusal"):
 class GatewayNote(Struct, frozen=True, array_like=True, tag="gateway"):
     """Tells a replica that this client is a gateway.
 
+    Gateways send the same `group` if they can replace each other. `url` is this gateway's address.
     The replica sends a `GatewayNotice` immediately, and then every GATEWAY_NOTICE_S seconds.
     """
 
@@ -98,7 +99,8 @@ class GatewayNote(Struct, frozen=True, array_like=True, tag="gateway"):
 class GatewayNotice(Struct, frozen=True, array_like=True, tag="gateways"):
     """Tells a gateway whether the replica can commit, and which other gateways are connected.
 
-    `urls` lists only the gateways that share the receiver's client key and `GatewayNote.group`.
+    `urls` lists only the gateways that use the same client key and the same `GatewayNote.group` as
+    the receiving gateway.
     """
 
     has_leader: bool

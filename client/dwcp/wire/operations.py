@@ -99,9 +99,12 @@ class RangeRequest(Struct, frozen=True, array_like=True, tag="range"):
 class PageRequest(Struct, frozen=True, array_like=True, tag="page"):
     """Read the first keys of a range, up to a total of `size_bytes`.
 
-    A page has at most MAX_PAGE_BYTES, and normally at least one key. A `small` page has at most 16
-    KiB, and may be empty. `count` asks for the number of keys in the whole range. That number is
-    returned only if the page has `limit` keys and more keys follow.
+    `size_bytes` is capped at MAX_PAGE_BYTES. The first key is returned even if it does not fit.
+
+    `small` sets a strict limit of 16 KiB instead. If the first key does not fit, the page is empty.
+
+    `count` asks for the number of keys in the whole range. That number is returned only if `limit`
+    cuts the page short.
     """
 
     key: bytes
@@ -146,7 +149,7 @@ class ChangesRequest(Struct, frozen=True, array_like=True, tag="changes"):
 
     The first `position` events of `revision` are skipped, so a page can begin in the middle of a
     revision. Unlike a watch, this request therefore needs little memory even for a huge revision.
-    The request fails if `revision - 1` has been compacted.
+    The request fails if the store has been compacted at `revision` or later.
     """
 
     key: bytes
@@ -279,8 +282,8 @@ class DocumentRequest(Struct, frozen=True, array_like=True, tag="document"):
     """Send edits of a document (a CRDT) to every member through the log.
 
     `operations` are the encoded edits (see wire/documents). The store checks only that the sender
-    is their author. Each member does the remaining checks when it applies the edits, and all
-    members reach the same result.
+    is their author. The edits are fully validated later, when each member applies them to its copy
+    of the document. All members accept the same edits.
     """
 
     document: Annotated[str, Meta(min_length=1, max_length=256)]
@@ -464,7 +467,10 @@ class LastChange(Struct, frozen=True, array_like=True):
 
 
 class LastChangesResponse(Struct, frozen=True, array_like=True, tag="last_changes"):
-    """The last change of each key, in order. If the values are large, later keys may be missing."""
+    """The last change of each requested key, in the order of the request.
+
+    If the values are large, the response covers only the first keys of the request.
+    """
 
     changes: tuple[LastChange, ...] = ()
 
@@ -599,7 +605,7 @@ class DefragmentResponse(Struct, frozen=True, array_like=True, tag="defragment")
 
 
 class DocumentResponse(Struct, frozen=True, array_like=True, tag="document"):
-    """The operations were sent to the members."""
+    """The edits of a DocumentRequest are in the log, so every member will receive them."""
 
 
 class SessionOpened(Struct, frozen=True, array_like=True, tag="session_opened"):
@@ -643,8 +649,8 @@ class Deferred(Struct, frozen=True, array_like=True, tag="deferred"):
     """The operation was not executed, and the client must send it again.
 
     The store limits the work for each envelope. When the limit is reached, all remaining operations
-    in the envelope are deferred. A second limit applies to all of a client's envelopes in one log
-    entry. So even the first operation of an envelope can be deferred.
+    in the envelope are deferred. The store also limits a client's recent work across envelopes. So
+    even the first operation of an envelope can be deferred.
     """
 
 

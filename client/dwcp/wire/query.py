@@ -19,9 +19,9 @@ from dwcp.wire.operations import KeyOperation, Nonce, Operation, TxnRequest, nes
 from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
 
 SMALL_RESULTS_BYTES: Final = 4096
-"""Every member sends results up to this size in full, even if the query says `hash_only`.
+"""Every member sends results up to this size in full, even if asked for only their hash.
 
-So the client never has to wait for one particular member to get a small result.
+The client can thus take a small result from any reply, without waiting for one particular member.
 """
 
 
@@ -95,8 +95,8 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
 def may_be_old(operations: Sequence[Operation]) -> bool:
     """True if all operations are serializable reads. Even a lagging replica may answer those.
 
-    As in etcd, this includes a transaction whose ranges are all serializable. It does not include a
-    transaction that has only comparisons.
+    As in etcd, a transaction counts as a serializable read if its branches contain at least one
+    operation, and all those operations are serializable reads.
     """
     for operation in operations:
         if type(operation) is TxnRequest:

@@ -45,8 +45,9 @@ def faults(n: int) -> int:
 
     See Castro and Liskov 1999, §2. n may be 0 while the members are not known yet.
     """
-    # n = 3 is an exception. It occurs when four organizations run one member each, and one of them
-    # is evicted. A remaining member may still lie, so f stays 1, and a quorum needs all three.
+    # For n = 3, the formula gives 0, but we return 1. This size is not in SIZES["Byzantine"]. It
+    # occurs when four organizations run one member each, and one organization is evicted. One of
+    # the three remaining members may still lie.
     return 1 if n == 3 else max(0, n - 1) // 3
 
 
@@ -69,8 +70,8 @@ def quorum(n: int, trust: str = "Byzantine") -> int:
     `n = 3f+1`, this equals the familiar 2f+1. For other sizes, such as 5 or 6, a quorum must be
     larger than 2f+1. Under Crash trust, a quorum is a majority.
 
-    In both cases, the honest members can form a quorum on their own. Raises ValueError for any
-    other value of `trust`.
+    For all sizes in SIZES, the honest members can form a quorum on their own. Raises ValueError if
+    `trust` is neither "Byzantine" nor "Crash".
     """
     return (n + liars(n, trust)) // 2 + 1
 

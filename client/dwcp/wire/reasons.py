@@ -14,7 +14,8 @@ Words used in the messages:
   field `acked`, the client acknowledges the answers that it has received.
 - *Session 0* means "no session yet". A client uses it only to send the operation OpenSession.
 - A *site* is one of several organizations that share a cluster. Their common *policy* sets quotas,
-  and says how long the history of the keys is kept. Each site may fill a share of that history.
+  and says how long old versions of keys are kept. Each site gets a share of the space for this
+  *history*.
 - A *machine* is a user's custom state machine, which executes *commands*.
 - A *frontier* is a version of a shared document. Its *heads* are the hashes of its newest edits.
 """

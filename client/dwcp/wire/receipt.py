@@ -31,8 +31,8 @@ FIRST_LINE: Final = MAGIC + b"2\n"
 class ReplySignature(Struct, frozen=True, array_like=True):
     """One member's signature on its reply.
 
-    A member can sign several replies at once. In that case, `shared` has the `salt` and the
-    `digests` of the `SharedReply`.
+    A member can cover several replies with one signature (see `SharedReply`). In that case,
+    `shared` is the pair (this reply's salt, the digests of all those replies).
     """
 
     epoch: Count

@@ -52,7 +52,8 @@ ClientName = Annotated[str, Meta(max_length=127, pattern=r"^[a-z0-9]([a-z0-9.-]*
 EncodedSettings = Annotated[bytes, Meta(max_length=4096)]
 """Settings are passed around in encoded form.
 
-Decoding and re-encoding would change the hash, because an older release drops unknown settings.
+An older release drops unknown settings when it decodes them. If it then encoded the settings again,
+the record's hash would change.
 """
 
 MACHINE_NAME: Final = r"^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$"
@@ -106,7 +107,8 @@ def protocol_of(mode: str) -> Protocol:
 class ModePolicy(Struct, frozen=True, array_like=True):
     """How the members choose the cluster's mode. Every member must use the same values.
 
-    - `first` is the initial mode. If `detect` is false, only the admin can change the mode.
+    - `first` is the initial mode. If `detect` is true, the members then measure their network and
+      follow the rules below. Otherwise only the admin can change the mode.
     - The mode is `Datacenter` if the round trip is below `rtt_low_us` and the bandwidth is at least
       `rate_bps`. It is `Internet` if the round trip is above `rtt_high_us` or the bandwidth is
       below `rate_bps`. Otherwise it is `Hybrid`.
@@ -167,9 +169,9 @@ class Settings(Struct, frozen=True):
     - `keep_all` keeps the history until a client compacts it.
     - `machine` is the user's state machine, which executes the commands in this epoch's entries.
     - `append_only` has the prefixes whose keys can be created, but not changed or deleted.
-    - `log_retention_bytes` is how much old log to keep. Members ignore this field, and take the
-      value from their command line. The field exists so that a restore from a backup can recover
-      the value. In a cluster of sites, the field is 0, because each site chooses its own value.
+    - `log_retention_bytes` is how much old log to keep. Members take this value from their command
+      line. The field is only a copy, so that a cluster restored from a backup can get the same
+      value. In a cluster of sites, the field is 0, because each site chooses its own value.
     """
 
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1000)] = 100
@@ -213,11 +215,12 @@ decode_settings: Callable[[bytes], Settings] = lru_cache(maxsize=64)(decoder_of(
 def settings_problem(data: bytes, version: int = CLUSTER_VERSION) -> str | None:
     """Return why `data` does not hold valid settings for this cluster version, or None.
 
-    Unknown settings are refused, so that old and new releases agree on what is valid.
+    CLUSTER_VERSION is the newest version that this release knows.
 
-    There is one exception. If `version` is above CLUSTER_VERSION, the cluster is newer than this
-    release, and unknown settings are accepted. This lets an old client keep working. An old member
-    stops when it reaches an unsupported version.
+    - Up to that version, a setting that does not exist in `version` is refused. So old and new
+      releases agree on what is valid.
+    - Above that version, unknown settings are accepted, so that an old client can use a newer
+      cluster. An old member never runs with such settings: it stops at an unsupported version.
     """
     with suppress(msgspec.DecodeError):
         if decode_settings(data).encoded(version) == data or version > CLUSTER_VERSION:
@@ -264,8 +267,8 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     - `start_index`, `start_hash` and `start_term` identify the last log entry before the epoch. In
       the genesis, the index and the term are 0, and the hash is derived from the cluster id.
     - `leader` is the number of the member that leads the first term.
-    - `previous` is the hash of the previous record. In the genesis it is zero, unless the cluster
-      was restored from a backup. Then it is the hash of the backup's description, `Origin`.
+    - `previous` is the hash of the previous record. In the genesis of a new cluster, it is zero. In
+      the genesis of a restored cluster, it is the hash of the `Origin`, which describes the backup.
     - `seals` is a digest of the SEAL messages, in which the members reported their logs at the end
       of the previous epoch. It is zero in the genesis.
     - `barred` lists the members that may not lead in this epoch. A leader that is proven to have
@@ -359,11 +362,13 @@ class Origin(Struct, frozen=True, array_like=True):
     - `genesis` is the hash of the old cluster's genesis.
     - `record` is the hash of the old cluster's newest known record, which belongs to `epoch`.
     - `index` and `entry` are the index and the hash of the last restored log entry.
-    - `state` is the digest of the new cluster's initial state. That state contains the hash of the
-      new genesis, which is not known yet. The digest is computed with zeros in place of that hash.
+    - `state` is the digest of the new cluster's initial state. The state contains the new genesis
+      hash, which in turn depends on this digest. To break the cycle, the digest is computed with
+      zeros in place of the genesis hash.
     - `revision` is the new cluster's first revision. All earlier ones are compacted.
-    - `data_bytes` is how much of the quota the initial state uses. `size_bytes` also includes the
-      old history, which the members still have to delete. `documents_bytes` is the documents' size.
+    - `data_bytes` is how much of the quota the initial state uses.
+    - `size_bytes` is `data_bytes` plus the compacted history that the members have yet to delete.
+    - `documents_bytes` is the size of the shared documents (CRDTs).
     - `loss` is normally empty. If the old cluster lost its quorum, this text describes the possible
       data loss that the admin has accepted.
     - `machine` is the user's state machine that executed the last command, if there was one.
@@ -443,7 +448,8 @@ _decode_genesis: Callable[[bytes], SignedGenesis] = canonical_decoder_of(SignedG
 
 def has_other_format(genesis: bytes) -> bool:
     """True if a stored genesis uses a different state format. This works without decoding it."""
-    # In every format, the cluster id is the first binary value of 16 bytes.
+    # In every format, the cluster id is the first binary value of 16 bytes (C4 10 in MessagePack).
+    # Compute the `start_hash` for each possible format, and see which hash the genesis contains.
     _, _, after_marker = genesis.partition(b"\xc4\x10")
     cluster_id = after_marker[:CLUSTER_ID_BYTES]
     formats = (number for number in range(256) if start_hash(cluster_id, number) in genesis)
@@ -504,8 +510,8 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
         return f"a genesis record with {n} members {problem}"
     if record.leader >= n:
         return f"the genesis record's leader is member {record.leader} of {n}"
-    # A cluster of sites has no admin signature. A member accepts a genesis only from its own site,
-    # so the member's signature shows that the site agrees.
+    # A cluster of sites needs no admin signature. Each member signs only a genesis that its own
+    # site has given to it, so the members' signatures show that the sites agree.
     if record.admin != NO_ADMIN and not verifier.verify(record.admin, message, signed.admin_sig):
         return "the admin's signature on the genesis record does not verify"
     if len(signed.member_sigs) != n:

@@ -30,15 +30,17 @@ Renewals = Annotated[tuple[Renewal, ...], Meta(max_length=RENEWALS_PER_VOTE)]
 Step = tuple[Count, Count, Count]
 """One step in the execution of a log entry: (log index, place, operation).
 
-The *place* identifies an envelope or a housekeeping task within the entry. Operations are numbered
-from 1. Operation 0 stands for the whole envelope or task.
+An entry's execution consists of envelopes and housekeeping tasks. `place` identifies one of them.
+`operation` is 1 for an envelope's first operation, and so on. It is 0 if the step is the whole
+envelope or task.
 """
 
 
 class NetworkReport(Struct, frozen=True, array_like=True, tag="network_report"):
     """A member's measurements of the network.
 
-    They cover only the links to the nearest peers: as many peers as the member needs for a quorum.
+    The member measures only the links to its nearest peers. For example, if a quorum is 3 members,
+    the report covers the 2 nearest peers.
 
     A measurement that is None is unknown, and is ignored. `stamp_ms` is the member's estimate of
     the cluster's time, and must be higher than in its last report. Round trip and jitter are in
@@ -74,8 +76,8 @@ class LeaseVote(Struct, frozen=True, array_like=True, tag="lease_vote"):
     a lease is renewed, the earlier votes about that lease no longer apply.
 
     - `sequence` must be higher than in the member's last vote.
-    - `first` cancels the member's votes with a lower sequence number. The member raises `first`
-      when it restarts its lease timers, for example after an outage.
+    - `first` is the `sequence` of the member's first vote since it last restarted its lease timers,
+      for example after an outage. All its earlier votes are cancelled.
     - `running_ms` is the time since that restart.
     - `expired` lists the renewals whose time to live has run out.
     - `halfway` lists the renewals whose time to live is half over. These are used only to estimate
@@ -96,9 +98,9 @@ class LeaseVoted(Struct, frozen=True, array_like=True, tag="lease_vote"):
 class FailureReport(Struct, frozen=True, array_like=True, tag="failure_report"):
     """Reports steps that raised an exception on this member.
 
-    The report lists the oldest failures that a quorum has not confirmed yet. It replaces the
-    member's earlier report if the new `sequence` is higher. See docs/design/storage.md, "When an
-    operation fails unexpectedly".
+    A failure is *confirmed* once a quorum has reported the same step. The report lists the member's
+    oldest unconfirmed failures, and replaces any report of that member with a lower `sequence`.
+    See docs/design/storage.md, "When an operation fails unexpectedly".
     """
 
     sequence: Count

@@ -101,8 +101,8 @@ class Policy(Struct, frozen=True, omit_defaults=True):
     allow_veto: bool = False
     allow_dominant_site: bool = False
     # Use a factory, so that msgspec always encodes this field. With a plain default, msgspec would
-    # omit the default object itself, but encode an equal copy. Two equal policies could then have
-    # different hashes.
+    # omit the field if `value is default`, but not if the value is merely an equal copy. Two equal
+    # policies could then have different hashes.
     encoded_settings: EncodedSettings = field(default_factory=DEFAULTS.encoded)
     founder: Name | None = None
     origin: Hash | None = None
@@ -118,7 +118,7 @@ class Policy(Struct, frozen=True, omit_defaults=True):
 
     @property
     def quota_bytes(self) -> int:
-        """The quota of the whole store: the prefixes, and room for history and leases."""
+        """The whole store's quota: the prefixes' quotas, plus room for old versions and leases."""
         prefixes_bytes = sum(prefix.quota_bytes for prefix in self.prefixes)
         return QUOTA_PER_PREFIX_BYTE * prefixes_bytes + self.size * MEMBER_BYTES
 
@@ -241,10 +241,11 @@ class SitesOrder(Struct, frozen=True, array_like=True, tag="sites-order"):
 class Sites(Struct, frozen=True, omit_defaults=True):
     """The sites in an epoch record: the policy, who approved it, and each site's list.
 
-    `rested_ms` and `changes` limit how often a site changes its list. A site's members and its
-    clients are limited separately, so each dict has up to two entries per site.
+    `rested_ms` and `changes` limit how often a site may change its list. Each dict has up to two
+    entries per site: one for changes to the site's members, and one for changes to its clients.
 
-    - `rested_ms`: the time at which the token bucket for changes is full again.
+    - `rested_ms`: a token bucket limits the rate of changes. This is the time at which that bucket
+      will be full again.
     - `changes`: the number of changes under the current policy.
     """
 
@@ -291,7 +292,8 @@ _decode_newer: Callable[[bytes], Sites] = lru_cache(maxsize=64)(decoder_of(Sites
 def sites_of(record: EpochRecord) -> Sites | None:
     """The sites of a verified record, or None if the cluster has no sites."""
     # A record from a newer cluster version may have unknown fields. Ignore them, so that old
-    # clients keep working. An old member stops before it would decode such a record.
+    # clients keep working. This affects only clients: a member that is too old for a record stops
+    # before it gets here.
     decode = _decode if record.version <= CLUSTER_VERSION else _decode_newer
     return decode(record.encoded_sites) if record.has_sites else None
 

@@ -52,7 +52,7 @@ LinkState = Literal["up", "late", "down"]
 
 A link is `up` while it is connected and messages arrive. When messages stop, it first becomes
 `late`, and after several seconds `down`. Members notice a stopped peer at slightly different times.
-The state `late` keeps them from reporting that peer as both `up` and `down` at the same moment.
+Without `late` in between, one member could report the peer as `up` while another reports `down`.
 """
 Phase = Literal["Waiting", "Running", "Refused", "Removed"]
 CLOCK_SKEW_S: Final = 5
@@ -138,8 +138,9 @@ class ModesView(Struct, frozen=True, rename="camel"):
 
     - `fixed`: the user has chosen the mode, so the measurements don't change it
     - `network`: the median of the members' reports
-    - `reach`: the measurements of this member's own links to a quorum
-    - `asked`: a mode that fits the network better. The members wait a while before switching.
+    - `reach`: the measurements of the links that this member needs to reach a quorum
+    - `asked`: a mode that fits the network better than `decided`. The members wait a while before
+      they switch to it.
     - `reports`: the number of members whose reports are stored
     - `commit_ms`: the median time that recent proposals took to become final. Only the leader
       reports this value.
@@ -201,7 +202,7 @@ class DiskView(Struct, frozen=True, rename="camel"):
 
 
 class Divergence(Struct, frozen=True, rename="camel"):
-    """Reports that a member's state has diverged: too few members agree with it for a quorum.
+    """Reports that a member has diverged: fewer than a quorum of members share its state.
 
     The cause is an entry between `first_index` and `last_index`. `is_machine` means that a
     user-defined state machine has given different results on different members.
@@ -261,9 +262,10 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
       that the client "web" keeps hitting the limit on leases.
     - `clock_ms`: this replica's reading of the cluster's clock
     - `leader_changes`: the number of new terms, views and epochs in this process, by reason
-    - `entry_hashes`, `record_hashes`: the answer to a `HistoryQuery`, keyed by index and by epoch.
-      A hash is missing if the replica no longer has it. `entry_hashes` also includes a few recent
-      entries, and lists only executed entries.
+    - `entry_hashes`: the hashes of some executed entries, by index. These are the entry that a
+      `HistoryQuery` asked for (if the replica has it), and a few recent entries.
+    - `record_hashes`: the hash of the record that a `HistoryQuery` asked for, keyed by its epoch.
+      Empty if the replica does not have that record.
     - `started_at`: UTC, in the format of RFC 3339
     """
 

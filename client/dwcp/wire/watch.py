@@ -56,9 +56,9 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
     watch. A replica keeps only the newest pull of each watch. If `prompt_at` is above 0, the
     replica answers as soon as it has executed that revision, even without events.
 
-    As in etcd, a new watch cannot start at a compacted position. `resumes` is True if this pull
-    continues an existing watch. The replica may then skip compacted revisions, provided that those
-    revisions changed no watched key.
+    `resumes` is True if this pull continues an existing watch. It matters only if `after` has been
+    compacted. A new watch then fails, as in etcd. An existing watch goes on if the replica knows
+    that the compacted revisions changed no watched key.
 
     With `hash_only`, the replica sends hashes in place of long keys and values (`hashed_events`).
     """
@@ -132,7 +132,7 @@ def encode_events(events: tuple[WatchEvent, ...]) -> bytes:
 def hashed_events(events: tuple[WatchEvent, ...]) -> tuple[WatchEvent, ...]:
     """Replace each key and value of 32 bytes or more with its 32-byte hash.
 
-    Only shorter fields stay unchanged, so an unchanged field cannot be mistaken for a hash.
+    In the result, a field of 32 bytes is always a hash, and a shorter field is always the original.
 
     The client uses the hashes to compare the pages of several replicas, event by event. One hash
     per page would not work, because replicas end their pages at different positions.
@@ -141,7 +141,7 @@ def hashed_events(events: tuple[WatchEvent, ...]) -> tuple[WatchEvent, ...]:
 
 
 def has_long_field(event: WatchEvent) -> bool:
-    """True if the event has a key or value of at least 32 bytes. A hash counts as long too."""
+    """True if the event has a key or value of at least 32 bytes, which may be a hash."""
     if event.prev_kv is not None and _is_long(event.prev_kv):
         return True
     return _is_long(event.kv)

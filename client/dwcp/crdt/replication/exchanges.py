@@ -8,7 +8,9 @@ The documents on a link take turns. Messages are not queued: the caller calls `n
 a link is ready to send. Each frame is therefore up to date, and a slow link delays no other link.
 
 At most WINDOW_BYTES are in flight on a link. The peer reports how many bytes it has processed
-(`Processed`). If the two sides still differ and nothing arrives for RETRY_MS, we assume that a
+(`Processed`).
+
+If the two copies of a document still differ and nothing arrives for RETRY_MS, we assume that a
 message was lost, and restart the exchange. The delay grows with each attempt. After TRIES_MAX
 attempts, the exchange waits until the document changes again.
 
@@ -147,7 +149,7 @@ class Exchanges:
 
     @property
     def is_waiting(self) -> bool:
-        """False if `tick` has nothing to do within the next RETRY_MS."""
+        """True if a retry timer is running. If not, the caller can wait RETRY_MS before `tick`."""
         return any(outflow.retrying for outflow in self._links.values())
 
     def find(self, link: Link, name: str) -> Exchange | None:
@@ -158,7 +160,7 @@ class Exchanges:
     def begin(self, link: Link, name: str, now_ms: int) -> None:
         """Start an exchange, because the other side may have another version.
 
-        Does nothing if a message about the document arrived within RETRY_MS.
+        Does nothing if the peer has sent a message about the document in the last RETRY_MS.
         """
         outflow = self._links.get(link)
         if outflow is None:

@@ -85,7 +85,10 @@ class Outbox:
     _waiting: dict[bytes, _Waiting] = field(default_factory=dict)
 
     def add(self, operation: Operation) -> None:
-        """Add an operation. Save it to disk before you send it. Raises OutboxFull."""
+        """Add an operation, which the caller must save to disk before sending it.
+
+        Raises OutboxFull.
+        """
         self.check_capacity()
         self._waiting.setdefault(operation.hash(), _Waiting(operation))
 
@@ -101,11 +104,12 @@ class Outbox:
         self.doubtful += len(old) - len(new)
 
     def compacted(self, coverage: Coverage) -> None:
-        """Remove the operations that the cluster's new snapshot of the document covers.
+        """Remove the operations that are obsolete after the cluster has compacted the document.
 
-        Members ignore such operations from now on, so resending them is useless. Usually `coverage`
-        proves that the snapshot contains the operation. For a very old operation there is no such
-        proof, and the operation is counted in `doubtful`.
+        Compaction replaces old operations with a snapshot. `coverage.covers` says that members now
+        ignore an operation, so resending it is useless. `coverage.proves` says that the snapshot
+        really contains the operation. A very old operation can be covered but not proven. It may
+        have been lost, so we count it in `doubtful`.
         """
         for name, waiting in list(self._waiting.items()):
             dot = dot_of(waiting.operation.author, decode_operation_header(waiting.operation.body))
@@ -132,8 +136,8 @@ class Outbox:
             return False
         waiting.members.add(receipt.member)
         # Require d+1 receipts, because up to d members may sign a receipt and then lose the
-        # operation. Also, backups and new members read the document from a quorum, and every quorum
-        # includes at least one of the d+1 signers.
+        # operation. Backups and new members rely on this number too. They read the document from
+        # all but d members, so they reach at least one of the d+1 signers.
         if len(waiting.members) <= self.voters.faults_max:
             return False
         del self._waiting[receipt.operation]

@@ -6,16 +6,16 @@ successors. The digest of the heads is the document's *version*. This module doe
 Each side sends a *summary* of what it has. A summary contains the sender's heads, and a Bloom
 filter of the operations since the last common version (Kleppmann and Howard 2020, "Byzantine
 Eventual Consistency", algorithm 2). The peer answers with the missing operations, in causal order.
-One round trip is usually enough. A false positive in the filter makes the peer skip an operation.
-We then notice a missing predecessor or head, and ask for it by hash.
+One round trip is usually enough. But if our filter gives a false positive, the peer thinks that we
+have an operation, and skips it. We then notice a missing predecessor or head, and request it.
 
 If we have only a few new operations, we send them immediately. If we have many, as after a network
 partition, the peer may already have received them from other replicas. We then send a summary
 first, and the peer's answer shows which operations it still needs.
 
-We send a summary whenever our version has changed, and at the end of each stream of operations. Its
-field `seen` acknowledges the last summary that we received. The peer uses `seen` to work out which
-of its operations are still in flight, and does not resend those.
+We send a summary whenever our version has changed, and after each stream of operations. The peer
+acknowledges our summary in the field `seen` of its own summary. Until then, we regard the stream's
+operations as *in flight*, and do not resend them.
 
 `SyncState.again` makes the next `generate` send a summary even if nothing has changed. Call it
 periodically, and when a message was lost. A `SyncState` lasts for one connection.
@@ -25,7 +25,7 @@ received operations that it cannot validate yet.
 
 A lying peer can make us send operations that it already has, or make us ask for nonexistent
 ones. It cannot make us accept an invalid operation, because `Document.receive` validates each one.
-A false filter only delays an operation until an honest peer sends it.
+A forged filter can only delay an operation: we still get the operation from an honest peer.
 """
 
 from __future__ import annotations
@@ -137,7 +137,8 @@ def receive(
 ) -> SyncResult:
     """Apply the operations in a peer's message, and queue the operations that the peer lacks.
 
-    Set `is_under_way` if operations that we sent earlier may still be in transit.
+    Set `is_under_way` if the connection is still delivering operations that we sent earlier. They
+    then count as in flight and are not resent, whatever the peer's summary says.
     """
     applied: list[bytes] = []
     refused: list[str] = []
@@ -161,7 +162,7 @@ def receive(
 def _queue_new_operations(document: Document, state: SyncState) -> None:
     """Queue the operations that are new since the last call. Skip any that came from this peer.
 
-    Does nothing before the peer's first summary.
+    Queues nothing before the peer's first summary, or if more than `PUSH_MAX` operations are new.
     """
     if state.generation != document.generation:  # the document has renumbered its operations
         _forget_numbers(document, state)
@@ -200,7 +201,7 @@ def _take_batch(document: Document, state: SyncState) -> tuple[Operation, ...]:
 
 
 def _needs_summary(document: Document, state: SyncState) -> bool:
-    """True if the peer doesn't know our version, or if we still lack operations."""
+    """True if we must send a summary, to announce our version or to request missing operations."""
     if state.announced is None:
         return True
     if state.expecting:

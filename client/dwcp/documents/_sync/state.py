@@ -26,14 +26,14 @@ class TrackedDocument:
     is_unread: bool = False
     """The local copy started out empty, and no call of `Doc.synced` has completed yet."""
     is_behind: bool = False
-    """The cluster may have created, compacted or deleted the document. We must ask the cluster."""
+    """We must ask the cluster whether the document has been created, compacted or deleted."""
     is_without_log: bool = False
-    """Our last request about this document through the cluster's consensus log failed."""
+    """Our last request about this document to the cluster's consensus log got no usable answer."""
     is_foreign: bool = False
     """The local copy dates from before the cluster was restored from a backup.
 
-    Its edits must be signed again for the restored cluster. Until then, the copy is not synced.
-    Otherwise members could get the same edit with two different signatures, and apply it twice.
+    Its edits must be signed again for the restored cluster before we sync the copy. If we synced
+    earlier, members could get an edit with both its old and its new signature, and apply it twice.
     """
     refusing: set[int] = field(default_factory=set)
     """The members that have denied this client read access to the document."""

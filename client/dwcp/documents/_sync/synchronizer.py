@@ -9,14 +9,14 @@ member that stores it returns a signed *receipt*. Let d be the number of members
 down. With d+1 receipts, the operation is *safe*. Until then, we resend it from the *outbox*.
 
 The members also send us the operations of other clients. Signatures prevent forgery. `Doc.synced`
-waits until we are in sync with a quorum. For each safe operation, any quorum includes one of the
-d+1 members that signed a receipt.
+waits until we are in sync with a quorum. That is enough to learn of the safe operations: each is
+stored on d+1 members, and every quorum includes at least one of those members.
 
 `_follow` reads two facts about each document from the log:
 
 - The *incarnation* is a number that distinguishes the document from deleted ones with the same
-  name. Signatures cover this number. Until the client knows it, the local copy is a *draft*. The
-  edits of a draft are signed again later.
+  name. Members accept an edit only if it is signed for the right incarnation. Until the client
+  knows that number, the local copy is a *draft*, whose edits must be signed again later.
 - The *image* is a snapshot that replaces the document's old operations. The log has its digest.
 
 An *epoch* is a version of the cluster's configuration. Its *record* lists the members and clients.
@@ -88,16 +88,16 @@ PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
 CLAIM_AGAIN_TICKS: Final = 10
 CLAIMED_AGAIN_MAX: Final = 64
-"""The maximum number of operations for which we repeat a *claim*, a request for receipts.
+"""When receipts are missing, we ask again for at most this many operations, oldest first.
 
-The oldest operations come first. Repeating all claims could saturate a slow link, and is not
-necessary, because members remember them.
+A request for receipts is called a *claim*. Repeating all claims could saturate a slow link. It is
+also unnecessary, because members remember the claims that they have not answered yet.
 """
 FLUSH_S: Final = 3.0
 FOLLOW_MS: Final = 2_000
 """The timeout for reading from the log. A request that times out is retried later."""
 FOLLOW_S: Final = 60.0
-"""The interval at which we fetch the cluster's conflict strategies."""
+"""How often we fetch the cluster's *conflict strategies*, its rules for concurrent edits."""
 
 _log = logging.getLogger("dwcp")
 
@@ -121,8 +121,9 @@ class Synchronizer:
         self.denials = Denials()
         self.log_route = LogRoute()
         self._authors = EpochAuthors(hooks.checker.records.records)
-        # A session is a numbered sequence of our operations. Each run of the program starts a new
-        # session. We cannot safely continue the old one, since our file may be outdated or missing.
+        # A session is a sequence of our operations, each building on the previous one. Each run of
+        # the program starts a new session. To continue the old session, we would need its last
+        # operation, but our file may be outdated or missing.
         session = self._session = secrets.randbelow(STAMP_MAX)
         rules = Rules(
             hooks.genesis.hash(), hooks.verifier, self._authors, log_failure, session, _unix_ms
@@ -135,7 +136,8 @@ class Synchronizer:
         self._connections: dict[int, Connection[ReplicaGossip]] = {}
         self._connecting: dict[int, asyncio.Task[None]] = {}
         self._tracked: dict[str, TrackedDocument] = {}
-        # Listeners must be notified of a deletion, so they have to outlive the entry in `_tracked`.
+        # Listeners are kept outside `_tracked`. A deleted document is removed from `_tracked`, but
+        # its listeners must still be notified.
         self._listeners: dict[str, set[asyncio.Event]] = {}
         self._sending: set[asyncio.Task[None]] = set()
         self._loops: tuple[asyncio.Task[None], ...] = ()
@@ -274,11 +276,12 @@ class Synchronizer:
         return max(self.faulty_max + 1, min(checker.quorum, chosen))
 
     def members_in_sync(self, name: str) -> Iterator[int]:
-        """The members that reported the same version as ours.
+        """The members whose copy of the document matches ours.
 
-        A member does not count if its image is newer than ours. The image can affect where a late
-        insertion lands, so our content might differ from the member's. While the log is
-        unavailable, we cannot verify a new image, so we compare only the versions.
+        A member must have the same operations as we do. While the log is available, the member's
+        image must also be no newer than ours, because the same operations can give a different
+        text on top of a different image. Without the log, we could not verify a newer image, so
+        waiting for it would be pointless.
         """
         document = self.store.find(name)
         for member in self.connected_members():
@@ -327,8 +330,8 @@ class Synchronizer:
     def publish(self, name: str, operations: list[Operation]) -> None:
         """Store our own operations durably, then send them."""
         self.check_running()  # a forked process must never send edits under its parent's session
-        # Save before sending. Otherwise a crash could make us forget a sent operation, and give its
-        # sequence number to another operation. To the members, that would look like an attack.
+        # Save before sending. Our operations are numbered. If we sent number 5 and then failed to
+        # save it, we could later sign a different number 5, which would look like an attack.
         if self._file is not None:
             try:
                 self._file.save_own(name, operations)
@@ -432,14 +435,14 @@ class Synchronizer:
     def _is_draft(self, name: str) -> bool:
         """True if the document's edits must be signed again before members can accept them.
 
-        This is also the case for a *foreign* copy: one that was saved before the cluster was
-        restored from a backup.
+        There are two cases. Either we don't know the incarnation yet, or our copy is *foreign*: the
+        cluster was restored from a backup, and our edits are still signed for the old cluster.
         """
         return self._track(name).is_foreign or not self.store.find(name).incarnation
 
     def _ask_log(self, name: str) -> None:
         tracked = self._track(name)
-        if not tracked.is_behind:  # otherwise the next try is due within a second
+        if not tracked.is_behind:  # if it is already set, `_repeat_requests` will soon retry
             tracked.is_behind = True
             self._wakeup.set()
 
@@ -453,9 +456,10 @@ class Synchronizer:
             return
         outbox = tracked.outbox
         document = self.store.document(name)
-        # Don't ask whether the document exists before creating it. If the log is slow, that query
-        # could time out every time, whereas a create request can take effect even after a timeout.
-        # The request also recreates a document that was lost when the cluster was restored.
+        # For a draft with edits, send the create request at once. It is harmless if the document
+        # exists. If we first asked whether it exists, a slow log could make that query time out
+        # every time, and we would never create the document. A create request, in contrast, can
+        # take effect even after its timeout.
         is_new = self._is_draft(name) and bool(outbox.unsafe())
         request = DocumentCreateRequest(name) if is_new else FrontierGetRequest(name)
         try:
@@ -499,10 +503,11 @@ class Synchronizer:
             self.denials.last = f"{name!r} is new, and creating it failed: {error}"
 
     def _adopt(self, name: str, incarnation: int, image: bytes | None) -> None:
-        """Switch a document to the cluster's image. Operations that are not in the image are kept.
+        """Bring a document to the cluster's incarnation and image.
 
-        A draft is instead replaced by a fresh copy. Our unconfirmed edits are then signed again,
-        and applied to that copy.
+        - A normal copy switches to the image, and keeps the operations that the image lacks.
+        - A draft is replaced by a fresh copy of the image. Our unconfirmed edits are then signed
+          again, and applied to that copy.
         """
         old = self.store.document(name)
         outbox = self.outbox(name)
@@ -529,8 +534,9 @@ class Synchronizer:
     def _sign_again(self, draft: Document, document: Document) -> None:
         """Repeat a draft's unconfirmed edits in the document that replaces the draft."""
         tracked = self._track(document.name)
-        # Always repeat the edits from this run of the program, because no member has them.
-        # `document.has` could wrongly conclude from their timestamps that they are in the image.
+        # Edits from this run of the program were never sent, so they are always missing. Don't ask
+        # `document.has` about them. It assumes that edits with old timestamps are in the image, and
+        # would be wrong if our clock is behind.
         missing = [
             edit
             for edit in tracked.outbox.unsafe()
@@ -541,7 +547,8 @@ class Synchronizer:
         if lost_count:
             _log.warning("the cluster's backup lacked %d edits of %r", lost_count, document.name)
         signer, epoch = self.author()
-        # If the signing key has changed, use the current epoch. The new key is invalid in old ones.
+        # Each edit names the epoch in which it was signed. Use the current epoch instead if our key
+        # has changed or the cluster was restored, because the old epoch may not list our key.
         is_same_key = all(edit.author == signer.public_key for edit in missing)
         keeps_epochs = is_same_key and not tracked.is_foreign
         new_epoch = None if keeps_epochs else epoch
@@ -695,8 +702,9 @@ class Synchronizer:
         if message.incarnation != document.incarnation:
             # One member may lie, so only the log can say that the document was created or deleted.
             self._ask_log(name)
-        # Accept no operations while the incarnation is unknown. We could not tell them apart from
-        # old draft edits of a deleted document with the same name, which a liar might replay.
+        # Accept no operations while the incarnation is unknown. All drafts use incarnation 0. So a
+        # liar could send us draft edits of a deleted document with the same name, and their
+        # signatures would look valid.
         if not document.incarnation:
             message = msgspec.structs.replace(message, operations=())
         if self._authors.policy is not None:
@@ -705,7 +713,7 @@ class Synchronizer:
         self._store_received(name, heard.applied)
         self._changed(name)
         if message.summary is not None and message.summary.compactions > document.compactions:
-            tracked.is_behind = True  # only a hint: the log says which image is agreed
+            tracked.is_behind = True  # the member claims to have a newer image, so ask the log
         for epoch in document.held.epochs():
             self._hooks.heard_of(epoch)
 
@@ -784,7 +792,7 @@ class Synchronizer:
             oldest = tracked.outbox.unsafe()[:count]
             if not oldest:
                 continue
-            if tracked.sends_to_log:  # `_log_each` falls back to gossip by itself
+            if tracked.sends_to_log:  # don't gossip yet: `_log_each` does so if the log fails
                 self._request_receipts(name, oldest)
             else:
                 self._gossip(name, oldest)

@@ -24,14 +24,16 @@ from dwcp.wire.signing import Count, Hash, digest
 class Frontier(Struct, frozen=True, array_like=True):
     """The version of a document up to which an image replaces the operations.
 
+    Besides the content, an image lists the editing sessions whose operations it contains.
+
     - `heads`: the hashes of the version's newest operations, sorted. It is empty if the new image
-      replaces no further operations, and only trims the previous image's bookkeeping data.
+      contains the same operations as the previous image, and only tidies up the list of sessions.
     - `image`: the image's digest.
     - `number`: increases with each frontier of the document. A new document has number 0, and no
       image.
     - `incarnation`: distinguishes the document from deleted documents that had the same name.
-    - `forgets`: true if the image drops its bookkeeping data about old editing sessions. Such a
-      frontier needs the votes of all members, not just a quorum. dwcp.crdt.coverage explains why.
+    - `forgets`: true if the image drops old sessions from its list. Such a frontier needs the votes
+      of all members, not just a quorum. dwcp.crdt.coverage explains why.
     """
 
     heads: Annotated[tuple[Hash, ...], Meta(max_length=FRONTIER_HEADS_MAX)]
@@ -76,7 +78,8 @@ def compress_image(encoded: bytes) -> bytes:
     """Compress an image for storage and transfer. The result may vary with the zlib version."""
     image = zlib.compress(encoded)
     if len(encoded) > COMPRESSION_RATIO_MAX * len(image):
-        # `decompress_image` would refuse such a high ratio. Huffman coding alone stays below 8:1.
+        # `decompress_image` would refuse such a high ratio as a decompression bomb. So compress
+        # again with a weaker method, Huffman coding, whose ratio stays below 8:1.
         compressor = zlib.compressobj(strategy=zlib.Z_HUFFMAN_ONLY)
         image = compressor.compress(encoded) + compressor.flush()
     return image
@@ -95,7 +98,8 @@ def decompress_image(image: bytes) -> bytes:
         raise ValueError(str(error)) from None
     if len(encoded) > bytes_max or not decompressor.eof:
         raise ValueError("the data is incomplete, or expands too much")
-    # Padding does not change the digest, so a malicious sender could use padding to fill our disk.
+    # The digest covers only the decompressed data. So a malicious sender could pad a valid image
+    # with useless bytes to fill our disk.
     if decompressor.unused_data or len(image) > len(encoded) * 5 // 4 + 64:
         raise ValueError("the data is padded")
     return encoded

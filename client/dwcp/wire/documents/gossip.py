@@ -44,7 +44,7 @@ AnyName = Annotated[str, Meta(max_length=256)]
 
 
 class Processed(Struct, frozen=True, array_like=True, tag="doc-taken"):
-    """Reports how many bytes of sync messages the receiver has processed on this connection.
+    """Tells the sender of sync messages how many of its bytes were processed on this connection.
 
     The sender keeps only a limited number of unprocessed bytes in flight. A large backlog therefore
     waits at the sender and doesn't fill the receiver's memory.
@@ -69,8 +69,8 @@ class Claim(Struct, frozen=True, array_like=True, tag="doc-claim"):
     """A client asks for receipts. The member sends each receipt when the operation is on disk.
 
     If a client cannot reach enough members, it sets `others`. The member then also collects
-    receipts from its peers, by sending them a `Claim`. A peer answers immediately, with `Receipts`
-    for the operations that it already has on disk.
+    receipts from its peers, by sending them a `Claim`. A claim between members does not wait for
+    the disk: the peer answers at once, with receipts for the operations that it has already saved.
     """
 
     document: DocumentName
@@ -133,11 +133,12 @@ decode_replica_gossip: Callable[[bytes], ReplicaGossip] = decoder_of(ReplicaGoss
 
 
 class ReadToken(Struct, frozen=True, array_like=True):
-    """A bearer token, signed by a client, for reading one document.
+    """A bearer token, signed by a client, for reading one document or for listing conflicts.
 
-    A token that is signed with an empty document name is for listing conflicts (concurrent writes)
-    instead. `expires_ms` is in Unix milliseconds. Replicas accept only tokens that expire within an
-    hour.
+    To read a document, the client signs the document's name. To list conflicts (concurrent writes),
+    it signs an empty name.
+
+    `expires_ms` is in Unix milliseconds. Replicas accept only tokens that expire within an hour.
     """
 
     client: PublicKey

@@ -9,10 +9,12 @@ An operation names its predecessors by their hashes. Its meaning therefore depen
 bytes and on the operations before it (Kleppmann 2022, "Making CRDTs Byzantine Fault Tolerant"). The
 body of an operation is hashed and verified exactly as it was received, and is never encoded again.
 
-An operation lists its predecessors in two fields. `heads` has the heads that the author saw, and
-`names` has any other operations that it refers to. Edits refer to operations by small numbers: 0 is
-the edit's own operation, and k >= 1 is `(heads + names)[k - 1]`. An edit thus cannot depend on an
-unlisted operation, so a replica needs only the predecessors to validate an operation.
+An operation lists its predecessors in two fields. `heads` has the hashes of the heads that the
+author saw. `names` has the hashes of any older operations that the new operation refers to.
+
+An edit refers to an operation by a small number: 0 is the edit's own operation, 1 is the first item
+of `heads + names`, 2 is the second, and so on. An edit thus cannot refer to an unlisted operation,
+so a replica needs only the predecessors to validate an operation.
 """
 
 from __future__ import annotations
@@ -48,8 +50,8 @@ Kind = Literal[
 ]
 """The types of objects.
 
-One key of a map can hold objects of several types. Readers then see the type that comes last in
-this list.
+One key of a map can hold objects of several types at once. Readers then see only the object whose
+type is listed last above. For example, a "map" hides a "text".
 """
 DocumentName = Annotated[str, Meta(min_length=1, max_length=NAME_MAX)]
 Key = Annotated[str, Meta(max_length=KEY_MAX)]
@@ -60,7 +62,7 @@ Offset = Annotated[int, Meta(ge=0, le=2**31)]
 Element = tuple[Reference, Offset]
 """(operation, offset). An operation can insert many elements, and the offset selects one.
 
-(-1, 0) is the root.
+(ROOT, 0) is the position before the first element.
 """
 Range = tuple[Reference, Offset, Offset]
 """(operation, first offset, number of elements)."""
@@ -114,9 +116,9 @@ class Insert(Struct, frozen=True, array_like=True, tag="ins"):
     right child of the previous element. `content` is a string for text, and a tuple of values for a
     list.
 
-    `after` and `position` are fallbacks in case a compaction has removed `parent`. The run then
-    goes directly behind `after`, the element that the author saw to the left of the run. If `after`
-    is None or has been removed too, the run is inserted at the index `position`.
+    A compaction may have removed `parent`, so there are two fallbacks. The first is `after`: the
+    element that the author saw to the left of the run. If that element exists, the run goes
+    directly to its right. Otherwise the run is inserted at the index `position`.
     """
 
     path: Path
@@ -145,8 +147,9 @@ class Remove(Struct, frozen=True, array_like=True, tag="remove"):
 class Make(Struct, frozen=True, array_like=True, tag="make"):
     """Create an empty object.
 
-    This edit also serves to remove one field from a dict that was written as a single value. An
-    empty `lww` register is created at the field's path, and hides the field from readers.
+    This edit can also hide a field. Suppose that one `Assign` wrote the dict {"a": 1, "b": 2}.
+    To remove "a", the author makes an empty `lww` (last-write-wins) register at the path of "a".
+    Readers then see {"b": 2}.
     """
 
     path: Path
@@ -162,7 +165,7 @@ class OperationHeader(Struct, frozen=True, array_like=True):
     - `epoch` is the newest epoch that the author knows. No predecessor may have a higher epoch.
     - `previous` refers to the author's own previous operation in this document (0: none).
     - `counter` is 1 in the author's first operation, and increases by one with each operation.
-    - `lamport` is one more than the highest value among the predecessors.
+    - `lamport` is a Lamport clock: the highest `lamport` of the predecessors, plus one.
     - `session` and `stamp` form a short id of the operation, called its *dot*. A replica uses dots
       to tell whether its image contains an operation (dwcp.crdt.coverage).
     - `dots` has the dots of the predecessors in `heads + names`.
@@ -202,8 +205,8 @@ class Operation(Struct, frozen=True, array_like=True, tag="operation"):
     def hash(self) -> bytes:
         """The operation's identifier.
 
-        It covers the author and the body, but not the signature: the author could produce a second
-        valid signature for the same operation.
+        The hash covers the author and the body, but not the signature. An author can produce two
+        valid signatures for one body, and must not get two identifiers that way.
         """
         return digest("document-operation", self.author, self.body)
 
@@ -234,11 +237,12 @@ class Summary(Struct, frozen=True, array_like=True):
     """Tells the other side which operations of a document the sender has.
 
     - `state` is a digest of all heads.
-    - `filter` covers the sender's operations that are newer than the version given in `since`.
+    - `since` lists the heads of an earlier version of the document.
+    - `filter` covers the sender's operations that are newer than that version.
     - `need` asks for operations by their hashes.
     - `seen` is the `state` of the last summary received from the other side (zeros: none).
-    - `retry` means that an answer is overdue. The other side must assume that its recent messages
-      were lost.
+    - `retry` means that the sender has waited too long for an answer. The other side must assume
+      that its own recent messages were lost.
     - `compactions` is the sequence number of the sender's image. If a client's own image has a
       lower number, the client looks for the newer image.
     """
