@@ -154,7 +154,7 @@ class TlsMonitor(Collector):
         registry.register(self)
 
     def problem(self) -> str | None:
-        """Return a message if an invalid certificate keeps all clients out, or else None.
+        """Return a message if the server's certificate or the clients' CA is invalid, else None.
 
         The result is logged whenever it changes.
         """

@@ -50,7 +50,8 @@ def validity_of(pem: bytes, now_s: float, *, is_authority: bool = False) -> Vali
     A certificate that is invalid now is the most urgent. If all are valid, choose the one that
     expires first. Returns None if the PEM file cannot be parsed.
 
-    Set `is_authority` for a bundle of CAs. Outdated certificates in such a bundle are ignored.
+    Set `is_authority` for a bundle of CAs. Such a bundle may still contain old certificates next to
+    their replacements, and the old ones are then ignored.
     """
     certificates = _read(pem)
     if is_authority:
@@ -66,7 +67,7 @@ def validity_of(pem: bytes, now_s: float, *, is_authority: bool = False) -> Vali
 def _current_authorities(authorities: list[_Certificate], now_s: float) -> list[_Certificate]:
     """For each subject, return the certificate that expires last.
 
-    Invalid certificates are ignored as long as at least one certificate is valid.
+    Choose among the certificates that are valid now. If the list has none, choose among all.
     """
     valid = [authority for authority in authorities if authority.validity.problem(now_s) is None]
     by_expiry = sorted(valid or authorities, key=lambda authority: authority.validity.end_s)

@@ -53,7 +53,7 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
     directory that somebody has deleted.
     """
     path.mkdir(mode, exist_ok=True)
-    # A parent that we cannot read and write belongs to somebody else, so we don't sync it.
+    # Sync the parent only if we can read and write it. Otherwise it belongs to somebody else.
     if os.access(path.parent, os.R_OK | os.W_OK):
         sync_directory(path.parent)
     sync_directory(path)
@@ -102,7 +102,7 @@ def write_once(path: Path, data: bytes, *, mode: int = PRIVATE) -> bool:
 
 @contextmanager
 def _draft(path: Path, mode: int) -> Iterator[tuple[Path, BinaryIO]]:
-    # The suffix is random because process ids are not unique among pods that share a volume.
+    # Use a random suffix rather than the process id. Pods that share a volume can have equal ids.
     draft = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
     with open(draft, "xb", opener=partial(os.open, mode=mode)) as file:
         try:

@@ -49,9 +49,9 @@ class FrameSocket(asyncio.Protocol):
 
     `receive_hello` returns the first frame, and `serve` delivers all later frames.
 
-    Each end sends a ping or pong every `heartbeat_s`, without being asked. Suppose that we only
-    answered pings. The other side's ping could be stuck behind a large message, and our silence
-    would then make us look dead.
+    Each end sends a ping or pong every `heartbeat_s`, without being asked. Answering pings would
+    not be enough. While the other side sends us a large message, its ping waits behind that
+    message. We would send nothing in that time, and the other side would consider us dead.
     """
 
     def __init__(
@@ -250,9 +250,9 @@ class FrameSocket(asyncio.Protocol):
             self._aiohttp.data_received(data)
         timeout = self._hello_timeout
         if timeout and self.received_bytes > HELLO_BYTES_MAX and not timeout.expired():
-            # More bytes have arrived than a hello may have, so make `receive_hello` time out now.
-            # The bytes may also be a valid hello followed by other frames. In that case,
-            # `receive_hello` gets the hello before the timeout fires, and succeeds.
+            # More than HELLO_BYTES_MAX bytes have arrived, so make `receive_hello` time out now.
+            # This does no harm if the bytes are a valid hello followed by other frames:
+            # `receive_hello` then gets the hello before the timeout fires.
             timeout.reschedule(0)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -290,9 +290,9 @@ async def serve_websocket(
         try:
             await socket.close()
         finally:
-            # Break the reference cycle socket -> error -> traceback -> socket. The traceback also
-            # keeps the buffers of `serve` alive. They would pile up without limit until the next
-            # garbage collection, which may be a long time away.
+            # Break the reference cycle socket -> error -> traceback -> socket. The traceback refers
+            # to the buffers of `serve`. With the cycle, the buffers of closed connections would
+            # pile up until the next garbage collection, which may be a long time away.
             for error in filter(None, (socket.error, ws.exception())):
                 error.__traceback__ = error.__context__ = error.__cause__ = None
     return ws

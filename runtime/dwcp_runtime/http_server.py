@@ -104,12 +104,13 @@ def trust(request: web.BaseRequest) -> None:
 
 
 def doubt(request: web.BaseRequest, *, is_doubted: bool) -> None:
-    """Mark the connection as *doubted* if its credentials could be in an attacker's hands.
+    """Set whether the connection is *doubted*: its caller may be hostile despite valid credentials.
 
-    `trust` has no effect on a doubted connection, but `exempt` still removes its limits.
+    Doubt has two effects:
 
-    All strangers share one budget of processor time, which pays for their handshakes. That cost is
-    normally refunded after authentication. It is not refunded for a doubted connection.
+    - `trust` does not raise the connection's limits. (`exempt` still works.)
+    - The connection's handshake stays charged to the processor budget that all strangers share.
+      For other connections, that charge is refunded after authentication.
     """
     if isinstance(connection := request.transport, Accepted):
         connection.is_doubted = is_doubted
@@ -118,7 +119,7 @@ def doubt(request: web.BaseRequest, *, is_doubted: bool) -> None:
 def exempt(request: web.BaseRequest) -> None:
     """Remove the port's limits for an authenticated caller.
 
-    The server must apply its own limits.
+    The application must then limit this caller's use of resources itself.
     """
     if isinstance(connection := request.transport, Accepted):
         connection.exempt()
@@ -127,7 +128,8 @@ def exempt(request: web.BaseRequest) -> None:
 async def take_turn(request: web.BaseRequest, size_bytes: int, cost_s: float = 0.0) -> None:
     """Wait for the connection's turn. Call this before working on data that has arrived.
 
-    `cost_s` is the estimated processor time of any work that runs outside the handler's task.
+    The middleware measures only the handler's own task. If the work runs in another task, pass its
+    estimated processor time as `cost_s`.
     """
     if connection := request.get_extra_info("accepted"):
         connection.charge(cost_s)
@@ -136,7 +138,8 @@ async def take_turn(request: web.BaseRequest, size_bytes: int, cost_s: float = 0
 
 def release(request: web.BaseRequest, kept_bytes: int = 0) -> None:
     """Report that the received data has been processed, and only `kept_bytes` remain in memory."""
-    # This test skips HTTP/2 requests. An HTTP/2 connection reports its memory use by itself.
+    # With HTTP/2, the transport is not an `Accepted`, so nothing happens here. An HTTP/2 connection
+    # reports its memory use by itself.
     if isinstance(connection := request.transport, Accepted):
         connection.hold(kept_bytes)
 

@@ -5,8 +5,8 @@ authenticated. Strangers and trusted connections are in separate pools, each wit
 
 - Time. Received data is passed to the server's asyncio protocol in small *slices*. A pool has a
   time budget for each iteration of the event loop. When the budget is used up, connections wait in
-  a queue. Strangers are also limited to a fraction of each second. Time is shared fairly among IP
-  addresses, and then among the connections from each address.
+  a queue. In addition, all strangers together may use only a fraction of one core. Time is shared
+  fairly among IP addresses, and then among the connections from each address.
 - Memory and connections. When a pool is full, it finds the address with the highest usage and
   closes a connection from that address. A pool never refuses a new connection, because an attacker
   could then keep everybody out by filling the pool.
@@ -94,12 +94,12 @@ class _Waiter:
     """A connection or an address that waits for its turn in a fair queue.
 
     The queue consists of several *lines*, and always serves the line that has used the least time.
-    New waiters share one line. After using `_HANDSHAKE_S` of processor time, a waiter gets its own
-    line.
+    New waiters share one line, so an attacker gains no extra turns by opening new connections.
+    After using `_HANDSHAKE_S` of processor time, a waiter gets its own line.
 
-    In the shared line, handshakes in progress have priority. If many clients connect at the same
-    time, their handshakes therefore finish one after another. If all handshakes advanced together,
-    they could all time out.
+    A waiter that has already begun its handshake goes to the front of the shared line. If many
+    clients connect at the same time, their handshakes therefore finish one after another. If all
+    handshakes advanced together, they could all time out.
     """
 
     _numbers = itertools.count(1)
@@ -107,9 +107,10 @@ class _Waiter:
     def __init__(self) -> None:
         self.used_s = 0.0
         self._settled_s = _HANDSHAKE_S
-        """The part of `used_s` that `join` need not charge to the waiter's line.
+        """`join` charges the waiter's line only for the part of `used_s` above this mark.
 
-        The first `_HANDSHAKE_S` are free, and no time is charged twice.
+        The mark starts at `_HANDSHAKE_S`, so the handshake is free. `join` then raises the mark, so
+        that no time is charged twice.
         """
         self._number = next(self._numbers)
         self._line: int | None = None
@@ -230,8 +231,9 @@ class Pool:
         """Deduct the time spent from the pool's budget. Return how long the pool must pause."""
         spent_s, self._spent_s = self._spent_s, 0.0
         if self.limits.share is None:
-            # After a slow iteration of the event loop, pause so that the next iterations are quick.
-            # Requests in progress can then finish, as each needs about ten iterations.
+            # If the pool has far exceeded its budget, pause it briefly. A request in progress needs
+            # about ten iterations of the event loop to finish. During the pause, no new work
+            # starts, so those iterations are quick.
             return spent_s / 8 if spent_s > 2 * self.limits.turn_s else 0.0
         now_ms = 1000 * monotonic()
         self._allowance.charge(None, spent_s, now_ms)
@@ -287,7 +289,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self.held_bytes = 0
         self.is_trusted = False
         self.is_doubted = False
-        """True if the caller's credentials may have been stolen (see `http_server.doubt`)."""
+        """True if the caller may be hostile despite valid credentials (see `http_server.doubt`)."""
         self._pool: Pool | None = listener.strangers
         """None if the connection is closed or is exempt from limits."""
         self.address = self._pool.add(self)
@@ -298,8 +300,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     def trust(self) -> None:
         """Move to the trusted pool.
 
-        The time that this connection has used is refunded to the strangers' pool, unless
-        `is_doubted` is set.
+        The strangers' pool gets back the time that this connection has used, so that honest callers
+        don't drain its budget. There is no refund for a caller that may be hostile (`is_doubted`).
         """
         if self.is_trusted or self._pool is None:
             return
@@ -326,9 +328,9 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self.update()
 
     def hold(self, size_bytes: int) -> None:
-        """Report how much memory the protocol holds.
+        """Set how much memory the server's protocol holds for this connection.
 
-        Data that arrives later is added to this amount, until the next call resets it.
+        Between calls, we assume that the protocol also keeps every byte that we pass to it.
         """
         self._request_bytes = size_bytes
         if (pool := self._pool) is not None:
@@ -391,7 +393,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
                 self._pass_on(data)
             elif self._tls is not None:
                 self._tls.decrypt(size)
-        except Exception:  # a transport would close the connection, too
+        except Exception:  # like asyncio's own transports, close the connection after an error
             self.abort()
             raise
         self.charge(clock() - began_s)
@@ -462,7 +464,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         assert context is not None, "the port has TLS"
         if plain.is_closing():
             return
-        # This runs after `start_tls` has installed the TLS protocol, but before TLS reads any data.
+        # Put `below` between the socket and TLS. With `call_soon`, that happens after `start_tls`
+        # has installed the TLS protocol, but before TLS reads any data.
         loop.call_soon(below.insert)
         try:
             secure = await loop.start_tls(plain, self, context, server_side=True)
@@ -522,7 +525,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
             protocol.connection_lost(exc)
 
     def pause_writing(self) -> None:
-        """Count the data that the client has not read."""
+        """The send buffer is full. Count its size towards the pool's memory limit."""
         self._unsent_bytes = min(self._transport.get_write_buffer_size(), ANSWER_BYTES_MAX)
         if self._protocol is not None:
             self._protocol.pause_writing()
@@ -570,7 +573,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self._transport.set_write_buffer_limits(high, low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """See asyncio.Transport. The name "accepted" returns this object, even through wrappers."""
+        """See asyncio.Transport. We add the key "accepted", whose value is this object."""
         return self if name == "accepted" else self._transport.get_extra_info(name, default)
 
     def is_closing(self) -> bool:
@@ -699,7 +702,8 @@ class Listener:
         The host "" means all IPv4 and IPv6 addresses. If `shared` is true, other processes can
         listen on the same port.
         """
-        # asyncio only binds the sockets. We keep duplicates, and accept connections in `_accept`.
+        # Use asyncio only to bind the sockets. Duplicate them, so that they stay open when we close
+        # asyncio's server. Our own `_accept` then accepts the connections.
         bound = await self._loop.create_server(
             asyncio.Protocol, host, port, reuse_port=shared, start_serving=False
         )

@@ -65,7 +65,7 @@ class Refusals:
         """
 
     def count(self, limit: Limit, owner: Owner | None = None) -> None:
-        """Count one refusal. Pass an owner only if the caller is authenticated."""
+        """Count one refusal. Do not pass an owner whose identity is merely claimed."""
         owner_label = str(owner) if self._try_to_name(owner) else "other"
         self.counter.labels(limit, owner_label).inc()
         # "too-large" never counts as lasting, because the owner's smaller requests still succeed.
@@ -78,8 +78,9 @@ class Refusals:
             self.on_note(RefusalNote(cast("GatewayLimit", limit)))
 
     def _try_to_name(self, owner: Owner | None) -> bool:
-        """Try to give the owner its own label value. Returns True if the owner now has a value."""
-        # Addresses get no label values. An attacker with many addresses could use them all up.
+        """Try to give the owner its own label value. Returns True if the owner now has one."""
+        # An owner that is only a network address gets no label value. Otherwise an attacker with
+        # many addresses could use up all OWNERS_MAX values.
         if owner is not None and owner.kind != "address" and len(self._named) < OWNERS_MAX:
             self._named.add(owner)
         return owner in self._named

@@ -21,7 +21,7 @@ from cryptography.x509.oid import NameOID
 from dwcp_runtime.certificates import TlsFiles
 
 _VALID: Final = timedelta(days=36525)
-"""A hundred years. The certificate is pinned, so an expiry date would only cause an outage."""
+"""A hundred years. For a pinned certificate, expiry adds no security and only causes an outage."""
 _LEEWAY: Final = timedelta(days=1)
 
 

@@ -4,9 +4,9 @@ Each simulated client is a task that sends one operation, waits for the answer, 
 All tasks share one `dwcp.Client`. It batches ("folds") waiting operations into signed requests,
 called envelopes, and verifies every answer.
 
-An operation is included in the results if its answer arrives between the end of the warm-up and the
-end of the run. An error is included even if it arrives after the run. Otherwise a request that
-hangs and then times out would be overlooked.
+A run has a warm-up, followed by the measurement. A successful operation counts if it ends during
+the measurement. A failed operation counts if it ends during or after the measurement, so that we
+don't overlook a request that hangs until its timeout.
 """
 
 from __future__ import annotations

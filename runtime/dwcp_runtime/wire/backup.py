@@ -79,10 +79,12 @@ class ResultMark(Struct, frozen=True, array_like=True):
 
     Users can add their own state machine to a cluster. A restore executes that machine's commands
     again, and compares the results with these marks. `index` is the log entry, and `place` is the
-    position within the entry. The last three fields describe the store and machine at that point.
+    position within the entry. A mark also records the store's revision, the size of the machine's
+    data, and whether the store was full.
 
-    Marks are signed only in a backup with `SkippedCommands`. Other backups need no such signature:
-    a false mark only makes the restore fail, as any other damage would.
+    Marks normally need no signature, because a false mark only makes the restore fail. But a
+    restore that skips commands (see `SkippedCommands`) copies values from the marks, and cannot
+    check those values. For such a restore, a member must sign the marks.
     """
 
     index: Count
@@ -135,9 +137,9 @@ class BackupHead(Struct, frozen=True, array_like=True, tag="backup-head"):
 class BackupRecords(Struct, frozen=True, array_like=True, tag="backup-records"):
     """Key-value records of the state at the checkpoint.
 
-    The state is hashed in ranges of keys, so its digest depends on where the ranges begin. `bounds`
-    lists the ranges' start keys in ascending order. Each bound is greater than all keys in the
-    backup's earlier parts.
+    To compute the state's digest, the keys are split into ranges, and each range is hashed. A
+    restore must use the same ranges, so `bounds` lists their start keys in ascending order. Each
+    bound is greater than all keys in the backup's earlier parts.
     """
 
     pairs: tuple[tuple[bytes, bytes], ...]
@@ -188,9 +190,9 @@ class Witness(Struct, frozen=True, array_like=True):
 class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesses"):
     """The first part of DOCUMENTS. The backup includes every edit that these witnesses had.
 
-    Several organizations (*sites*) may run the cluster. A site copies the edits only from its own
-    members. Members of other sites just sign their statements, before the edits are copied. These
-    witnesses come first in the list, and `others` says how many there are.
+    Several organizations (*sites*) may run the cluster. A site that takes a backup first collects
+    signed statements from the other sites' members. Then it copies the edits from its own members.
+    `witnesses[:others]` belong to the other sites, and the remaining witnesses supplied the edits.
 
     `is_unmerged` marks an incremental backup whose edits were not checked against the documents of
     the earlier backups. A restore is then lenient: it ignores invalid edits, and any witness whose

@@ -6,7 +6,7 @@ members and the protocol. An epoch ends in four steps:
 1. A *trigger* proves that the epoch must end. There are three kinds of trigger:
    - A committed SWITCH entry, which is a log entry that requests a new epoch.
    - Proof that the leader lied.
-   - Complaints (PANICs) from d+1 members. The cluster tolerates d members that lie or are down.
+   - Complaints (PANICs) from d+1 members, where d is how many members may be lying or down.
 2. Each member stops voting, and signs a `Seal` that describes the contents of its log.
 3. The members agree on the next record, which is computed from a quorum's seals. They use a PBFT
    instance that decides only this one value. This instance is called the *slot*.
@@ -25,8 +25,10 @@ The design page uses other names for the messages:
 | the epoch record, signed by a quorum | `CertifiedRecord`, sent in `RecordsPage` |
 | READY | `EpochReady` |
 
-The slot's views start at 0. A signature is valid for only one epoch record. For `EpochReady`, that
-is the new epoch's record. For all other messages, it is the record of the ending epoch.
+The slot has its own views, which start at 0.
+
+Each signature also covers an epoch record, so it cannot be replayed in another epoch. `EpochReady`
+is signed for the new epoch. All other messages are signed for the ending epoch.
 """
 
 from __future__ import annotations
@@ -87,8 +89,9 @@ class Seal(Struct, frozen=True, array_like=True, tag="seal"):
 
     After signing a SEAL, the member never proposes or votes for another entry of that epoch.
 
-    A SEAL has the same fields as a VIEW-CHANGE, plus the trigger that ended the epoch. A member
-    signs only one SEAL per epoch. If it has to resend the SEAL, it sends the same bytes.
+    A SEAL describes the log in the same way as PBFT's VIEW-CHANGE message. It also contains the
+    trigger that ended the epoch. A member signs only one SEAL per epoch. If it has to resend the
+    SEAL, it sends the same bytes.
     """
 
     epoch: Count

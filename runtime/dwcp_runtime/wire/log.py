@@ -28,9 +28,9 @@ WallTime = Annotated[int, Meta(ge=0, le=WALL_MS_MAX)]
 
 
 class Batch(Struct, frozen=True, array_like=True):
-    """The body of a log entry: envelopes in order, and the agreed time.
+    """The body of a log entry: envelopes in order, and a timestamp.
 
-    - `stamp_ms` is the agreed time, which measures how long the cluster has been running.
+    - `stamp_ms` says how long the cluster has been running. The members agree on this value.
     - `switch` is a request to end the epoch. An entry with a `switch` contains no envelopes.
     - `wall_ms` is the leader's wall clock. This value is unverified and can jump backwards, so
       nothing in the cluster may depend on it.
@@ -109,8 +109,9 @@ class DoubleVote(Struct, frozen=True, array_like=True, tag="double-vote"):
 class Fork(Struct, frozen=True, array_like=True, tag="fork"):
     """Proof that a leader signed entries of the same epoch and term on two different chains.
 
-    The two entries are `first` and `other[-1]`. Their indexes can be far apart if the leader has
-    started its term twice. An `Equivocation` cannot prove such a lie.
+    The two entries are `first` and `other[-1]`. An `Equivocation` works only for equal or
+    consecutive indexes. But a lying leader can start the same term at two different points in the
+    log, so the indexes of the two entries can be far apart.
 
     Suppose that `first` has index 5, and `other[-1]` has index 9. Then `other` holds the linked
     headers 5 to 9. Header 5 in `other` differs from `first`, which proves that there are two chains

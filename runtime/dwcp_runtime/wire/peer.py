@@ -19,8 +19,8 @@ view. The paper's messages have these names:
 | NEW-VIEW | `NewView`: the election certificate and the view's first, empty entry |
 
 In a Raft epoch, the terms are assigned to the members in rotation, like the views in PBFT
-(`EpochRecord.primary`). Only the member that *owns* a term can be a candidate in it. Raft's
-messages (Ongaro 2014) have these names:
+(`EpochRecord.primary`). Only the member that *owns* a term can be a candidate in it. The design
+page epochs.md describes our variant of Raft (Ongaro 2014). Its messages have these names:
 
 | epochs.md | here |
 |---|---|
@@ -88,14 +88,14 @@ class CheckpointVote(Struct, frozen=True, array_like=True, tag="checkpoint"):
 
 
 class ViewChange(Struct, frozen=True, array_like=True, tag="view-change"):
-    """A replica asks to move to `view`, and reports its log (like a SEAL in epochs.md).
+    """A replica asks to move to `view`, and reports its log.
 
     - `log` holds the signed headers above `checkpoint`, or above the epoch's start if there is no
       checkpoint.
     - `prepared` is the replica's highest prepared certificate.
-    - `branch` holds the headers from the checkpoint up to the entry that `prepared` certifies.
-      `branch` is empty if `log` already contains these headers.
-    - `elections` refers to the election certificate of each term that appears in this message.
+    - `branch` is normally empty. If a later view has replaced the entry that `prepared` certifies,
+      `branch` holds the old headers from the checkpoint up to that entry.
+    - `elections` has the digest of the election certificate of each term in this message.
     """
 
     epoch: Count
@@ -218,7 +218,7 @@ class VoteRequest(Struct, frozen=True, array_like=True, tag="vote-request"):
 
     - `log` holds the signed headers above `checkpoint`, or above the epoch's start if there is no
       checkpoint.
-    - `elections` refers to the election certificates of the terms in `log`.
+    - `elections` has the digest of the election certificate of each term in `log`.
     - `pre` asks only whether the members would vote for the candidate (Ongaro 2014, section 9.6).
     - `transfer` is set if the current leader asked the candidate to take over.
     """
@@ -251,8 +251,8 @@ class Append(Struct, frozen=True, array_like=True, tag="append"):
 
     - `certificates` are the newest prepared certificate and final certificate. They are included if
       the follower might lack them.
-    - `elections` are the election certificates of the terms that begin in `entries`. The
-      certificate of `term` is included until the follower has joined that term.
+    - `elections` are the election certificates of the terms that begin in `entries`. A follower
+      that has not joined the current term yet also gets the current term's certificate.
     - `beat` is a number that the follower repeats in its answer, or 0 if no answer is needed.
     """
 
@@ -292,8 +292,8 @@ class Appended(Struct, frozen=True, array_like=True, tag="appended"):
 class Forward(Struct, frozen=True, array_like=True, tag="forward"):
     """A backup passes its clients' requests, or its own requests, on to the primary.
 
-    The first `overdue` requests in `envelopes` have already waited for a while. The backup measures
-    how long the primary takes to put these requests into the log.
+    `overdue` is the number of requests, at the front of `envelopes`, that have already waited for a
+    while. The backup measures how long the primary takes to put these requests into the log.
     """
 
     envelopes: tuple[Envelope, ...]
@@ -318,7 +318,7 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
 
     - `last`, `prepared`, `final` and `stable` are log indexes.
     - `mute`: the replica has stopped signing, so it cannot act as a primary.
-    - `proven`: how many members have lied in this epoch, according to the replica's proofs.
+    - `proven`: the number of members that the replica can prove to have lied in this epoch.
     - `suspect`: the leader that the replica wants to replace, if any.
     - `is_echo`: the replica has no complaint of its own about that leader, and only supports the
       complaints of other members.
@@ -353,7 +353,8 @@ class Fetch(Struct, frozen=True, array_like=True, tag="fetch"):
 class Entries(Struct, frozen=True, array_like=True, tag="entries"):
     """Consecutive entries, and the proof that they are final.
 
-    - `certificate` is a final certificate or a stable checkpoint. It may certify a later entry.
+    - `certificate` is a final certificate or a stable checkpoint. It certifies the last of
+      `entries`, or an entry further on in the log.
     - `links` are the headers that connect the last of `entries` to the certified entry.
     - `elections` are the election certificates for the terms of `entries`. The receiver needs them
       to prove to other replicas that the entries are valid.

@@ -239,8 +239,8 @@ def order_problem(
 def time_problem(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> str | None:
     """Check that the order has not expired, and that a site does not change its list too often.
 
-    An order expires with its signatures. Otherwise a site that has changed its mind would be bound
-    by its old signature forever.
+    Each signature in an order has an expiry time. Otherwise a site that has changed its mind would
+    be bound by its old signature forever.
     """
     if order.expires_ms < stamp_ms:
         return "a signature of the order has expired"
@@ -252,7 +252,8 @@ def time_problem(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> str |
         problem = f"{part} have had too many changes"
         if sites.changes.get(part, 0) >= CHANGES_PER_POLICY:
             return f"{problem} under this policy: raise its version at all sites"
-        # This is a token bucket with CHANGES_AT_ONCE tokens, which is full again at `rested_ms`.
+        # A token bucket limits the rate. It holds CHANGES_AT_ONCE tokens, gains one token every
+        # CHANGE_EVERY_MS, and is full again at the time `rested_ms`. A change needs one token.
         burst_ms = (CHANGES_AT_ONCE - 1) * CHANGE_EVERY_MS
         wait_ms = sites.rested_ms.get(part, 0) - burst_ms - stamp_ms
         if wait_ms > 0:
@@ -376,9 +377,9 @@ def succession_problem(sites: Sites | None, policy: Policy, listed: SiteList) ->
     site = policy.site(listed.site)
     if before is None or site is None:
         return None
-    # Skip the checks below if the policy gives the site a new signing key. A thief may have the old
-    # key, and could keep submitting lists with higher member numbers. The real site's list would
-    # then always fail the checks, so the site could never replace the stolen key.
+    # Skip the checks below if the policy gives the site a new signing key. Suppose that a thief has
+    # the old key, and keeps submitting lists with higher member numbers. To replace the key, the
+    # real site must submit a list too. Its numbers would always be too low to pass the checks.
     has_new_key = all(current.key != site.key for current in sites.policy.sites)
     if has_new_key:
         return None

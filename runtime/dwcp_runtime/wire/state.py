@@ -18,7 +18,7 @@ from dwcp.wire.chain import Certificate, Index
 from dwcp.wire.signing import Count, Hash
 
 KNOWN_BYTES_MAX: Final = 16 * 1024
-"""The size of the largest listing. A range has at most 512 records."""
+"""The size of the largest listing: a range has at most 512 records, and a hash has 32 bytes."""
 
 
 class FetchCheckpoint(Struct, frozen=True, array_like=True, tag="fetch-checkpoint"):

@@ -108,8 +108,8 @@ class VersionOffer(Struct, frozen=True, array_like=True, tag="version-offer"):
 class TimedSwitch(Struct, frozen=True, array_like=True):
     """A SWITCH whose signatures expire.
 
-    `protocol` is the protocol of the next epoch. It must be the current protocol, except in an
-    `AdminSwitch`.
+    `protocol` is the protocol of the next epoch. An `AdminSwitch` may choose a new protocol. The
+    other subclasses must keep the current one.
 
     `stamp_ms` is the timestamp of the SWITCH's log entry. Expiry is checked against this timestamp,
     not against the current time. So a valid SWITCH stays valid, even if the epoch is slow to end.

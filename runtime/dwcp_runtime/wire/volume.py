@@ -42,14 +42,14 @@ def documents_file_bytes(quota_bytes: int) -> int:
 
 
 def trail_bytes(quota_bytes: int) -> tuple[int, int]:
-    """The audit trail's two limits: for changes, and for attempts that changed nothing."""
+    """The audit trail's size limits: (for changes, for attempts that changed nothing)."""
     changes_bytes = min(quota_bytes // TRAIL_CHANGES_PART, TRAIL_CHANGES_BYTES_MAX)
     attempts_bytes = min(quota_bytes // TRAIL_ATTEMPTS_PART, TRAIL_ATTEMPTS_BYTES_MAX)
     return changes_bytes, attempts_bytes
 
 
 def checkpoint_bytes(quota_bytes: int) -> int:
-    """A checkpoint is due when the log has grown by this many bytes, even with few new entries."""
+    """How many bytes of new log entries trigger a checkpoint, however few the entries are."""
     return max(1, min(quota_bytes // CHECKPOINT_PART, CHECKPOINT_BYTES_MAX))
 
 
@@ -93,9 +93,12 @@ class Shares:
     def is_low(self, room_bytes: int, unused_bytes: int, *, was_low: bool) -> bool:
         """True if the member should accept no more data, because disk space is low.
 
-        `room_bytes` is the free space plus the log's size. `unused_bytes` are free pages in the
-        state's file, which only the state can use. If space was already low (`was_low`), the
-        threshold is slightly higher. This keeps the result from flipping with every write.
+        `room_bytes` is the space that the log can use: its current size plus the free disk space.
+        `unused_bytes` is the size of the free pages in the state's file. Only the state can use
+        those pages.
+
+        Once space is low (`was_low`), it takes some extra room to count as sufficient again. This
+        keeps the result from flipping with every write.
         """
         if was_low:
             room_bytes -= self.reserve_bytes // 4
@@ -104,12 +107,11 @@ class Shares:
         return not (has_room and log_has_room)
 
     def growth_bytes(self, room_bytes: int) -> int:
-        """How many bytes of history (old values) one commit may add to the state's file.
+        """How far one database commit may grow the state's file to store history (old values).
 
-        The file must not grow into the space that the log needs, because that is hard to undo. The
-        only way to shrink the file is to copy it, and the copy needs free space too.
-
-        The result is at least `reserve_bytes`, so that ordinary commits are always allowed.
+        A commit may always add `reserve_bytes`, which is enough for ordinary commits. A larger
+        commit must leave room for the log. The reason is that growth is hard to undo: the only way
+        to shrink the file is to copy it, and the copy needs free space too.
         """
         needed_bytes = self.log_bytes * 3 // 4 + self.reserve_bytes // 4
         return max(room_bytes - needed_bytes, self.reserve_bytes)
