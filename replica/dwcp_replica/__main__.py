@@ -51,7 +51,7 @@ _log = logging.getLogger("dwcp_replica")
 
 
 def _token(path: Path | None) -> bytes | None:
-    """Read the one-time token from a file, and strip the surrounding whitespace."""
+    """Read the secret token that this member shares with the operator. Strips whitespace."""
     if path is None:
         return None
     token = path.read_bytes().strip()
@@ -67,7 +67,7 @@ def _is_restored_pod(namespace: str) -> bool:
 
 
 def _require(context: click.Context, _: click.Parameter, machines: list[tuple[str, int]]) -> None:
-    """Exit if the code of one of these custom state machines cannot be loaded.
+    """Handle `--require`: exit if one of these user-defined state machines cannot be loaded.
 
     This is only a check. The cluster's settings decide which state machine runs.
     """

@@ -32,7 +32,8 @@ class NodeLimits:
     doc_unsent_bytes_max: int = 8 * 1024 * 1024
     """The maximum size of unsent data on a connection that syncs shared documents.
 
-    The limit is checked when we send an error message, because other messages cannot pile up.
+    We check this limit only when we send an error message. Error messages are the only ones that
+    can pile up if the client stops reading.
     """
     witness_s_max: float = 10.0
     """How long another site may take to download our list of documents (the *witness*).
@@ -86,9 +87,9 @@ class NodeLimits:
     doc_queue_bytes: int = 4 * WINDOW_BYTES
     """The maximum size of one sender's queued messages about shared documents.
 
-    Each member counts as one sender. So does each owner of client connections, and so does the
-    replicated log. An honest sender never reaches this limit, because it waits for us to catch up
-    after sending WINDOW_BYTES.
+    A sender is a member, an owner of client connections, or the replicated log, which can carry
+    edits too. An honest sender never reaches this limit: it sends at most WINDOW_BYTES, and then
+    waits for us to catch up.
     """
     frontier_check_s: float = 5.0
     """How often a member checks whether old edits of documents can be deleted."""

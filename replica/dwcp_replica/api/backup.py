@@ -6,12 +6,12 @@
     POST /dwcp/v1/backup/documents      the same, except for versions that the caller already has
     GET  /dwcp/v1/backup/witness        the *witness*: a signed list of document names and versions
 
-Each request needs a *permit*, a short-lived token signed with the admin key. A cluster can also be
-run by several independent organizations, called *sites*. The permit must then be signed by the site
-that runs this member. The witness is an exception: a permit from any site is enough to read it.
+Each request needs a *permit*, a short-lived signed token. Normally the admin signs it. If several
+independent organizations (*sites*) run the cluster, a site signs it instead. Any site may read the
+witness. Only the site that runs this member may use the other endpoints.
 
-The state is read from a snapshot, so writes continue. Only one backup runs at a time, because an
-open snapshot keeps the database from reusing space, so its file grows.
+The state is read from a database snapshot, so writes continue. While a snapshot is open, the
+database cannot reuse space, and its file grows. Therefore only one backup runs at a time.
 """
 
 from __future__ import annotations
@@ -142,8 +142,9 @@ class BackupHandler:
             raise RequestError(503, "busy", "another backup of this site is in progress")
         self._asking_sites.add(site)
         try:
-            # Each site may have only one request in progress. An attacker could replay a site's
-            # permit and never read the answer. Without a timeout, that would lock out the site.
+            # Each site may have only one request in progress. Suppose that an attacker replays a
+            # site's permit and never reads the answer. Without a timeout, that request would never
+            # end, and the site's own requests would all be refused.
             async with asyncio.timeout(self._host.limits.witness_s_max) as limit:
                 await take_turn(request, 0, documents.count() * _LIST_DOCUMENT_S)
                 holdings, witness = await documents.holdings(self._saved_state(), site)
@@ -216,7 +217,10 @@ def _permit_in(request: web.Request) -> Permit | None:
 
 
 def _is_current(permit: Permit) -> bool:
-    """A permit can be replayed by anyone who has seen it, so it must expire soon."""
+    """True if the permit has not expired, and will expire within `PERMIT_MS_MAX`.
+
+    Long-lived permits are refused, because anyone who has seen a permit can replay it.
+    """
     return 0 < permit.expires_ms - int(time.time() * 1000) <= PERMIT_MS_MAX
 
 
@@ -249,7 +253,7 @@ def _permit_problem(
     permit = _permit_in(request)
     if permit is None:
         return f"the permit is missing or malformed: {how}"
-        # A backup contains all data, so a client's key is never enough to sign a permit.
+    # A backup contains all data, so a client's key is never enough to sign a permit.
     # The signature covers the cluster's ID (the genesis hash), so a permit fits only one cluster.
     signed = permit.signing_bytes(genesis.record.hash())
     if not Ed25519Verifier.check(admin, signed, permit.sig):

@@ -9,12 +9,13 @@ the signature and its own public key. After this handshake, the client can send:
 - its session's number, so that the session's replies go to this connection (reply_routes.py)
 
 A client is connected to several members, but needs a large result from only one of them. The other
-members *withhold* the result and send its hash. Each connection has a *channel*, which queues large
-answers and sends them in parts (dwcp/limits/channel.py). The client confirms each part with an
-empty frame.
+members *withhold* the result: they keep it in case the client asks for it, and send only its hash.
 
-Limits apply to each *owner*. Normally, each client is an owner. If several independent
-organizations (*sites*) run the cluster, all clients of a site have the same owner.
+Each connection has a *channel*, which queues large answers and sends them in parts
+(dwcp/limits/channel.py). The client confirms each part with an empty frame.
+
+Resource limits are counted per *owner*. In an ordinary cluster, the owner is the client. In a
+cluster that is run by several organizations (*sites*), the owner is the client's site.
 
 Gateways, which serve etcd's API, connect here too. Each gateway names a group that it belongs to,
 and regularly receives the URLs of the gateways in that group.
@@ -237,7 +238,7 @@ class _AnswerWriter:
         self._queued_bytes += len(frame)
 
     def answer(self, answer: Answer) -> None:
-        """Send an answer. If the request has a withheld reply, send that reply's hash instead."""
+        """Send an answer. If we are withholding a reply to the same request, send only its hash."""
         if hashed := self._withheld.hash_for(answer.request):
             self.put(encode_answer(hashed))
         else:
@@ -310,7 +311,10 @@ class ConnectHandler:
         self._metrics = metrics
         self._backlogs: dict[Owner, dict[_AnswerWriter, int]] = {}
         self._gateways: dict[_AnswerWriter, tuple[bytes, str]] = {}
-        """The (group, URL) for each gateway. The group is prefixed with the client's public key."""
+        """The (group, URL) for each gateway.
+
+        We prefix the group with the gateway's client key, so that other clients cannot join it.
+        """
         self._listed: Any = SortedDict()
         """The number of connections for each (group, URL). It is sorted to find a group quickly."""
         self.sockets = ClientSockets(host, metrics, host.limits.connections_max, MAX_ENVELOPE_BYTES)
@@ -340,7 +344,7 @@ class ConnectHandler:
             socket, partial(self._drop, request, socket, client), backlog, bytes_max
         )
         notice = _notice(service)
-        if notice != greeted:  # the client has missed an announcement during the handshake
+        if notice != greeted:  # the epoch or the cluster's time has changed during the handshake
             answers.put(encode_answer(notice))
         with service.replies.connected(client, answers):
             backlog[answers] = 0
@@ -351,8 +355,8 @@ class ConnectHandler:
             finally:
                 self._unlist(answers)
                 service.unwatch(answers.answer)
-                # Abort if data is still unsent. A normal close would keep that data in memory,
-                # although it no longer counts toward the owner's limit.
+                # From now on, this connection does not count toward the owner's memory limit. So
+                # abort it if it has unsent data. A normal close would keep the data in memory.
                 if socket.unsent_bytes:
                     self._drop(request, socket, client)
                 del backlog[answers]

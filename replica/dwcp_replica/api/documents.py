@@ -97,8 +97,8 @@ class _FrameSource:
 
     def __call__(self) -> bytes | None:
         """The next frame, if any. Raises _PermissionsChangedError."""
-        # While this replica copies the store from other members, the permissions are unknown. That
-        # counts as a change too, because the client may have lost its permissions meanwhile.
+        # While this replica copies the store from other members, it does not know the permissions.
+        # We close the connection then too, because the client may have lost its permissions.
         if self._documents.rights(self._client) != self._rights:
             raise _PermissionsChangedError
         return self._documents.next_frame(self._link)
@@ -207,9 +207,9 @@ class DocumentsHandler:
                 if name not in opened:
                     return self._deny(socket, name, "not-open", "open the document first")
                 # Clients may forward each other's edits, so check the permissions of each edit's
-                # author. `own_keys` holds this client's current and former keys. An edit signed
-                # with any of them gets this client's current permissions. Former keys of other
-                # clients get no such treatment, because they may have been stolen.
+                # author. `own_keys` holds the connected client's current and former keys. An edit
+                # signed with any of these keys gets that client's current permissions. But an edit
+                # signed with another client's former key is refused: that key may have been stolen.
                 authors = (
                     client if operation.author in own_keys else operation.author
                     for operation in message.operations

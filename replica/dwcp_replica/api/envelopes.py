@@ -104,8 +104,8 @@ class EnvelopeHandler:
                 "same envelope"
             )
             raise RequestError(504, "timeout", message)
-        # A connection starts with the strict limits for anonymous callers. Relax them only if the
-        # request was accepted, because only then do we know that its signature was valid.
+        # Each new connection has the strict limits for anonymous callers. `trust` relaxes those
+        # limits. We call it only for an accepted request, whose signature is known to be valid.
         if not isinstance(answer, BusyReply | Rejected):
             trust(request)
         return _respond(answer)

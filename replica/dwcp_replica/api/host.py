@@ -81,8 +81,8 @@ class ClientService(Protocol):
     ) -> Awaitable[None] | None:
         """Call `take(frame)` as soon as it is this client's turn.
 
-        Normally the call happens at once, and the result is None. If the client's site is
-        throttled, the result is an awaitable that makes the call later.
+        Normally `take` runs at once, and this method returns None. If the client's site is being
+        throttled, this method returns an awaitable, which waits and then calls `take`.
         """
         ...
 
@@ -133,7 +133,7 @@ class DocumentsFullError(Exception):
 
 
 class DocumentsBusyError(Exception):
-    """This caller's share of the documents' queue is full, or the replica is stopping."""
+    """The caller has too many document requests in the queue, or the replica is stopping."""
 
 
 class DocumentService(Protocol):
@@ -164,7 +164,10 @@ class DocumentService(Protocol):
         ...
 
     def next_frame(self, member: int) -> bytes | None:
-        """The next frame to send, or None until `wake` is called. `member` is the link's number."""
+        """Return the next frame to send on a connection. Pass the link from `join` as `member`.
+
+        If the result is None, wait for `wake` before calling again.
+        """
         ...
 
     def receive_from_client(self, link: int, message: ClientGossip, size_bytes: int) -> bool:
@@ -185,7 +188,7 @@ class DocumentService(Protocol):
         """Return a copy of all documents for a backup, and a signed list of those documents.
 
         - `state`: the digest of the key-value state on disk. It is signed together with the list.
-        - `site`: the site that is asking, if any. The work waits in that site's queue.
+        - `site`: the site that is asking, if any. Each site's requests wait in a separate queue.
         - `known`: the document versions that the caller already has. Their content is left out.
         """
         ...
@@ -227,7 +230,7 @@ class Host(Protocol):
         ...
 
     def genesis(self) -> SignedGenesis | None:
-        """The complete genesis, or None while waiting for it."""
+        """The fully signed genesis, or None if this replica does not have it yet."""
         ...
 
     def offer_genesis(self, offer: SignedGenesis, mac: bytes) -> SignedGenesis:
@@ -252,14 +255,14 @@ class Host(Protocol):
     def retained_entries(
         self, after: int, last: EntryHeader, records: dict[int, CertifiedRecord]
     ) -> Iterator[Entry] | None:
-        """Read log entries and their epoch records from disk. This call blocks.
+        """Read the log entries from index `after + 1` up to `last`. None if any entry is missing.
 
-        See `RetainedLog.entries` for the arguments.
+        Epoch records that are found in the log are added to `records`. This call does blocking I/O.
         """
         ...
 
     def results(self, after: int) -> ResultMarks:
-        """The hashes of a custom state machine's results, for the entries above this index."""
+        """The hashes of the results that a user-defined state machine gave after this log index."""
         ...
 
     def backup(self) -> tuple[Outline, View | None] | None:

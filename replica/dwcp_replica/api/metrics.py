@@ -83,7 +83,7 @@ class ReplicaMetrics:
         self.tls = TlsMonitor(self.registry)
         self.refusals = Refusals(self.registry)
         self.owners: dict[bytes | None, Owner] = {}
-        """Refusals are counted per client or per site. This maps public keys to those owners."""
+        """Maps a client's public key to the client or site under which its refusals are counted."""
         self.mode = "Internet"
         """The current mode. It is used as the label of `mode_latency`."""
         self._make_progress()
@@ -539,7 +539,7 @@ class ComponentCollector(Collector):
 
 
 class ConsensusCollector(Collector):
-    """Exports the consensus totals. `last_s` is the Unix time of the last execution, if any."""
+    """Exports consensus totals. `last_s` returns the Unix time of the last execution, or None."""
 
     def __init__(self, work: Histogram, last_s: Callable[[], float | None]) -> None:
         self._work = work

@@ -11,8 +11,9 @@ which replies it wants:
 
 1. A new outlet first sends a request to open a session. Its claim is the hash of that request.
 2. When the session is open, the outlet claims the session, and gets all of the session's replies.
-3. The session's first reply may be ready before the outlet has claimed the session. Such a reply
-   goes to all of the client's outlets that are still at step 1.
+
+A session's first reply may be ready between these two steps, when no outlet has claimed the session
+yet. Such a reply goes to all of the client's outlets that are still at step 1.
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ Answer = Reply | Committed | QueryReply | Page | BusyReply | Rejected
 REVOKED: Final = "revoked"
 """The close reason for a client that was revoked."""
 TIME_NOTICE_MS: Final = 15_000
-"""How often the cluster's time is sent to clients. A client needs a recent time to open a session.
+"""How often the cluster's time is sent to clients.
 
-This must be well below `protected_ms` (store/sessions.py). Otherwise the store could refuse to open
-a session because the client's time is too old.
+A client puts that time into its request to open a session. The store may refuse the request if the
+time is older than `protected_ms` (store/sessions.py), so this interval must be much shorter.
 """
 
 _encoder = msgspec.msgpack.Encoder()
@@ -60,7 +61,7 @@ class Receiver(Protocol):
         ...
 
     def withhold(self, reply: Reply) -> bool:
-        """Send only the hash of a large reply, or return False if it has to be sent whole."""
+        """Try to send only a large reply's hash. If False, the caller must send the whole reply."""
         ...
 
     def end(self) -> None:

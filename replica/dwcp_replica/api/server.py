@@ -88,9 +88,10 @@ class ApiServer:
         records = self._host.certified()
         newest = records[-1] if records else self._host.genesis()
         if newest is not None and newest.record.has_sites:
-            # Normally, the server relaxes its limits for a caller that has authenticated. But a
-            # hostile site also has valid client keys, so `doubt` keeps stricter limits in place.
-            # Backup requests are not doubted, because only our own site can authorize them.
+            # Normally, a connection may use more memory and CPU once its caller has authenticated.
+            # But a hostile site also has valid client keys. So we mark the connection as *doubted*,
+            # which keeps its limits low. Backup requests are not doubted, because only our own site
+            # can authorize them.
             is_own = request.path in ("/dwcp/v1/backup", "/dwcp/v1/backup/documents")
             doubt(request, is_doubted=not is_own)
             own_host, *_ = request.get_extra_info("sockname") or ("",)

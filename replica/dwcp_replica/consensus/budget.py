@@ -22,7 +22,7 @@ SHARE_BYTES_MAX: Final = 24 * 1024 * 1024
 This is enough for the largest message, or for all log entries that can be in flight at once.
 """
 ALL_SHARES_BYTES: Final = 192 * 1024 * 1024
-"""The limit of all shares together. In a large cluster, the shares are smaller."""
+"""The limit of all shares together. If there are many senders, each share shrinks to fit."""
 EARLY_MAX: Final = 256
 """`FutureMessages` stores at most this many messages per sender."""
 RESERVED: Final = 8

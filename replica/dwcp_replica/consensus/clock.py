@@ -14,8 +14,8 @@ takes at most 4 s of real time, plus the longest single delay.
 The clock also pauses while the member executes slow log entries. All members execute the same
 entries and do not vote meanwhile, so the leader is not to blame for this time.
 
-Members do much the same work, so the leader is probably delayed as much as this member. The clock
-therefore remembers the longest recent delay, and state/timers.py uses it to extend the timeouts.
+If this member is delayed, the leader probably is too, because members do much the same work. So the
+clock remembers its longest recent delay, which state/timers.py uses to extend the timeouts.
 
 The caller passes in the readings of the system's clock, so that the simulator can use virtual time.
 """

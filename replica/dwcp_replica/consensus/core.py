@@ -133,7 +133,8 @@ class Core:
     def leads(self) -> bool:
         """True if this replica may propose entries.
 
-        A leader needs the state machine's data, in order to recognize repeated requests.
+        The leader cannot propose during a state transfer. It needs the state machine's data to
+        recognize requests that were already executed.
         """
         if not self.phase.active or self.view.primary != self.me:
             return False
@@ -153,8 +154,9 @@ class Core:
 
         The mark keeps a lying primary from filling the log. It rises with each stable checkpoint.
 
-        The mark always leaves room for the first entries of a new view. Entries left over from the
-        old view become final only together with a new entry, so a full log would otherwise stall.
+        A new view may always add `IN_FLIGHT_MAX` entries, even if the log is full. The old view's
+        unfinished entries become final only when an entry of the new view does. Without room for
+        that entry, there could be no new checkpoint, and the log would stay full.
         """
         checkpoints = self.checkpoints
         return max(checkpoints.low + checkpoints.window, self.view.start + IN_FLIGHT_MAX)
@@ -165,13 +167,15 @@ class Core:
         The entries above the stable checkpoint cannot be deleted, so they must fit on the disk.
         They may use `intervals * interval_bytes` bytes. This limit cannot block the log forever: a
         checkpoint is taken at least every `interval_bytes`, and makes room when it becomes stable.
+
+        As in `high`, there is always room for the first entries of a new view.
         """
         checkpoints = self.checkpoints
         fits = self.log.bytes_after(checkpoints.low) < intervals * checkpoints.interval_bytes
         return fits or self.log.last < self.view.start + IN_FLIGHT_MAX
 
     def set_time(self, now_ms: int, wall_ms: int) -> None:
-        """Advance the clock. `Tick` explains the two times."""
+        """Advance the clock. `now_ms` is monotonic time, and `wall_ms` is Unix time."""
         assert now_ms >= self.now_ms, f"time went back: {self.now_ms} -> {now_ms}"
         self.clock.run(now_ms - self.now_ms, self.log.stamp_at(self.certificates.final), wall_ms)
         self.now_ms = now_ms
@@ -180,8 +184,8 @@ class Core:
     def stamp_ms(self) -> int:
         """The timestamp that this replica would give its next entry."""
         # The leader chooses the timestamp, so that all members execute the entry with the same time
-        # (Castro and Liskov 1999, §4.6). This replica's clock may be behind the previous leader's
-        # clock, and the other members refuse a timestamp that goes back.
+        # (Castro and Liskov 1999, §4.6). Members refuse a timestamp below that of the previous
+        # entry. So if this replica's clock is behind, repeat the previous entry's timestamp.
         return max(self.log.stamp_ms, self.clock.ms)
 
     def halt(self, reason: str, *, is_outdated: bool = False) -> None:
@@ -216,10 +220,10 @@ class Core:
         )
         is_sending = bool(leaving) if leader == self.me else leader in leaving
         silent_ms = self.now_ms - self.peers.heard_ms.get(leader, 0)
-        # Cancel the extension if the leader has been silent for a normal timeout. Traffic does not
-        # explain the silence, because heartbeats are sent ahead of queued messages. But keep the
-        # extension while a large message is arriving from the leader. A heartbeat can then be stuck
-        # behind that message in TCP's buffer for seconds.
+        # Heartbeats are sent ahead of queued messages. So the only traffic that can delay the
+        # leader's heartbeat is a large message that is already arriving from the leader. If there
+        # is no such message, and the leader has been silent for a normal timeout, the leader is
+        # probably down. Stop extending the timeouts in that case.
         if (
             leader != self.me
             and not self.phase.sealed
@@ -242,9 +246,9 @@ class Core:
         When this replica starts, it needs a while to connect. The primary must not be blamed for
         that delay, so the first message from the primary restarts the timers.
         """
-        # At the start, `heard_ms` is set to a future time. If it is still in the future, this is
-        # the member's first message. Later messages must not restart the timers, or a primary could
-        # stay in the lead with heartbeats alone.
+        # `heard_ms` starts with a future time for each member, and each message overwrites that
+        # time. So a future time means that this is the member's first message. If later messages
+        # restarted the timers too, a primary could ignore all requests and never time out.
         if member == self.view.primary and self.peers.heard_ms.get(member, 0) > self.now_ms:
             self.timers.restart(self.now_ms)
             self.peers.note_leader_connected()
@@ -260,7 +264,10 @@ class Core:
         return member != self.me and silent_ms > self.timers.silence_ms
 
     def opposes(self, member: int, leader: int, *, with_echo: bool) -> bool:
-        """True if another member wants to replace the leader (rules/suspicion.py)."""
+        """True if `member` wants to replace the leader (rules/suspicion.py).
+
+        A member that merely repeats other members' complaints counts only if `with_echo` is set.
+        """
         status = self.peers.statuses.get(member)
         if status is None or status.suspect != leader:
             return False
@@ -269,9 +276,9 @@ class Core:
     def afford(self, peer: int, size_bytes: int) -> bool:
         """True if the peer's rate limit allows a large answer now. If so, deduct its size."""
         if is_granted := self.peers.afford(peer, size_bytes, self.now_ms):
-            # Separately, the network layer throttles peers that send many useless messages. Report
-            # the peer's request as useful, so that it is not limited twice. The credit is
-            # proportional to the answer's size, so a flood of tiny requests is still throttled.
+            # The network layer has a second limit, for peers that send many useless messages. This
+            # request has passed our limit, so tell the network layer that it was useful. A small
+            # answer counts as only slightly useful, so a flood of tiny requests is still throttled.
             self.out.note_progress(size_bytes / ANSWER_BYTES_PER_MS)
         return is_granted
 
@@ -377,9 +384,9 @@ class Core:
     def has_voted_from(self, index: int) -> bool:
         """True if this replica may have voted in this view for entries from `index` on.
 
-        Two votes for different entries at the same index would prove that this replica is a liar.
-        So before it replaces entries that it has voted for, the replica leaves the view and stores
-        this decision (`CurrentView.note_contradiction`).
+        If so, the replica must stop voting in this view when it replaces those entries
+        (`CurrentView.note_contradiction`). Otherwise it could vote for two different entries at the
+        same index, and the two votes would convict it of lying.
         """
         votes = self.phase.active and self.mute is None
         view = self.view.number
@@ -459,9 +466,8 @@ class Core:
         certificates = self.certificates
         index = certificate.header.index if upto is None else upto
         assert index <= certificate.header.index, "a certificate covers only what is below it"
-        # Catch-up may bring a certificate before the certified entry. The certificate is kept only
-        # if the entry is in the log, because this replica must be able to show both to other
-        # members.
+        # Keep the certificate only if the certified entry is in the log, because this replica must
+        # be able to show both to other members. During catch-up, that entry may still be missing.
         if self._is_in_log(certificate):
             index = certificate.header.index
             if certificates.set_latest_final(certificate):
@@ -478,10 +484,10 @@ class Core:
     def save_final(self) -> None:
         """Write the latest final certificate to disk, if it is not there yet.
 
-        To save a disk sync, one entry may be executed before its certificate is on disk. The lag
-        must not be larger, because a backup can include only entries that are proven to be final.
-        Suppose that executing entry 10 crashes every member. The certificate for entry 9 is then on
-        disk, so a backup made from the disks can still rescue entries 1 to 9.
+        Callers may postpone this write to avoid a disk sync, but the certificate on disk may be at
+        most one entry behind. Suppose that executing entry 10 crashes every member. The user then
+        makes a backup from the disks, and a backup includes only entries that a certificate proves
+        final. The certificate for entry 9 is on disk, so entries 1 to 9 are rescued.
         """
         certificate = self.certificates.take_unsaved_final()
         if certificate is not None:
@@ -523,7 +529,8 @@ class Core:
     def end_replay(self) -> None:
         """Note that all records have been read from disk."""
         prepared = self.certificates.highest_prepared
-        # A certificate of an earlier view prepares nothing in this one, and allows no COMMIT here.
+        # Find the index up to which this replica may send COMMITs. Only a prepared certificate of
+        # the current view allows a COMMIT.
         index = 0
         if prepared is not None and self._is_in_log(prepared):
             index = prepared.header.index if prepared.header.term == self.view.number else 0

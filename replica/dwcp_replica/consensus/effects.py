@@ -78,13 +78,13 @@ class EntryRecord(Struct, frozen=True, array_like=True, tag="entry"):
 
 
 class CertificateRecord(Struct, frozen=True, array_like=True, tag="certificate"):
-    """The highest prepared certificate, a final certificate, or a stable checkpoint."""
+    """A quorum's proof that an entry is prepared or final, or that a checkpoint is stable."""
 
     certificate: Certificate
 
 
 class BranchRecord(Struct, frozen=True, array_like=True, tag="branch"):
-    """The entries that lead up to the highest prepared certificate.
+    """In PBFT, the entries that lead up to this replica's highest prepared entry.
 
     A new view is about to replace these entries in the log. They are saved separately, because this
     replica may still have to show them in a later view change.
@@ -114,8 +114,8 @@ class ElectionRecord(Struct, frozen=True, array_like=True, tag="election"):
 class EnteredRecord(Struct, frozen=True, array_like=True, tag="entered"):
     """This replica has entered `view`. The view's entries are stored after this record.
 
-    `election` is the digest of the view's election certificate. `first` keeps the view's first
-    entry, in case the log no longer contains that entry.
+    `election` is the digest of the view's election certificate. `first` can hold a copy of the
+    view's first entry, because log compaction may have removed the original.
     """
 
     view: View
@@ -126,8 +126,10 @@ class EnteredRecord(Struct, frozen=True, array_like=True, tag="entered"):
 class TermRecord(Struct, frozen=True, array_like=True, tag="term"):
     """The current Raft term, and this replica's vote in that term, if it has voted.
 
-    The replica signs nothing in a lower term. Term 1 has no election. Only its leader writes this
-    record, to remember after a restart that it has already led that term.
+    The replica signs nothing in a lower term.
+
+    The leader of term 1 is appointed, so that term has no votes to store. Its leader writes this
+    record anyway, to avoid leading term 1 a second time after a restart.
     """
 
     term: View
@@ -143,8 +145,9 @@ class EvidenceRecord(Struct, frozen=True, array_like=True, tag="evidence"):
 class BaseRecord(Struct, frozen=True, array_like=True, tag="base"):
     """The log begins after the entry at `index`. A stable checkpoint covers the deleted entries.
 
-    The other fields describe the entry at `index`, and `stamp_ms` is its timestamp. `certificate`
-    and `body` help other members to catch up. They are empty if this replica does not have them.
+    `hash`, `term`, `stamp_ms` (a timestamp) and `body` belong to the entry at `index`.
+    `certificate` proves the checkpoint. `certificate` and `body` help other members to catch up,
+    and may be missing.
     """
 
     index: Count
@@ -411,9 +414,8 @@ class Ready(Struct):
     """The work that the shell must do after a step, in the order of the fields.
 
     - `persist`: write these records, and wait until they are on disk.
-    - `send`: send these messages. Messages at the front of the list may be marked `early`. An early
-      message may be sent before `persist` is written, as soon as the records of all earlier steps
-      are on disk.
+    - `send`: send these messages. Messages at the front of the list may be marked `early`. They
+      need not wait for this step's `persist`, but must wait for the `persist` of earlier steps.
     - `apply`: execute these entries.
     - `transfer`: prepare the local state for a state transfer, and answer with `TransferBegun`. The
       value is the index and the state digest of the checkpoint to fetch. The engine then writes the
@@ -570,7 +572,8 @@ class Stopping(Struct, frozen=True):
 class Refresh(Struct, frozen=True):
     """The shell asks to end `epoch` in order to free disk space.
 
-    Old signed headers are kept until their epoch ends, as evidence in case a leader has lied.
+    A replica keeps the leaders' signed entry headers, as evidence in case a leader has lied. It can
+    delete them only when their epoch has ended.
     """
 
     epoch: int

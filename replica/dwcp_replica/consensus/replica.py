@@ -111,14 +111,14 @@ _VOTING: Final = frozenset((Append, PrePrepare, Prepare, Commit))
 class Replica:
     """The engine of one replica through all epochs.
 
-    - `me`: the replica's number in genesis, or None if it joins later
+    - `me`: the replica's member number in the genesis, or None if it joins later
     - `records`: everything that the replica has stored on disk, in order
     - `mute`: the reason why the replica must not sign, or None. A replica is *mute* if it has lost
       the end of its log, because it may have forgotten a vote. It still executes entries, but
       counts as a faulty member until it can safely vote again in a new epoch.
     - `mute_for_good`: True if the replica must stay mute, because it cannot write its log
-    - `own` describes the state that was found on disk, and `state` gives access to its data.
-      Without these two arguments, all entries are executed again, and state transfers are disabled.
+    - `state`: gives access to the state machine's data. Without it, state transfers are disabled.
+    - `own`: describes the state that was found on disk. Without it, all entries are executed again.
     - `keys`: all signing keys of the replica (default: only `signer`). The shell can add a new key.
     - `draw(bound)`: returns random numbers below `bound`. Raft and mute replicas need it.
     - `is_settled(envelope)`: returns True if a request was already answered or can never be
@@ -237,9 +237,10 @@ class Replica:
     def quiet_ms(self) -> int:
         """Return how long the shell may skip its regular ticks. `deadline_ms` still applies.
 
-        Regular ticks check the timeouts that `deadline_ms` does not cover. None of those timeouts
-        can expire soon while there is no pending work and heartbeats keep arriving. Ticks must
-        resume when we have not heard from the leader, or from a quorum, for two heartbeat periods.
+        The shell normally ticks at regular intervals, because `deadline_ms` does not cover every
+        timeout. It may skip these ticks while there is no pending work and heartbeats keep
+        arriving. The pause ends two heartbeat periods after we last heard from the leader or from
+        a quorum, whichever was longer ago.
         """
         core = self._core
         if not core.is_quiet:
@@ -404,9 +405,9 @@ class Replica:
                 self._note_time(event)
                 self._tick()
             case Submit(envelope, timing) if core.execution.has_state:
-                # Accept requests only while the state is usable. The state tells which requests
-                # were already executed. Without it, this replica could wait for such a request to
-                # be proposed again, and wrongly blame the leader.
+                # Accept requests only while the state is usable, because the state tells which
+                # requests were already executed. The leader ignores such a request. If we accepted
+                # it, we would wait in vain for a proposal, and wrongly blame the leader.
                 self._submit(envelope, timing)
             case Applied(index, state, saved, has_garbage):
                 core.execution.note_garbage(is_left=has_garbage)
@@ -509,8 +510,8 @@ class Replica:
             state_transfer.on_restored(core, index)
             self._resume_driver()
             return
-        # The state belongs to an ended epoch. Execute the entries from there to the current epoch
-        # first.
+        # The transferred state is from an ended epoch. First execute the remaining entries of the
+        # ended epochs, and then the entries of the current epoch.
         core.out.emit(TransferDone(index, core.execution.transfer.received_bytes))
         core.execution.regain_state()
         manager.emit_history(core)
@@ -612,7 +613,7 @@ class Replica:
         elif kind in ENDINGS:
             ENDINGS[kind](core, sender, message)
         else:
-            # The driver must not vote in these two phases, so it gets no messages:
+            # The driver gets no messages in the following two phases, because it must not vote:
             # - Sealed. The next epoch's log is built from the SEALs. A vote after our SEAL could
             #   make an entry final that the next epoch then loses (epochs.md, Switching, step 2).
             # - Waiting for data from before the epoch. A vote would claim that this replica holds
@@ -669,8 +670,8 @@ class Replica:
         self._begin_when_complete()
         if self._core.phase.halted is None:
             manager.send_ready(self._core)
-        # This event causes a disk write anyway, so saving the latest proof of finality costs no
-        # extra sync.
+        # If this event causes a disk write anyway, also save the proof that the latest entries are
+        # final. That costs no extra sync.
         if self._core.out.records:
             self._core.save_final()
 
@@ -718,8 +719,9 @@ class Replica:
         """Restore all epochs from the disk records. The only output is entries to execute again.
 
         The same `EpochBegun` can occur several times, because each new log file repeats it. Only
-        the first occurrence starts the epoch. Starting it again would discard the entries from the
-        older files. After a crash, the new file may have no complete copy of those entries.
+        the first occurrence starts the epoch. Starting the epoch again would discard the entries
+        read from the older files. Those entries could then be lost, because a crash may have
+        happened before they were all copied to the new file.
         """
         segment: list[Record] = []
         for record in expanded(records):

@@ -56,7 +56,7 @@ def replay(
     resume: Callable[[Core, int], None],
     own: OwnState | None = None,
 ) -> None:
-    """Restore the engine. The only output is the entries that must be executed again.
+    """Restore the engine. This sends no messages, but queues entries to be executed again.
 
     `resume` is a function of the driver. It is called with the number of the last entered view. If
     `own` is None, all entries of the log are executed again.
@@ -95,9 +95,10 @@ def replay(
 def replay_entry(core: Core, entry: Entry) -> None:
     """Restore an entry. Ignore it if it is below the base or already in the log.
 
-    An entry can occur twice, because a new log file begins with copies of the old file's entries.
-    The copy must not truncate the log. Suppose that the old file has entries 1 to 9, and a crash
-    stopped the copying after entry 5. Truncating would then lose entries 6 to 9.
+    Restoring an entry truncates the log at its index, so duplicates must be ignored. They occur
+    because a new log file begins with copies of the old file's entries. Suppose that the old file
+    has entries 1 to 9, and a crash stopped the copying after entry 5. Restoring the copies would
+    then lose entries 6 to 9.
     """
     index = entry.header.index
     is_in_log = core.log.hash_at(index) == entry.header.hash()
@@ -111,8 +112,9 @@ def replay_base(
 ) -> None:
     """Restore the base of the log. Later entries are kept if they continue from this base.
 
-    Entries up to the base are normally dropped. But after a power failure, the saved state (at
-    index `applied`) may be older than the base. The entries are then kept, to be executed again.
+    `applied` is the last entry that the saved state includes. If the state has reached the base,
+    the entries up to the base are dropped. After a power failure, the state may be older than the
+    base. Those entries are then kept, because they must be executed again.
     """
     point = Point(record.index, record.hash, record.term)
     if core.log.hash_at(point.index) == point.hash:
@@ -155,7 +157,7 @@ def resume_state(core: Core, own: OwnState | None) -> None:
 
 def resume_log(core: Core, finals: list[Certificate]) -> None:
     """Mark the certified entries as final, and execute those that the saved state lacks."""
-    # These requests are in the log, and must not be proposed a second time.
+    # Mark the requests in non-final entries as proposed, so that they are not proposed again.
     for logged in core.log.after(core.certificates.final):
         core.pool.proposed(logged.requests)
     for certificate in finals:

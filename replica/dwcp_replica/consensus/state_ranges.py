@@ -57,7 +57,7 @@ def hashes_in(data: bytes) -> list[bytes]:
     """Split a listing or a root into its hashes. An incomplete hash at the end is ignored."""
     blocks, rest = divmod(len(data) // HASH_BYTES, _BLOCK)
     hashes: list[bytes] = []
-    block = _HASHES[_BLOCK]  # several times faster than a slice for each hash
+    block = _HASHES[_BLOCK]  # unpacking many hashes at once is several times faster than slicing
     for start in range(0, blocks * block.size, block.size):
         hashes += block.unpack_from(data, start)
     hashes += _HASHES[rest].unpack_from(data, blocks * block.size)

@@ -101,7 +101,10 @@ def load_chain(genesis_file: Path, data_dir: Path | None) -> RecordChain:
 
 
 async def fetch_proofs(chain: RecordChain) -> list[Proof]:
-    """Ask the members for proofs, and return one valid proof for each liar. Extends `chain`."""
+    """Ask the members for proofs, and return one valid proof for each liar.
+
+    This also fetches the newest epoch records, and adds them to `chain`.
+    """
     async with open_session() as http:
         await follow_chain(chain, partial(clients_of, http))
     convictions = await ask_convictions(chain, PATIENCE_S)
@@ -164,7 +167,8 @@ def _extend(chain: RecordChain, records: tuple[CertifiedRecord, ...], source: Pa
 def _verified(chain: RecordChain, encoded: bytes, shown: bytes) -> Conviction | None:
     """Verify an encoded proof. Returns None if the proof is invalid.
 
-    `shown` is the encoded epoch record that came with the proof.
+    `shown` is the encoded epoch record that came with the proof. It is used only if `chain` has no
+    record for the proof's epoch.
     """
     try:
         proof: Evidence = _decode_proof(encoded)

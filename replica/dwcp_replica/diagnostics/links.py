@@ -70,8 +70,9 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
     """Predict the commit time for every protocol and leader. Faster leaders come first.
 
     The current leader measures how long its commits take. Subtracting the network delays from that
-    measurement gives the processing time of the current protocol. For the protocol that is not in
-    use, we scale that time: twice as much work per commit means twice the processing time.
+    measurement gives the processing time of the current protocol. The processing time of the other
+    protocol is an estimate. If that protocol does twice the work per commit (`work_per_round`), we
+    assume twice the time.
     """
     matrix = delays_ms(record, reports)
     if matrix is None:

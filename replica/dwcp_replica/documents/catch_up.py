@@ -73,8 +73,8 @@ class DocumentCatchUp:
             name = version.document
             if name < first or self._gossip.parts.state(name) == version.state:
                 continue
-            # If a document is edited all the time, our version may never equal the peer's. So the
-            # document is also done if we have the edits that the peer reported earlier.
+            # Our version differs from the peer's. If the document is edited all the time, the two
+            # may never be equal. So it is enough to have the edits that the peer reported earlier.
             heads = peer.heads.pop(name, ())
             graph = self._gossip.store.find(name).graph
             if not heads or not all(head in graph for head in heads):

@@ -26,14 +26,14 @@ from dwcp_runtime.wire.volume import MIB
 RETENTION_S: Final = 7 * 86_400
 """The default age at which operations are due."""
 WORTH_BYTES: Final = 1_048_576
-"""If a document's operations use this much memory (about 750 edits), they are due immediately."""
+"""The memory use (about 750 edits) at which a small document's operations are due at any age."""
 IDLE_WORTH_BYTES: Final = WORTH_BYTES // 8
 """A lower threshold for idle documents: about 100 small operations."""
 IDLE_S: Final = 60.0
 IDLE_S_PER_MIB: Final = 10.0
-"""A document is idle after IDLE_S without edits.
+"""A document is idle after this many seconds without edits per MiB of its image.
 
-For a large document, we wait IDLE_S_PER_MIB per MiB instead, because compacting it costs more.
+The wait is at least IDLE_S. A large document waits longer, because compacting it costs more.
 """
 STALLED_ROUNDS: Final = 4
 """After this many rounds without agreement, a member proposes half as many operations."""
@@ -43,8 +43,9 @@ STALLED_ROUNDS: Final = 4
 class Due:
     """How many of a document's operations are due, and how many this member wants to compact.
 
-    The oldest `count` operations are due. Some of them may already be in the image. The member
-    proposes to add the next `wanted` operations to the image.
+    - `count`: how many operations are due, counting from the oldest. This number includes
+      operations that are already in the image.
+    - `wanted`: how many of the due operations this member proposes to add to the image.
     """
 
     count: int
@@ -69,9 +70,9 @@ def due(
     is_needed = used >= 7 / 8 or (used >= 1 / 2 and size_bytes >= document.image_bytes / 16)
     is_idle = idle_s >= max(IDLE_S, IDLE_S_PER_MIB * document.image_bytes / MIB)
     is_finished = is_idle and size_bytes >= IDLE_WORTH_BYTES
-    # Members normally tell an author that its operation is stored. For a *late* operation, they
-    # don't (see `dwcp.crdt.coverage`). The author then waits to see the operation in an image, so
-    # we should make the next image soon.
+    # Members send no confirmation for a *late* operation, whose timestamp is too old (see
+    # `dwcp.crdt.coverage`). Its author must wait until the operation appears in an image. So make
+    # the next image soon.
     is_awaited = bool(graph.coverage.closed and graph.late())
     is_urgent = is_large or is_needed or is_finished or is_awaited
     count = durable if is_urgent else min(old, durable)
@@ -82,9 +83,9 @@ def due(
     frees_nothing = operations == 0 and graph.is_minimal
     if count == 0 or operations < 0 or frees_nothing:
         return None
-    # Members that have reached their memory limit may refuse each other's newest operations. They
-    # can then agree only on an older frontier. If voting stalls, propose the oldest half of the
-    # operations, then the oldest quarter, and so on down to one. Then start over with all of them.
+    # If voting stalls, propose the oldest half of the operations, then the oldest quarter, and so
+    # on down to one operation. Then start over with all of them. This helps if members are out of
+    # memory: they may have refused the newest operations, and can agree only on older ones.
     halvings = rounds // STALLED_ROUNDS % max(1, operations.bit_length())
     return Due(count, operations >> halvings)
 

@@ -3,9 +3,9 @@
 A member checks each incoming operation (a signed edit) against two limits. Each client has its own
 quota. In addition, all documents together have a memory budget, called the *share*.
 
-Usage differs between members, but all members must agree on which operations are valid. An
-operation that exceeds a limit therefore stays valid. The member only refuses it for now, and the
-sender retries until there is room.
+An operation that exceeds a limit is only refused for now, and the sender retries until there is
+room. The member must not declare the operation invalid: another member may have room for it, and
+all members must agree on which operations are valid.
 
 How much of the share may be used depends on the operation:
 
@@ -55,7 +55,7 @@ class Quotas:
     """Tracks the total size of all documents, and the size of each client's uncompacted operations.
 
     Only the thread that merges documents may update the totals. Any thread may call `within` and
-    `usage`. Some parameters are used only by the subclass `SiteQuotas`.
+    `usage`. Some methods ignore a parameter, which exists only for the subclass `SiteQuotas`.
     """
 
     refusal = FULL
@@ -191,8 +191,9 @@ def edits_of(operation: Operation) -> Sequence[Edit]:
 def _kinds_of_edits(operation: Operation, document: Document) -> set[type]:
     kinds: set[type] = set()
     for edit in edits_of(operation):
-        # Ignore a `Make` for an object that exists, because it uses no space. A client sends such a
-        # `Make` when it removes the last key of a map, in order to keep the empty map.
+        # A `Make` creates an empty object. If the object already exists, the `Make` uses no space,
+        # so ignore it. A client sends such a `Make` when it removes the last key of a map, to keep
+        # the map from disappearing.
         if isinstance(edit, Make) and document.find(edit.path, edit.kind):
             continue
         # A two-phase set remembers every discarded value, so a discard uses space like an addition.

@@ -24,8 +24,9 @@ from dwcp_replica.documents import Gossip
 from dwcp_runtime.wire.gossip import Receipts
 
 WAITING_MAX: Final = 65_536
+"""The limit on how many receipts all clients together may wait for."""
 WAITING_RESERVED: Final = 64
-"""Each client may wait for this many receipts, even if the total has reached WAITING_MAX."""
+"""Each client may always wait for this many receipts, even if that exceeds WAITING_MAX."""
 
 
 class ReceiptWaiters:
@@ -90,7 +91,8 @@ class ReceiptWaiters:
         for receipt in receipts:
             for link, asked in self._passed_on.items():
                 relayed_from = asked.get(receipt.operation)
-                # Relay one receipt for each member, so that a liar cannot flood the client.
+                # Relay only a member's first receipt for this operation. Otherwise a lying member
+                # could flood the client.
                 if relayed_from is not None and member not in relayed_from:
                     relayed_from.add(member)
                     self._send(link, receipt)

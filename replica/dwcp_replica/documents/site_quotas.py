@@ -5,8 +5,9 @@ site has a memory budget, called its *share*. When a client makes an operation (
 client's site *pays* for the memory out of that share.
 
 The share cannot be a hard limit. Suppose that a hostile site sends a full share of edits to member
-A, and a full share of different edits to member B. When A forwards its edits, B would have to
-refuse them. B could then never apply the honest edits that build on the refused ones.
+A, and a full share of different edits to member B. Honest clients of A then build on the edits at
+A. With a hard limit, B would refuse the hostile edits that A forwards. B could then never apply
+the honest edits either.
 
 The limit therefore depends on who sends us the edit:
 
@@ -76,9 +77,11 @@ class SiteQuotas(Quotas):
     def site_bytes(self) -> int:
         """The size of one site's share.
 
-        `share_bytes` is the memory for all sites together. A hostile site can fill one share at
-        each of the `policy.size` members, and every member ends up with all those edits. So the
-        memory must hold `policy.size` shares for that site, plus one share for every other site.
+        `share_bytes` is the memory for all sites together. It must suffice if one site is hostile.
+        Suppose that there are 4 members (`policy.size`) and 4 sites. The hostile site can send a
+        full share of different edits to each member, and the members forward those edits to each
+        other. Each member then holds 4 shares for that site, plus 3 for the honest sites. So one
+        share is 1/7 of the memory.
         """
         policy = self._owners.policy
         assert policy is not None, "a cluster never loses its policy"
@@ -86,7 +89,10 @@ class SiteQuotas(Quotas):
 
     @property
     def site_bytes_max(self) -> int:
-        """The higher limit, for vouched edits. It bounds memory use even if two sites collude."""
+        """The higher limit, for vouched edits.
+
+        Even these edits need a limit, because two hostile sites could vouch for each other.
+        """
         assert self._owners.policy is not None, "a cluster never loses its policy"
         return int(self._owners.policy.size * REMOVALS * self.site_bytes)
 
@@ -196,8 +202,8 @@ class SiteQuotas(Quotas):
                 self._charge(bill, site, size_bytes)
 
     def _charge(self, bill: _Bill, site: str, size_bytes: int) -> None:
-        # A site's first charge also includes the fixed cost of a document. This cost is not
-        # refunded if the site's held operations are dropped, because the document still exists.
+        # Each site pays the document's fixed cost once, with its first charge. The site gets this
+        # cost back only when the document is deleted.
         if site not in bill.total:
             size_bytes += DOCUMENT_BYTES
         bill.total[site] += size_bytes

@@ -84,8 +84,8 @@ class Archive:
                 replace_file(self.path / name, data)
                 self._sizes[name] = len(data)
         except OSError as error:
-            # On a full disk, drop the evidence. If we kept the log files instead, the disk would
-            # stay full and the member could not vote.
+            # On a full disk, drop the evidence, so that the caller can still delete the log files.
+            # Otherwise the disk would stay full, and the member could not vote.
             if error.errno not in NO_SPACE:
                 raise DiskFailure(f"cannot write to {self.path}: {error}") from error
             _log.warning("evidence-dropped", extra={"detail": str(error)})

@@ -212,7 +212,7 @@ class DataDirectory:
 
     @property
     def archive_path(self) -> Path:
-        """The directory that keeps signed parts of deleted log files, as evidence (archive.py)."""
+        """The directory that keeps signed headers of old log entries, as evidence against liars."""
         return self.path / "archive"
 
     @property
@@ -306,7 +306,8 @@ def _lock(path: Path) -> int:
     line = b"%d\n" % os.getpid()
     write_all(fd, line)  # overwrite before truncating, because that works on a full disk too
     os.ftruncate(fd, len(line))
-    (path / SPARE).unlink(missing_ok=True)  # free the reserved space, because a start needs room
+    # The spare file only reserves disk space. Delete it, so that we can start on a full disk.
+    (path / SPARE).unlink(missing_ok=True)
     (path / _REFUSALS).unlink(missing_ok=True)
     return fd
 
@@ -415,7 +416,7 @@ def _load_genesis(path: Path) -> SignedGenesis | None:
 
 
 def _merge(stored: SignedGenesis, signed: SignedGenesis) -> SignedGenesis:
-    # A member that signed two genesis records would belong to two histories.
+    # A member that signed two genesis records would belong to two clusters.
     if stored.record != signed.record:
         raise GenesisConflict(
             f"another genesis is stored here already ({stored.record.hash().hex()[:16]}, offered "

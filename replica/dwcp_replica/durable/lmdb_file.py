@@ -116,7 +116,8 @@ class LmdbFile:
     def begin_write(self) -> None:
         """Remember how to undo the coming write. Raises DiskFailure.
 
-        If an earlier write is unfinished, `undo_write` will undo both writes.
+        If an earlier write is unfinished, we keep that write's undo point. `undo_write` then undoes
+        both writes.
         """
         if self.is_temporary:
             self._undo = _UndoPoint(b"", self.used_bytes)
@@ -190,8 +191,8 @@ class LmdbFile:
     def replace_file(self, copy: Path) -> None:
         """Replace the file with a copy from `copy_to`. Raises OSError and lmdb.Error.
 
-        Freeing a large file's disk space is slow. To postpone that work, we try to create a hard
-        link to the old file. The link is in the directory of `copy`. The caller deletes it later.
+        Freeing the old file's disk space can be slow. To postpone that work, we try to keep the old
+        file alive through a hard link next to `copy`. The caller deletes the link later.
         """
         self.close()
         with suppress(OSError):

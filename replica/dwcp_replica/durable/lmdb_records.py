@@ -1,8 +1,8 @@
 """The replicated state as an ordered map of byte strings: an LMDB file, plus changes in memory.
 
-Each key-value pair of the map is called a *record*. A change reaches the file only after a later
-checkpoint has become *stable*, which means that a quorum has signed the state's digest at that
-checkpoint. state_files.py explains why. A change passes through these methods:
+Each key-value pair of the map is called a *record*. A change stays in memory until a *stable*
+checkpoint includes it (state_files.py explains why). A checkpoint is stable when a quorum has
+signed the state's digest at that point. A change passes through these methods:
 
     set, remove    the change is held in memory, where reads find it first
     seal           at a checkpoint, the changes since the previous checkpoint become a *layer*
@@ -57,7 +57,7 @@ class CommitGuard(Protocol):
 
     @property
     def allows_commit(self) -> bool:
-        """True if now is a good time to commit. Urgent commits ignore this."""
+        """True if `write` may start a commit now. The method `commit` does not ask."""
         ...
 
     def before_commit(self) -> None:
@@ -210,8 +210,8 @@ class LmdbRecords:
         A record on disk is skipped if it was changed or deleted in memory. `_skips` remembers where
         each run of skipped keys ends, so that later scans can jump straight to that end.
 
-        Without `_skips`, a client could delete many keys and then send scans that look cheap, but
-        step over all those keys each time.
+        Without `_skips`, a client could overload the member: it could delete many keys and then
+        scan their range repeatedly. Each scan would return nothing, yet step over every key.
         """
         held = self._held.keys(low, high, reverse=reverse)
         values = self._held.values
@@ -414,7 +414,8 @@ class LmdbRecords:
 
     def _count(self, upto: int) -> int:
         """The number of layers up to a checkpoint."""
-        # The indexes are not always sorted: a failed `commit` leaves a layer with the index NOW.
+        # Count up to the last layer whose index is at most `upto`. We cannot stop at the first
+        # higher index, because a failed `commit` leaves a layer with index NOW among the others.
         counts = (count for count, layer in enumerate(self._layers, 1) if layer.index <= upto)
         return max(counts, default=0)
 

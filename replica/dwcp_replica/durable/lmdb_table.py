@@ -13,9 +13,9 @@ For example, a key with three segments is stored like this:
     second database  hash(first), second segment, 00              (nothing)
                      hash(first + second), last segment           value
 
-A marker is always 511 bytes long, and every other stored key is shorter. A marker sorts exactly
-where its long keys would sort if LMDB could store them whole. So a depth-first walk returns the
-keys in order, and a scan never has to sort in memory. Reading a single key takes one lookup.
+A marker is always 511 bytes long, and every other stored key is shorter. When a scan meets a
+marker, it descends into the next level, as into a subdirectory. This returns all keys in order, so
+a scan never has to sort in memory. Reading a single key takes one lookup.
 
 Keys with a common prefix share their markers. A marker is deleted when no key needs it any more.
 """
@@ -81,8 +81,9 @@ class LmdbTable:
         level = hashed.digest() if prefix else b""
         skip = len(level)
         size = SHORT_BYTES_MAX - skip
-        # Shorten a long bound to one segment, in such a way that the walk includes that segment's
-        # marker. The marker may lead to keys that are in the range.
+        # This level stores only one segment of each key, so cut a longer bound to its first segment
+        # S. The walk must still visit the marker S + 00, which may lead to keys in the range. So a
+        # long `low` becomes S + 00 (inclusive), and a long `high` becomes S + 01 (exclusive).
         start = level + (low if len(low) <= size else low[:size] + b"\0")
         if high is None:
             end = level + b"\xff" * (size + 1)

@@ -2,9 +2,9 @@
 
 The steps let the event loop do other work during a long write.
 
-The small transactions save memory. LMDB copies each page that is modified in a transaction, and
-never frees that memory. If the keys are scattered, each change modifies a different page. A single
-large transaction could then use hundreds of MiB.
+The small transactions save memory. LMDB copies each page that a transaction modifies. It keeps that
+memory for later transactions, and never frees it. If the keys are scattered, each change modifies a
+different page. A single large transaction could then use hundreds of MiB.
 
 This module does not make the write atomic. If a step fails, lmdb_file.py undoes the whole write.
 """
@@ -19,7 +19,7 @@ import lmdb
 from dwcp_replica.durable.lmdb_table import LmdbTable
 
 STEPS_MAX: Final = 32
-"""A write takes at most about this many steps, because new changes pile up until it finishes."""
+"""The approximate limit on a write's steps. Until the write ends, new changes pile up in memory."""
 KEY_BYTES_PER_RECORD: Final = 128
 """Long keys are slower to write. This many bytes of key cost as much time as one extra record."""
 VALUE_BYTES_PER_RECORD: Final = 512
@@ -43,8 +43,8 @@ class LmdbWriter:
         """The log index of the checkpoint that is being written."""
         self._env = env
         self._remaining: list[tuple[LmdbTable, list[bytes], Mapping[bytes, Any]]] = []
-        # `_fill` works through these lists from the end. So it handles a table's removals before
-        # the table's new values, which can then reuse the freed pages.
+        # Append a table's removals last, because `_fill` takes the last list first. The removals
+        # then free pages that the table's new values can reuse.
         for table, values in changes.items():
             kept = [key for key, value in values.items() if value is not None]
             removed = [key for key, value in values.items() if value is None]

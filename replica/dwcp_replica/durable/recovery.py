@@ -7,7 +7,7 @@ vote. There are three kinds of damage (see wal.py):
     Kind          Meaning                                 Action
     unfinished    a crash interrupted the last write      cut off the end, and continue as usual
     tail          synced records at the end may be lost   cut off the end, and remember the damage
-    middle        records in the middle are lost          leave the log as it is, and never write
+    middle        records in the middle are lost          never write to this log again
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ The member also calls `finish` whenever it starts (datadir.py). If a crash happe
 `finish` undoes step 2. If the crash happened later, `finish` completes the change.
 
 The earlier public keys stay in member.json, oldest first. The member needs them to recognize its
-own old signatures. Also, the log's files identify their owner by the oldest key.
+own old signatures. It also needs the oldest key to recognize its log files, which carry that key.
 """
 
 from __future__ import annotations

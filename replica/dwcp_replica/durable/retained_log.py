@@ -1,7 +1,7 @@
 """Keeps old log files (segments) after a compaction, and reads them for incremental backups.
 
-A backup needs the *final* entries, which can never be undone, in order. But segments also contain
-duplicates, and entries that a later leader has replaced. So the segments are read twice:
+A backup needs a sorted list of the *final* entries: those that can never be undone. But segments
+also contain duplicates, and entries that a later leader has replaced. So we read them twice:
 
 1. Each entry contains the hash of the previous entry. The first pass starts at a known final entry,
    and walks backwards along this chain to collect the hashes.
@@ -36,7 +36,7 @@ def retire(segments: Sequence[Path], archive: Path, retention_bytes: int) -> Non
     """
     for path in segments:
         if retention_bytes:
-            with suppress(OSError):  # if the disk is full, delete the segment to free space
+            with suppress(OSError):  # if the move fails (a full disk), the segment is deleted below
                 archive.mkdir(exist_ok=True)
                 path.replace(archive / path.name)
         path.unlink(missing_ok=True)

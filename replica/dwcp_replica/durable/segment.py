@@ -10,9 +10,10 @@ to see whether more records follow. A client could store a value that looks like
 such a value from fooling the search, the marker and the records' CRCs depend on a random salt,
 which clients do not know.
 
-A record's field `unsynced` says how many preceding records were still waiting for a sync. Suppose
-that record 10 has `unsynced=2`. Then records 8 and 9 were waiting, and records 1 to 7 were safely
-on disk. So a crash can explain damage to record 8, but not damage to record 7 (wal.py).
+A record's field `unsynced` says how many earlier records were still waiting for an fsync when the
+record was written. Suppose that record 10 has `unsynced=2`. Then records 8 and 9 were waiting, and
+records 1 to 7 were safely on disk. So a crash can explain damage to record 8, but not damage to
+record 7 (wal.py).
 
 In this layout, sizes are in bytes. All numbers are big-endian.
 
@@ -96,7 +97,7 @@ class DamageKind(StrEnum):
     """The kind of damage (wal.py has the details). It is also used as a metric label."""
 
     UNFINISHED = "unfinished"  # a crash interrupted a write, which is harmless
-    TAIL = "tail"  # records at the end are lost, and may have been synced
+    TAIL = "tail"  # records at the end are lost, and a crash does not explain the loss
     MIDDLE = "middle"  # like TAIL, but there are valid records after the lost records
 
 

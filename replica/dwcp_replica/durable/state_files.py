@@ -11,13 +11,15 @@ its digest. Then they are written to the file in one *commit*. This has several 
 
 *Crashes.* A commit consists of LMDB transactions (lmdb_writer.py). The file has two header pages,
 which point to the data pages. A transaction first writes new data pages, and then updates a header
-page. It never overwrites data of the previous commit. LMDB would normally sync between the two
-steps, but that would block the event loop. So LMDB's own syncing is off, and this happens instead:
+page. It never overwrites data of the previous commit. LMDB would normally sync the data pages
+before it updates the header page, but that would block the event loop. So we turn off LMDB's own
+syncing, and do this instead:
 
 1. After a commit, another thread syncs the file, and then saves the header pages in a second file.
 2. The next commit waits until step 1 is done. Its changes stay in memory meanwhile.
-3. At startup, the saved header pages are copied back. This undoes any unsynced commit, which could
-   be incomplete after a power failure. The undone changes are replayed from the write-ahead log.
+3. At startup, the saved header pages are copied back into the LMDB file. This undoes any unsynced
+   commit, which could be incomplete after a power failure. The undone changes are replayed from
+   the write-ahead log.
 
 A crash at the end of step 1 can leave the saved header pages half written. Step 3 is then skipped.
 That is safe, because step 1 had already synced the LMDB file, so there is nothing to undo.
@@ -144,7 +146,10 @@ class StateDirectory:
         """True from `begin_copy` until `end_copy`. Set it to False to cancel the copy."""
         self._is_synced = False
         self._is_copied = False
-        """True while a finished copy waits to replace the file. `sync` must do nothing then."""
+        """True while a defragmented copy waits to replace the LMDB file.
+
+        `sync` must do nothing then, because it would save the old file's header pages.
+        """
         self._is_renamed = True
         """True if the next sync must also sync the directory."""
         self._syncing = threading.Lock()
@@ -199,8 +204,9 @@ class StateDirectory:
             _log.error("state-damaged", extra={"detail": detail})
             for range_ in scrubber.damaged:
                 self.records.ranges().repair(range_)
-            # A stored `target` means that a download of the state from other members is unfinished.
-            # Store a target, so that the replica starts such a download. Any value will do.
+            # Make the replica download the correct records from other members. It does so if it
+            # finds a stored `target`, which normally names the checkpoint of an interrupted
+            # download. A dummy target is enough.
             self.records.set_target(self.records.target or (0, bytes(_HASH_BYTES)))
             self.sync()
             scrubber.damaged.clear()
@@ -225,7 +231,7 @@ class StateDirectory:
 
     @property
     def allows_commit(self) -> bool:
-        """True if a commit would neither wait for a sync nor cancel a running copy."""
+        """True if a commit can start without waiting for a sync or cancelling a defragmentation."""
         return not self.is_copying and (self._is_synced or self.on_commit is None)
 
     def before_commit(self) -> None:
@@ -306,8 +312,8 @@ class StateDirectory:
             with self._syncing:
                 if self.is_copying:
                     # Invalidate the saved header pages. They belong to the old file, and must not
-                    # be restored into the copy after a crash. Both files are synced, so neither
-                    # needs an undo.
+                    # be restored into the copy after a crash. We can do without them: the old file
+                    # and the copy are both synced, so there is no unsynced commit to undo.
                     self._is_synced = False
                     self._is_copied = True
                     self._write_header(bytes(_HASH_BYTES))
@@ -375,13 +381,16 @@ def _open_live(path: Path, map_bytes: int) -> LmdbRecords:
 
 
 def _restore_header(path: Path) -> bool:
-    """Put the saved header pages back. Returns False if they do not fit the file."""
+    """Put the saved header pages back into the LMDB file.
+
+    Returns False if the file is truncated, or is older than the saved pages.
+    """
     data = (path / _HEADER).read_bytes()
     saved = data[_HASH_BYTES:]
     with (path / _LIVE / DATA).open("r+b") as file:
         if hashlib.sha256(saved).digest() != data[:_HASH_BYTES]:
-            # The saved pages are half written, or were invalidated on purpose. Both happen only
-            # after the LMDB file has been synced, so there is nothing to undo.
+            # The saved pages are half written, or were zeroed for a new LMDB file. Both happen only
+            # after the LMDB file has been synced, so there is no unsynced commit to undo.
             return True
         size_bytes = int.from_bytes(saved[:_SIZE_BYTES], "big")
         pages = saved[_SIZE_BYTES:]

@@ -17,16 +17,17 @@ the synced records (sync_mark.py). Also, each record says which earlier records 
   because no message was sent for the removed records.
 - `tail`: a synced record is missing at the end, or the last record is corrupted in a way that a
   crash cannot cause. The end of the log is saved in a separate file and cut off. The replica
-  becomes *mute*: it signs nothing, even after a restart (epochs.md, Damaged tail). Each vote is
-  valid for only one *epoch*, a period with a fixed configuration. So the replica may sign again in
-  an epoch that began after the loss.
+  becomes *mute*: it signs nothing, even after a restart (epochs.md, Damaged tail). It stays mute
+  until a new *epoch* (a period with a fixed configuration) begins after the loss. Votes in the new
+  epoch cannot contradict the lost votes, because each vote is valid for only one epoch.
 - `middle`: like `tail`, but more records come after the damage. A missing segment, or a segment of
   another member, also counts as `middle`. Cutting the log would lose even more promises, so the
   log becomes read-only. The records before the damage can be read, and `append` raises LogDamaged.
   The replica then either refuses to start, or runs mute without a log.
 
 In some cases, the loss of a synced record looks exactly like an unfinished write, and goes
-unnoticed (docs/design/storage.md). The member then counts as one of the tolerated faulty members.
+unnoticed (docs/design/storage.md). The replica may then contradict a lost vote, so it counts as one
+of the faulty members that the protocol tolerates.
 
 *Errors.* After a failed sync, the replica must stop. The kernel may mark the unwritten pages as
 clean, so that the next sync succeeds without writing them (PostgreSQL's "fsyncgate", 2018). After a
@@ -40,8 +41,8 @@ A full disk is not a failure: `append` raises DiskFull, and the log is unchanged
 
 *Deleting old records.* From time to time, the replica starts a new segment, and copies the records
 that it still needs into that segment (consensus/rules/collection.py). The older segments are
-deleted once the store has saved the effects of their log entries. These segments contain signatures
-that could prove that a leader has lied, so this evidence is first copied elsewhere (archive.py).
+deleted once the key-value store has saved the results of the requests in them. Before that, any
+signatures in them that could prove a leader's lie are copied elsewhere (archive.py).
 
 The log's directory contains these files:
 
@@ -176,8 +177,8 @@ class Wal:
         for data in self._encode_in_parts(tail.header, records):
             self._write(tail, data)
             added_bytes += len(data)
-        # Advance `tail.end` only after the last part. If the disk fills up, `_write` truncates the
-        # file to `tail.end`, which must remove all parts of this call.
+        # Advance `tail.end` only after the last part. If the disk fills up earlier, `_write`
+        # truncates the file to the old `tail.end`, and so removes all parts of this call.
         tail.end += added_bytes
         self._next += len(records)
         self._unsynced += len(records)
@@ -318,13 +319,14 @@ class Wal:
         # A killed process may have left records that were never synced. The replica will send
         # messages that depend on them, so they must become durable first.
         self._sync()
-        # If a damaged end was cut off, `_sync` has just lowered the sync mark. Make the lower value
-        # durable, or the same damage would be reported again after a crash.
+        # If synced records were cut off as damaged, `_sync` has just lowered the sync mark. Make
+        # the new mark durable. If a crash restored the old mark, we would report the loss again.
         self._mark.flush()
         sync_directory(self._directory)
 
     def _begin_segment(self, number: int) -> _Tail:
-        # If the directory was replaced by an older copy, the log must not continue in that copy.
+        # Fail if somebody has replaced the directory, for example with an older copy. The new
+        # segment would end up in that copy, which lacks our latest records.
         if self._tail is not None:
             self._check_in_place(self._tail)
         header = SegmentHeader(number, self._next, self.binding, secrets.token_bytes(SALT_BYTES))

@@ -39,7 +39,7 @@ from dwcp_runtime.wire.peer import PeerMessage, encode_message, is_proposal
 REDIAL: Final = Backoff(50, 2000)
 STALL_CHECK_S: Final = 0.5
 FRESH_S: Final = 5.0
-"""When a peer dials us, we redial that peer, unless our connection to it is newer than this."""
+"""A connection counts as recent for this long. See `PeerLink.peer_is_up`."""
 
 _log = logging.getLogger(__name__)
 
@@ -204,9 +204,11 @@ class PeerLink:
 
     def _answer(self, challenge: bytes) -> bytes:
         try:
-            # Check that we have reached the member that we meant to dial. Suppose that a hostile
-            # member X is registered with the address and certificate of an honest member A. When we
-            # dial X, we reach A. If we answered, A would drop its existing connection from us.
+            # The peer opens the handshake with a challenge. Answer only if the challenge is from
+            # the member that we meant to dial. Suppose that a hostile member X is registered with
+            # the address and certificate of an honest member Y. When we dial X, we reach Y. Y keeps
+            # only one connection per peer, so completing this handshake would make Y close the
+            # connection that we already have to Y.
             if not is_from(self._roster.members[self._number].identity, challenge):
                 raise FrameError("another-member")
             return answer(self._roster.local, self._peer.certificate, challenge)

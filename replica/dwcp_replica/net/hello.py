@@ -34,8 +34,8 @@ HEARTBEAT_S: Final = 2.5
 class Challenge(Struct, frozen=True, omit_defaults=True):
     """The server's first frame.
 
-    `identity` is the server's public key. It is set only if several independent parties (*sites*)
-    run the cluster.
+    If several independent parties (*sites*) run the cluster, `identity` is the server's public key.
+    The dialer uses it to check that it has reached the intended member. Without sites, it is None.
     """
 
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
@@ -89,7 +89,10 @@ def _signing_bytes(
 
 
 def is_from(identity: bytes, challenge: bytes) -> bool:
-    """True if the challenge contains this public key, or no key. Raises msgspec.DecodeError."""
+    """True unless the challenge names a server other than `identity`.
+
+    Raises msgspec.DecodeError.
+    """
     return _decode_challenge(challenge).identity in (None, identity)
 
 

@@ -8,9 +8,10 @@ rows, each member learns the round-trip time between any two members. At the end
 read the kernel's statistics for each connection, and may send a probe.
 
 A *probe* is a padded ping that measures bandwidth. Only links with a short round-trip time are
-probed. A link with a long round-trip time counts as slow, whatever its bandwidth. Probing sends at
-most `probe_bytes` per link every PROBE_ROUNDS rounds. If a member sends too many pings, throttle.py
-slows it down.
+probed, because the other links count as slow whatever their bandwidth. Each link is probed at most
+once every PROBE_ROUNDS rounds. The setting `probe_bytes` limits the size of a probe.
+
+If a member sends too many pings, throttle.py slows that member down.
 """
 
 from __future__ import annotations

@@ -10,8 +10,10 @@ these roles:
     retired    is a former member that is no longer needed        dialed while it is connected to us
 
 A retired member may still connect, because it may have been offline and not know that it was
-removed. For a short time after its removal, a member is also marked as *leaving*. During that time,
-it may hand over its shared documents to the remaining members.
+removed. We then dial it back, in order to tell it.
+
+*Leaving* is an extra flag, not a role. It is set for a short time after a member's removal, so that
+the member can hand over its shared documents (CRDTs) to the remaining members.
 
 A member that rotates its key gets a second number. Only one of the two keys is in the current
 record. The other key's number is an *alias*, and is not dialed.
@@ -70,7 +72,7 @@ class Roster:
         self._find_accounts()
 
     def set_learning(self, number: int, *, may_learn: bool) -> bool:
-        """Make a former member a learner, or retire a learner. True if the role has changed."""
+        """Make a non-member a learner if `may_learn`, else retire it. True if its role changed."""
         is_learner = not self.is_former(number)
         if number in self._current or is_learner == may_learn:
             return False
@@ -83,7 +85,7 @@ class Roster:
         return True
 
     def _find_aliases(self) -> None:
-        """Find the aliases: non-members with the same name and certificate as a current member."""
+        """Find the aliases. An alias has a current member's name and certificate, not its key."""
         current = {
             (self.members[number].name, self.members[number].certificate)
             for number in self._current
@@ -95,7 +97,7 @@ class Roster:
         )
 
     def _find_accounts(self) -> None:
-        """Let the non-members of each site share an account, numbered like the first of them."""
+        """Give each site's non-members one account. Its number is their lowest peer number."""
         first_of_site: dict[str, int] = {}
         accounts = {}
         for number, member in enumerate(self.members):
@@ -111,7 +113,8 @@ class Roster:
     def displaces(self, new: int, old: int) -> bool:
         """True if the connection of the peer `old` must close when the peer `new` connects.
 
-        Each peer may have one connection. Retired peers are limited to one connection per account.
+        A new connection replaces the same peer's old connection. It also replaces the connections
+        of retired peers in the same account, so that those cannot pile up.
         """
         return new == old or (self.is_retired(old) and self.account(new) == self.account(old))
 
@@ -150,8 +153,8 @@ class Roster:
         # - A Status, because our answer tells the sender that it was removed.
         # - Messages about shared documents, while it is leaving.
         # - Answers to our requests, until it is retired.
-        # We deny its requests for data even before it is retired, because after a restart we
-        # briefly do not know which members are retired.
+        # Its requests for data are always denied. Denying them only to retired members would not
+        # be enough, because `_retired` is empty for a moment after we restart.
         if number not in self._former or isinstance(message, Status):
             return False
         if isinstance(message, SyncMessage | Claim | ImagePart):

@@ -134,7 +134,9 @@ class PeerServer:
     async def _converse(self, request: web.Request, socket: FrameSocket) -> None:
         try:
             member = await self._authenticate(socket)
-            # The peer is authenticated now, so relax the limits that it had as an anonymous caller.
+            # The peer is authenticated now, so `exempt` lifts the limits for anonymous callers. If
+            # several organizations (sites) share the cluster, the peer may still be hostile.
+            # `doubt` then keeps its handshake charged to the anonymous callers' processor budget.
             doubt(request, is_doubted=self._roster.local.has_sites)
             exempt(request)
             await self._serve(member, socket)
@@ -203,8 +205,8 @@ class PeerServer:
             return None
         finally:
             self.throttle.charge(account, time.thread_time() - began_s, now_ms, len(frame))
-        # Messages for the consensus engine are delivered outside the timed block, because
-        # node/engine/intake.py measures that work itself.
+        # This message is for the consensus engine. We deliver it after `throttle.charge`, because
+        # node/engine/intake.py measures the engine's processor time separately.
         return self._deliver(member, message, len(whole))
 
     async def _take_later(self, member: int, assembler: Assembler, frame: bytes) -> None:

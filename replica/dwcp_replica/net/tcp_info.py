@@ -19,8 +19,8 @@ from dwcp_replica.consensus.modes.meter import TcpSample
 STALLED_TIMEOUTS_MIN: Final = 2
 """A stalled connection has had at least this many retransmission timeouts in a row.
 
-After two timeouts, the packet has been sent four times: the original, TCP's loss probe, and two
-retransmissions.
+After two timeouts, TCP has sent the packet four times: the original, one early retry (the "loss
+probe"), and one retransmission for each timeout.
 """
 STALLED_WAIT_US_MIN: Final = 2_000_000
 """A connection counts as stalled only if TCP waits at least this long between retransmissions.
@@ -78,8 +78,8 @@ def is_stalled(connection: HasOptions) -> bool:
 def _read(connection: HasOptions) -> bytes:
     """Return the raw struct tcp_info, or empty bytes if it is unavailable.
 
-    A connection may close at any time. A closed socket raises OSError in asyncio but ValueError in
-    uvloop, so we first check that the socket is open.
+    We first check that the socket is still open. With uvloop, a closed socket raises ValueError,
+    which `except OSError` would not catch.
     """
     if TCP_INFO is None or connection.fileno() < 0:
         return b""

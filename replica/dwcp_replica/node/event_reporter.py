@@ -71,7 +71,8 @@ class EventReporter:
         self._name = name_of
         self.proofs = ProofArchive(directory.archive_path)
         supervisor.guard("proofs", self.proofs.load)()
-        # After a crash, the write-ahead log can contain proofs that are not in the archive yet.
+        # A proof is saved first in the engine's write-ahead log, and then in `self.proofs`. A crash
+        # may have come between the two steps, so repeat the second step.
         for event in engine.status.evidence:
             supervisor.guard("proofs", self._keep_proof)(event)
 

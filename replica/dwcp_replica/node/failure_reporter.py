@@ -56,7 +56,8 @@ class FailureReporter:
         """Queue the outcomes of new requests, and return the outcomes that are now safe to send."""
         store = self._store
         held = self._held
-        if self._failed is not store.failed:  # a state transfer has made the held outcomes obsolete
+        # A state transfer replaces the object `store.failed`. The held outcomes are then obsolete.
+        if self._failed is not store.failed:
             self._failed = store.failed
             held.clear()
         held.append((store.applied_index, outcomes))

@@ -127,9 +127,9 @@ class MemberGenesis:
         records = invitation.records.unpacked()
         if fault := chain.extend(records) or version_problem(chain.current.version):
             return fault
-        # A valid chain is not enough, because an attacker with the keys of removed members could
-        # sign a false chain. But that attacker cannot forge the anchor, which the admin signs
-        # (epochs.md, Changing members).
+        # A valid chain is not enough. Each record is signed by the previous record's members, so an
+        # attacker with the keys of former members could forge a chain. But that attacker cannot
+        # forge the anchor, which the admin signs (epochs.md, Changing members).
         if invitation.anchor is not None and (fault := chain.anchor_fault(invitation.anchor)):
             return fault
         # Never reuse the name of an earlier member. This replica does not know how that member

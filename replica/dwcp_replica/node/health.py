@@ -25,7 +25,7 @@ from dwcp_runtime.waiting import monotonic_ms
 from dwcp_runtime.wire.peer import Status
 
 PATIENCE_TIMEOUTS: Final = 3
-"""A member is unhealthy after this many request timeouts without progress."""
+"""A member is unhealthy after making no progress for this multiple of the request timeout."""
 SILENT_MS_MAX: Final = 5000
 """Silence beyond this limit is suspicious, because even idle members send their status."""
 

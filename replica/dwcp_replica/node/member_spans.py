@@ -87,6 +87,7 @@ class MemberSpans:
         inside = set_span_in_context(whole)
         for phase, end_ns in ends_ns.items():
             span = self._tracer.start_span(phase, inside, start_time=start_ns)
-            start_ns = max(start_ns, end_ns)  # the entry can arrive before the note
+            # Avoid a negative duration: a phase may have ended before the note arrived.
+            start_ns = max(start_ns, end_ns)
             span.end(start_ns)
         whole.end(start_ns)

@@ -52,7 +52,7 @@ class PeerDocuments(LowPriorityFrames, Protocol):
 class _DocumentFrames:
     """Passes the dialer's calls on to `PeerDocuments`.
 
-    A new connection to a former member is reported only while that member is leaving.
+    It does not report new connections to former members whose time for leaving is over.
     """
 
     def __init__(
@@ -194,9 +194,9 @@ class Mesh:
         return sum(self.connected(number) and self._has_found_us(number) for number in members)
 
     def _has_found_us(self, number: int) -> bool:
-        # Require an incoming connection. Our Pod can dial its peers as soon as it starts, but it
-        # receives nothing until the peers find its address in DNS. A past incoming connection
-        # counts too, so that our readiness does not flap while a peer reconnects.
+        # True if the peer is connected to us, or has been before. Our outgoing connection is not
+        # enough: a new Pod can dial at once, but receives nothing until its peers find it in DNS.
+        # A past connection counts so that our Pod stays ready while a peer reconnects.
         return number in self.server.inbound or self.server.silence_ms(number) is not None
 
     def _follow(self) -> None:

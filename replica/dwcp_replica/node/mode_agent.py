@@ -2,8 +2,9 @@
 
 The *mode* determines the consensus protocol: Raft on a fast network, and PBFT on a slow one.
 
-1. Each member regularly measures its links to the other members. It picks its best links, just
-   enough for a quorum. The quality of the worst link among them is the member's *reach*.
+1. Each member regularly measures its links to the other members. Its *reach* says how well it can
+   reach a quorum. For example, if it needs two other members for a quorum, its reach is the quality
+   of its second-best link.
 2. The member submits its reach to the replicated log, as a signed report.
 3. Each member derives the mode from the median of the reports (store/modes.py). All members have
    the same log, so they all choose the same mode.

@@ -90,7 +90,7 @@ def _reused(records: Sequence[EpochRecord], member: Member) -> str | None:
     for record in records:
         number = record.member_named(member.name)
         known = None if number is None else record.members[number]
-        # Compare certificates, because a member keeps its certificate when it changes its key.
+        # Identify the member by its TLS certificate, which survives a change of its signing key.
         if known is None or known.certificate == member.certificate:
             continue
         return (
@@ -120,8 +120,9 @@ def key_refusal(
     reason = request_fault(record, scope, request, Ed25519Verifier())
     if reason is None and name != request.member:
         reason = "key-member"
-    # There is only one file for the next key. Until the previous rotation has finished, that file
-    # holds the key that is already in use. This request would get that key instead of a new one.
+    # A member answers a key request with the key in its next-key file, if that file exists. Until
+    # the previous rotation has finished, the file still holds that rotation's key. So refuse the
+    # request, because it would not get a new key.
     if reason is None and settling:
         reason = "key-settling"
     if reason is None and mute is not None:

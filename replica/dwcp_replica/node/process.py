@@ -4,8 +4,9 @@
        └──────────────── the directory cannot be used ──────────> Refused
 
 A new replica waits until the operator gives it the *genesis*, which is the cluster's initial
-configuration (genesis.py). Each later configuration is called an *epoch record*. Once it has the
-genesis, the replica reads its log and its state, and runs (running_replica.py).
+configuration (genesis.py). The genesis is *complete* when all initial members have signed it. The
+replica then reads its log and its state, and runs (running_replica.py). Each later configuration is
+called an *epoch record*.
 
 The diagram shows the replica's *phases*. The replica saves its progress before it enters a new
 phase, so a restart does not send it back to an earlier phase.
@@ -167,8 +168,9 @@ class ReplicaProcess:
 
     def _open(self) -> None:
         config = self.config
-        # A restored or copied Pod must not run, even in another namespace. It could still reach the
-        # original cluster, and would vote there with the original member's signing key.
+        # Refuse to run if this Pod is a copy of a member's Pod, for example from a Kubernetes
+        # backup. The copy has the member's signing key, so it could vote in the member's name. That
+        # is true even if the copy runs in another namespace.
         if config.is_copy:
             raise ForeignDirectory(
                 "this Pod was restored from a backup, so its volume may have forgotten votes: "
@@ -330,10 +332,10 @@ class ReplicaProcess:
         finally:
             self.running = None
             try:
-                await self._api.disconnect_clients()  # after a failure, they are still connected
+                await self._api.disconnect_clients()  # an exception may have skipped the call above
             finally:
-                # A lost volume also makes log writes fail. Check for that loss first, so that the
-                # real cause is reported.
+                # We may be here because a log write failed. If the whole volume has disappeared,
+                # report that as the real cause, and exit.
                 if self._watch is not None:
                     self._watch.exit_if_gone()
                 await running.close()
@@ -448,7 +450,10 @@ class ReplicaProcess:
         return ResultsFile(self.config.data).read(after)
 
     def backup(self) -> tuple[Outline, View | None] | None:
-        """The certificates and snapshot for a backup. None until a quorum has signed our state."""
+        """Return a snapshot for a backup, with the signatures that prove it correct.
+
+        Returns None until a quorum has signed our state.
+        """
         return None if self.running is None else self.running.engine.backup()
 
     def order(self, order: AdminOrder | SitesOrder) -> tuple[str, str] | None:

@@ -49,11 +49,11 @@ MODE_OF: Final = {"pbft": "Internet", "raft": "Datacenter"}
 ROLES: Final = {"pbft": ("backup", "primary"), "raft": ("follower", "leader")}
 """The role names of a follower and of a leader."""
 INDEX_STEPS: Final = (1, 4, 16, 64, 256)
-"""A member rounds its log index down to a multiple of each step, and reports the hashes there.
+"""Chooses the log entries whose hashes a member reports.
 
 The operator can only compare hashes at the same index, and busy members are rarely at the same
-index. Rounding gives them indexes in common. For example, members at 1030 and 1041 both report the
-hash at 1024.
+index. So each member rounds its index down to a multiple of each of these steps. For example, with
+the step 64, members at 1030 and 1041 both report the hash of entry 1024.
 """
 
 
@@ -131,7 +131,11 @@ def illness_of(why_not_voting: str | None, running: RunningReplica | None) -> st
 
 
 def _backlogs(store: Store) -> dict[str, Backlog]:
-    """Map each archive's id to how far the archive lags behind the audit trail that it copies."""
+    """Return how far each archive lags behind, keyed by the archive's id.
+
+    The *audit trail* records who changed what, and drops its oldest rows when it is full. An
+    *archive* copies the rows before they are dropped.
+    """
     if store.is_fetching_state:
         return {}
     trail = store.trail.backlogs()
@@ -232,8 +236,9 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
     status = running.engine.status
     leads = status.active and status.primary == running.me
     ended = running.standing.ended
-    # When a quorum reports "settled", the operator stops the removed members. So don't report it
-    # while a removed member is still handing over its documents.
+    # "settled" tells the operator that a membership change is complete. When a quorum reports it,
+    # the operator stops the removed members. So don't report it while a removed member is still
+    # handing over its shared documents.
     still_leaving = running.mesh.roster.leaving & running.mesh.present
     is_settled = running.standing.settled and not still_leaving
     return {
@@ -287,10 +292,10 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
 
 
 def _machine_version_needed(running: RunningReplica) -> int | None:
-    """The oldest version of the custom state machine that this member still needs.
+    """The oldest version of the user-defined state machine's code that this member still needs.
 
-    The member needs the version that last wrote the data. For each log entry that it may have to
-    replay, it also needs the version that was in use at that entry.
+    The member needs the version that last wrote the machine's data. It may also have to replay its
+    log, so it needs every version that has executed an entry of that log.
     """
     status = running.engine.status
     records = running.engine.core.chain.records
@@ -350,7 +355,9 @@ def _links(running: RunningReplica) -> dict[str, LinkState]:
     for name, number in _other_members(running).items():
         is_connected = running.mesh.connected(number)
         silence_ms = running.mesh.server.silence_ms(number)
-        if silence_ms is None:  # never heard from; it may be new, so count from the epoch's start
+        if silence_ms is None:
+            # We have never heard from this peer. It may have joined only with the current
+            # configuration (epoch), so count its silence from the start of the epoch.
             silence_ms = running.health.epoch_age_ms
         links[name] = link_state(silence_ms, timeout_ms, is_connected=is_connected)
     return links

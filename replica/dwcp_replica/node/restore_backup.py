@@ -5,7 +5,7 @@ Restoring a backup always creates a new cluster. That cluster's initial configur
 
 Before its first vote, the member fetches the backup, checks every part, and saves the state to
 disk. It then writes a marker file. If the marker is missing at the next start, the restore is
-repeated. Members that join later get the state from the other members instead.
+repeated. Members that join later don't need the backup: they get the state from the other members.
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ When the consensus engine enters a new epoch, this module passes the record on t
 epoch is *settled* when a quorum of its members has the state from which the epoch starts.
 
 Two kinds of replica do not vote. A *learner* is not a member yet, and only fetches the state. A
-*mute* member may have lost data from its disk, including votes that it has cast. A new vote could
-contradict a lost one.
+*mute* member may have lost data from its disk, including votes that it has cast. If it voted again,
+it could contradict one of those lost votes.
 """
 
 from __future__ import annotations
@@ -267,8 +267,8 @@ class RunningReplica:
             await wait_at_most(pause_s, self.engine.watch(voter.has_news))
             vote = voter.poll(monotonic_ms(), self.signer)
             # A lease expires when enough members vote for its expiry. Don't vote while our state
-            # differs from that of other members. We refuse all clients during that time, so they
-            # cannot renew their leases, and would lose their keys.
+            # differs from that of other members. During that time we refuse all requests, including
+            # renewals. Our votes could then expire the leases of clients that are still alive.
             if vote is not None and self.engine.comparison.divergence is None:
                 self._submit(vote)
 
@@ -396,7 +396,7 @@ class RunningReplica:
             _log.info("handed-over" if moved() else "hand-over-timed-out")
 
     async def leave(self) -> None:
-        """Wait until this member has been removed and has handed over its documents."""
+        """Wait until this member has been removed and has sent its documents to the others."""
         await self.standing.removed.wait()
         # The other members wait LEAVING_S_MAX for our documents. After that, the operator may stop
         # this process. Finish 5 s earlier, so that there is time to erase our signing key.
@@ -455,8 +455,8 @@ class RunningReplica:
         They are the connected peers, the peers that are sending us a large message, and the peers
         that are receiving a large message from us.
         """
-        # Tell the mesh about new peers. `send` does that too, but a one-member cluster never calls
-        # `send`, and would not notice new learners.
+        # Tell the mesh about new peers. `send` does that too, but a cluster's only member never
+        # calls `send`. Without this call, its mesh would never hear of new learners.
         self._follow_peers()
         return self.mesh.present, self.mesh.server.arriving, self.mesh.dialer.leaving
 
@@ -469,7 +469,8 @@ class RunningReplica:
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
         """Answer the clients that wait for these outcomes."""
-        self.advanced()  # do this first, so that watch events and answers share one socket write
+        # Produce the watch events first, so that they can share one socket write with the answers.
+        self.advanced()
         self._answer(self._failures.release(outcomes))
         if self._spans is not None:
             record = self.supervisor.guard("answers", self._spans.executed)

@@ -60,8 +60,8 @@ class Standing:
     def settle(self) -> bool:
         """Complete a pending removal or key rotation. Returns True if the key was rotated."""
         self.settled = True
-        # Only now may a removed member leave, or an old key be erased. Before the new epoch is
-        # settled, the cluster may still need them (epochs.md, Changing members).
+        # Until now, the cluster may have needed a removed member or an old key. Now the member may
+        # leave, and the key may be erased (epochs.md, Changing members).
         if self.me is None and self.was_member:
             self.removed.set()
         elif self.me is not None and self.signer is self._directory.next_signer:

@@ -105,8 +105,8 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
         raise ForeignDirectory(str(error)) from error
     results.expect(results.read(store.applied_index))
     checkpoints = CheckpointStore(store)
-    # A cluster that was restored from a backup starts with data that is not in the log. If such a
-    # cluster's member has an empty store, replaying the log cannot rebuild the state.
+    # A nonzero `genesis.previous` means that the cluster was restored from a backup. The restored
+    # data is not in the log. So if the store is empty, replaying the log cannot rebuild the state.
     # `applied = None` tells the core that the state is lost.
     is_blank = genesis.previous != ZERO_HASH and store.is_blank
     applied = None if store.is_fetching_state or is_blank else store.applied_index
@@ -135,7 +135,10 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
 
 
 def _look_ahead(store: Store, core: Replica, records: list[Record]) -> None:
-    """Let the store search the log for operations that it must skip (store/failed_steps.py)."""
+    """Let the store scan the log for reports of operations that once raised an exception.
+
+    The store must skip those operations when it replays the log (store/failed_steps.py).
+    """
     entries: list[Entry] = []
     for record in records:
         if isinstance(record, EntryRecord):

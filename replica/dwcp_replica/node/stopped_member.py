@@ -80,9 +80,11 @@ def backup_of(
 ) -> Generator[BackupPart, None, None]:
     """Generate a backup from the saved state and the agreed log entries that come after it.
 
-    The backup is not verified. `skip_commands_from` is for clusters that run a user-defined state
-    machine. If it is set, the backup includes a signed instruction: the restore must skip that
-    machine's commands from this log index on.
+    The backup is not verified.
+
+    `skip_commands_from` is an optional log index, for clusters with a user-defined state machine.
+    A restore will skip that machine's commands from this index on. The index is signed and stored
+    in the backup.
 
     The temporary directory needs room for a copy of the volume. Raises OSError and the errors in
     durable/faults.py. A damaged or hostile volume can cause other exceptions, too.

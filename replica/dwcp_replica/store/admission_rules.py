@@ -30,9 +30,9 @@ from dwcp_replica.store.refusals import Refusal, RefusalReason
 from dwcp_replica.store.store import Outcome, Store
 
 SPARE_PLACES: Final = PENDING_PER_CLIENT_MAX // 2
-"""In each share of the pool, only lease renewals and forwarded requests may use the last places."""
+"""This many places in each share are reserved for lease renewals and forwarded requests."""
 SUBMIT_AGAIN_S: Final = 1.0
-"""A repeated envelope is submitted again after this long, in case the pool has dropped it."""
+"""If a client resends an envelope after this long, submit it again: the pool may have lost it."""
 _NOT_A_CLIENT: Final = Refusal(
     RefusalReason.UNKNOWN_CLIENT,
     Failure(Code.PERMISSION_DENIED, Reason.KEY_OF_MEMBER),
@@ -40,7 +40,10 @@ _NOT_A_CLIENT: Final = Refusal(
 
 
 class Verdict(Enum):
-    """The decision about an envelope that cannot be answered yet."""
+    """What to do with an envelope that cannot be answered yet.
+
+    BUSY and BEHIND both make the client retry. WAIT means that the caller does nothing.
+    """
 
     BUSY = "tell the client to send it again later"
     BEHIND = "the same, but no limit is reached: this member has to catch up"
@@ -75,7 +78,8 @@ class AdmissionRules:
             return Verdict.BEHIND if is_new else refusal
         if not is_client and self._store.record.member_with(envelope.client) is not None:
             # Refuse an envelope that a member has signed. The cluster judges its leader by how fast
-            # clients' requests are ordered, and a lying member could distort that measurement.
+            # it orders clients' requests. A lying member could distort that measurement by sending
+            # its own envelopes as if it were a client.
             return _NOT_A_CLIENT
         if self._store.is_fetching_state:
             return Verdict.BEHIND
@@ -100,9 +104,10 @@ class AdmissionRules:
             return Verdict.WAIT
         if known is not None:
             return known
-        # Track timed and untimed copies of a request separately. A copy is timed only if it comes
-        # directly from the client. Suppose that a liar forwards a copy first. If the client's own
-        # copy then counted as a repeat, we would skip it, and the leader would not be timed.
+        # The same request can reach us twice: directly from the client, and forwarded by somebody
+        # else. Only the direct copy is timed, so track the two copies separately. Otherwise a liar
+        # could forward its copy first. We would skip the direct copy as a repeat, and never time
+        # the leader.
         request = envelope.digest(), is_timed
         first_s, last_s = self._submitted_s.get(request, (now_s, -inf))
         if now_s - last_s < SUBMIT_AGAIN_S:

@@ -72,8 +72,8 @@ class CheckpointStore:
         request to defragment.
 
         All members must make their checkpoints at the same entries, or their digests could differ
-        (see digest.py). Every member measures the changes since the previous checkpoint, so all
-        members find an extra checkpoint due at the same entry.
+        (see digest.py). That holds for extra checkpoints too: all members count the same changes
+        since the previous checkpoint, so they reach the threshold at the same entry.
 
         A cluster that was restored from a backup also makes a checkpoint after its first entry. The
         restored data is not in the log, so a new member must copy the state, and copying needs a
@@ -83,8 +83,8 @@ class CheckpointStore:
         self._log_bytes += body_bytes
         before = self._before
         now = self._measure()
-        # Track the peak of `pending_keys`. If the peak was 1,000 and the count is now 300, then the
-        # records of at least 700 deleted keys have been removed.
+        # `before.pending_keys` holds the peak since the last checkpoint. If the peak was 1,000 and
+        # the count is now 300, then the records of at least 700 deleted keys have been removed.
         before.pending_keys = max(before.pending_keys, now.pending_keys)
         changed_bytes = max(
             self._log_bytes,
@@ -96,7 +96,8 @@ class CheckpointStore:
             or changed_bytes >= checkpoint_bytes(settings.quota_bytes)
             or now.defragments != before.defragments
             or before.pending_keys - now.pending_keys >= PENDING_KEYS_STEP
-            # If the store is already compacted at entry 1, it was restored from a backup.
+            # Detect the first entry after a restore. A restore marks all earlier revisions as
+            # compacted, whereas a new store has nothing compacted.
             or (self._store.applied_index == 1 and self._store.key_store.quota.head.compacted > 0)
         )
         return self.checkpoint() if is_due else None
@@ -198,7 +199,7 @@ class CheckpointStore:
         return self._records.ranges()
 
     def align(self, ranges: Sequence[StateRange]) -> list[StateRange]:
-        """Adopt the bounds of another replica's key ranges, so that their hashes are comparable."""
+        """Divide our records into the same key ranges as another replica, to compare the hashes."""
         assert self._records.target is not None, "bounds are moved by a checkpoint or a transfer"
         return self._records.ranges().align(ranges)
 

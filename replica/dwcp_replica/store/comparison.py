@@ -15,11 +15,13 @@ All members take their samples after the same entries:
 - every SAMPLE_EVERY_MS between checkpoints, measured by the timestamps in the log;
 - after the last entry, when no new entries arrive.
 
-A member compares itself with each peer at the newest entry that both have sampled. If so many peers
-differ that no quorum can share the member's state, the member has *diverged*, and stops answering
-clients. For example, with 4 members and a quorum of 3, this happens when 2 peers differ. Up to f
-members may lie, so we also require that more than f peers differ. Liars alone can thus never make a
-member stop.
+A member compares itself with each peer at the newest entry that both have sampled. The member has
+*diverged*, and stops answering clients, if both of these conditions hold:
+
+- So many peers differ that no quorum can share the member's state.
+- More than f peers differ. At most f members lie, so liars alone can never make a member stop.
+
+For example, with 4 members, a quorum of 3 and f = 1, a member has diverged when 2 peers differ.
 
 A diverged member goes on voting, since the order of the log does not depend on the state. It
 resumes answering if the states agree again, for example when a rolling update is complete.
@@ -44,7 +46,7 @@ from dwcp_runtime.wire.state_samples import (
 POLL_MS: Final = 1000
 SAMPLE_EVERY_MS: Final = 2000
 REPEAT_EVERY_POLLS: Final = 10
-"""Unchanged samples are sent again, for members that have restarted or were cut off."""
+"""How often unchanged samples are sent again, for members that have restarted or were cut off."""
 OWN_SAMPLES_MAX: Final = 64
 
 

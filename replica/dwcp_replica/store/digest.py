@@ -16,9 +16,9 @@ The digest also covers the *bounds*: the keys at which the ranges begin. So all 
 the same bounds. New bounds are chosen only in `rebalance`, which all members call at the same
 checkpoints. When the state is copied to a replica or into a backup, the bounds are copied with it.
 
-`rebalance` chooses the bounds by the sizes of the records, not by their hashes. So a client cannot
-pick keys that produce huge or tiny ranges. A range is split if it is too large for one message. Two
-neighbors are merged if together they have at most half of the maximum size.
+`rebalance` splits a range that is too large for one message. It merges two neighbors if together
+they have at most half of the maximum size. The bounds thus depend on the sizes of the records. If
+they depended on hashes instead, a client could pick keys that produce huge or tiny ranges.
 
 The caller decides whether ranges and listings are stored in memory or on disk. If they are on disk,
 a restarted member knows its digest without reading all records.
@@ -54,15 +54,15 @@ from dwcp_replica.consensus.state_ranges import (
 from dwcp_runtime.wire.state import StateRange
 
 HASH_EVERY: Final = 8192
-"""Changes are hashed in groups of this size, so that the next checkpoint has less to do.
+"""Changed records are hashed as soon as this many are waiting, so that a checkpoint has less to do.
 
-If a record changes several times within one group, only its last value is hashed.
+If a record changes several times while it waits, only its last value is hashed.
 """
 LARGE_VALUE_BYTES: Final = 2048
 """A record with a value of at least this size is hashed as soon as it changes.
 
-Large records hold most of the bytes. If they waited for the checkpoint, all members would pause
-there at the same time to hash several megabytes.
+Large records make up most of the bytes to hash. If we postponed that work until the checkpoint, all
+members would pause at the same time to hash several megabytes.
 """
 LARGE_HASHES_MAX: Final = 16_384
 """The maximum number of cached hashes of large records.
@@ -72,9 +72,9 @@ from its peers, so the cache needs a limit.
 """
 RANGE: Final = b"range/"
 LISTING: Final = b"listing/"
-"""A *node* is a stored range or listing.
+"""RANGE and LISTING are prefixes for the names of *nodes*. A node is a stored range or listing.
 
-A node's name consists of RANGE or LISTING, followed by the range's lower bound.
+The rest of a node's name is the range's lower bound.
 """
 
 _WHOLE: Final = StateRange(b"", None, 0, 0, listing_hash(b""))
@@ -259,8 +259,8 @@ class RangeDigest:
         ]
         for at in reversed(large):
             self._split(at)
-        # The large records now go to disk, where they may get corrupted. Forget their cached
-        # hashes, so that a later `_split` hashes the stored bytes and notices any corruption.
+        # After this checkpoint, the records are written to disk, where they may get corrupted.
+        # Clear the cache, so that a later `_split` hashes the stored bytes and notices corruption.
         self._large_hashes.clear()
         sizes = pairwise([range_.size_bytes for range_ in ranges])
         small = [at for at, (left, right) in enumerate(sizes) if left + right <= merged_size_max]

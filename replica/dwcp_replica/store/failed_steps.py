@@ -17,8 +17,8 @@ While a step is pending, a member cannot know whether the step failed on the oth
 member goes on executing, but holds back all answers that may depend on the step.
 
 A member that replays the log looks ahead for reports, and skips each step whose failure was
-confirmed. A member may find the reports too late, after it has executed the step successfully. That
-member stops with OverruledError.
+confirmed. If the member receives the reports only after it has executed the step successfully, its
+state is wrong. The member then stops with OverruledError.
 """
 
 from __future__ import annotations
@@ -140,8 +140,9 @@ class FailedSteps:
     def report_due(self, member: bytes) -> FailureReport | None:
         """Return the report that this member should send, or None if it is already in the log.
 
-        Each report replaces the member's previous report. So if a step no longer fails after a
-        software update, the next report withdraws that step.
+        Each report replaces the member's previous report. Suppose that the member replays the log
+        after a software update, and a pending step now succeeds. The next report omits that step,
+        and thereby withdraws the failure.
         """
         state = self.state
         last = self._latest(member)
@@ -217,9 +218,9 @@ class FailedSteps:
 def _agreed_steps(reports: dict[bytes, FailureReport], record: EpochRecord) -> list[Step]:
     """Return the steps that a quorum has reported, in order. `reports` has one for each member."""
     votes = Counter(step for latest in reports.values() for step in set(latest.steps))
-    # Require a quorum. Suppose that two reports were enough in a cluster of four. The operation
-    # might have succeeded on the other two members, and a client accepts two equal answers. The
-    # client would then believe in an operation that the log records as failed (storage.md, When
+    # Require a quorum. Suppose that two reports were enough in a cluster of four. An operation
+    # could then fail on two members, and succeed on the other two. The log would record a failure.
+    # But the client would see a success, because two equal answers convince it (storage.md, When
     # an operation fails unexpectedly).
     needed = quorum(len(record.members), record.trust)
     return sorted(step for step, count in votes.items() if count >= needed)
@@ -237,7 +238,7 @@ class StepCursor:
         """The number of the current envelope or housekeeping task. The first has number 1."""
 
     def advance(self) -> None:
-        """Move to the next step. Call this even for a housekeeping task that is skipped."""
+        """Move to the next envelope or housekeeping task. Call this even for a skipped task."""
         self.place += 1
 
     @property

@@ -31,7 +31,7 @@ The first byte of a record key tells the kind of record. Bytes are shown in hex.
     1f    "d"                         the gateways' user accounts
 
 A *position* numbers the changes within one revision. A *site* is one of several organizations that
-run a cluster together. An audit log's name consists of: kind of log, site, 00, client, 00.
+run a cluster together. An audit log's name has the form: <kind of log> <site> 00 <client> 00.
 
 Every value of a key is stored once. The newest value is in the Live record. Each older value is in
 the event that replaced it. So a compaction only has to delete the oldest events, in order.
@@ -76,8 +76,9 @@ ATTACHED: Final = b"\x16"
 OUTLIVED: Final = ATTACHED
 """The record key of a flag that means "some key has outlived its lease".
 
-This can happen to append-only keys, which cannot be deleted. The flag's record key is the prefix
-ATTACHED with nothing appended.
+When a lease ends, its keys are deleted. But append-only keys cannot be deleted, so they remain.
+
+The flag does not collide with the ATTACHED records, whose record keys continue with a lease id.
 """
 ARCHIVE: Final = b"\x17\x01"
 PREPARED: Final = b"\x17\x02"
@@ -188,8 +189,8 @@ class Voter(Struct, frozen=True, array_like=True):
     - `first`: the sequence number of the member's oldest valid vote. Earlier votes are canceled.
     - `since_ms`: when the member last restarted its timers for all leases.
     - `renewals`: the store's total count of lease renewals when the member last voted.
-    - `credits`: the credits left after that vote, as (for "halfway" votes, for "expired" votes).
-      Voting on a lease costs one credit, which limits the work that a lying member can cause.
+    - `credits`: how many more "halfway" votes and "expired" votes the member may cast, as a pair.
+      Members earn credits when clients renew leases. This limits the work that a liar can cause.
     """
 
     sequence: int

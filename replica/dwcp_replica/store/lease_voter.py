@@ -6,8 +6,8 @@ two timers for a lease. After half of the TTL it votes "halfway", which helps to
 remaining time. After the full TTL it votes "expired". This module reads no clock: the current time
 is an argument of `poll`.
 
-A member starts the timers when it executes a renewal of the lease. A lying leader can delay that
-moment, but cannot move it to before the client sent the renewal. So a timer never fires early.
+A member starts the timers when it executes a renewal of the lease. Even under a lying leader, that
+happens after the client has sent the renewal. So a timer may fire late, but never early.
 
 *Outages.* Clients cannot renew their leases without a quorum. So a member votes only while it is in
 contact with a quorum. After a long loss of contact or a restart, the member *starts over*: it
@@ -23,7 +23,7 @@ idle for a while, a member sends an empty vote, just to create an entry.
 
 *Limits.* Each member has at most one vote in flight. A vote is treated like a client's request: if
 the leader ignores it, the leader is replaced. One vote can list only a limited number of leases.
-Each client that owns due leases gets an equal share of that list.
+The places in that list are divided equally among the clients whose leases are due for a vote.
 """
 
 from __future__ import annotations
@@ -55,14 +55,14 @@ GAP_MS: Final = 100
 GIVE_UP_MS: Final = 10_000
 """If a vote has not been counted after this long, it may have failed, so we send a new vote."""
 OUTAGE_MS_MIN: Final = 3000
-"""Losing contact with a quorum for this long counts as an outage.
-
-If 1.5 times the request timeout is longer, that value is used instead.
-"""
+"""The lower bound for how long a loss of contact must last to count as an outage."""
 IDLE_MS: Final = AHEAD_MS // 2
 """After this long without an entry, a member sends a vote."""
 RENEWALS_PER_POLL: Final = 4096
-"""Limits the work of one poll. This matters after starting over, when every lease needs timers."""
+"""The maximum number of renewals for which one poll starts timers.
+
+This limit matters after starting over, when every lease needs new timers.
+"""
 
 _Timers = list[tuple[int, int, int]]
 """A heap of timers. Each timer is (when to vote, serial number of the renewal, lease id).
@@ -112,7 +112,7 @@ class LeaseVoter:
         self._sent: Envelope | None = None
 
     def has_news(self) -> bool:
-        """True if new renewals need timers. Then call `poll` without waiting for `due_ms`."""
+        """True if new renewals need timers. The caller should then call `poll` at once."""
         return (
             not self._store.is_fetching_state
             and self._store.key_store.keys.head.renewals > self._seen
@@ -150,8 +150,8 @@ class LeaseVoter:
             return None
         keys = store.key_store
         if keys.keys.head.renewals < self._seen:
-            # We have copied the state from other members, and the copy is older than our previous
-            # state. Wait until it has caught up.
+            # Our state has been replaced by an older copy from other members. Wait until we have
+            # executed the missing renewals again.
             return None
         self._set_timers(keys, now_ms)
         self._drop_timers(keys)
@@ -228,9 +228,9 @@ class LeaseVoter:
             self._first = sequence
         expired: Renewals = ()
         halfway: Renewals = ()
-        # Our first vote after starting over is empty, and cancels our earlier votes. We list leases
-        # only after that vote is executed (the test below). Before that, `_due` would skip leases
-        # that still have one of our earlier votes.
+        # After starting over, we first send an empty vote, which cancels our earlier votes. Do not
+        # list any leases until the store has executed that empty vote. Otherwise `_due` would find
+        # an earlier vote on a lease, and would wrongly conclude that no new vote is needed.
         if me in voters and voters[me].first == self._first:
             expired = self._due(keys, now_ms, me, voters, expired=True)
             halfway = self._due(keys, now_ms, me, voters, expired=False)
@@ -261,9 +261,10 @@ class LeaseVoter:
                 _, renewal, id_ = timer
                 if (lease := keys.leases.renewed_by(renewal, id_)) is None:
                     continue
-                # Normally we do not repeat a vote that has been counted. The exception is a lease
-                # that has enough votes but still exists. That can happen after the cluster shrinks,
-                # because fewer votes are needed then. A new vote makes the store count again.
+                # Skip the lease if it has our vote and is waiting for other members' votes.
+                #
+                # When the cluster shrinks, fewer votes are needed, so a lease may suddenly have
+                # enough. The store notices that only when a vote arrives, so we then vote again.
                 is_counted = vote_of(me, lease, voters) in (True, expired)
                 if is_counted and not keys.leases.has_enough_votes(lease, voters):
                     self._counted[kind].append(timer)

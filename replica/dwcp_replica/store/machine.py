@@ -20,9 +20,10 @@ quota, so the machine's size can decide whether a put succeeds. A mark therefore
 size. When the recovery skips a command, the quota uses the size in the mark, as if the command had
 run.
 
-A put can still have a different outcome. For example, a put may lie between two commands of one
-entry, while the entry's mark holds only one size. To detect such cases, a mark also contains the
-store's revision. The recovery warns if it arrives at a different revision.
+The size in the mark is not always exact, because an entry has one mark, but may contain several
+commands. A put between two of these commands can therefore still get a different outcome. To detect
+this, a mark also contains the store's revision, which every successful put raises. The recovery
+warns if it arrives at a different revision.
 """
 
 from __future__ import annotations
@@ -95,8 +96,8 @@ def load_machine(setting: MachineSetting) -> type[public.Machine]:
 class ResultMarks:
     """The marks from the first execution of recent log entries.
 
-    An entry is executed in *steps*, such as one request. A step's *place* is its number in the
-    entry.
+    An entry is executed in *steps*. For example, each request in the entry is a step. A step's
+    *place* is its position in the entry.
     """
 
     def __init__(self) -> None:
@@ -117,7 +118,7 @@ class ResultMarks:
     def skip_command(self, quota: Quota) -> None:
         """Skip a command. Copy the machine's size and `is_full` from the mark into the quota."""
         if self.expected is None:
-            return  # without a mark, this member never sent the entry's results to a client
+            return  # no mark: this member never sent the entry's results, so they may change
         if self._kept_bytes is None:
             self._kept_bytes = quota.head.machine_bytes
         quota.head.set_machine_size(self.expected.machine_bytes)
@@ -234,9 +235,9 @@ class MachineRunner:
 
         The machine shares the quota of `keys`. After an exception, nothing has changed.
 
-        Each answer carries a checksum that is derived from the running hash. Another client could
-        guess this command's results, and test the guess against the checksum in its own next
-        answer. To prevent that, the hash includes `salt`, which other clients do not know.
+        `salt` keeps this command's results private. Every answer carries a checksum derived from
+        the running hash, which covers all earlier results. Without the salt, the next client could
+        guess this command's results, and use its own checksum to test the guess.
         """
         if self.importable is not None and setting.name not in self.importable:
             raise UnnamedMachineError(setting.name)
@@ -256,10 +257,10 @@ class MachineRunner:
             records.set(_LATEST, encode((setting, results[:RESULTS_HASH_BYTES])))
         except BaseException as error:
             records.undo()
-            # Elsewhere, these exceptions indicate a local problem, and stop the member. But a
+            # The three exceptions below normally mean a local problem, and stop the member. But a
             # command could raise them on every member, and so stop the whole cluster. We therefore
-            # turn them into an ordinary failure of the command. If the problem really is local, no
-            # client sees a false failure, because a quorum must confirm each failure first.
+            # raise RuntimeError instead, which fails only the command. This is safe even if the
+            # problem is local: a client sees a failure only after a quorum has confirmed it.
             if isinstance(error, RecursionError | OSError | SystemExit):
                 raise RuntimeError(f"{setting.name} raised {error!r}") from error  # noqa: TRY004
             raise

@@ -5,9 +5,9 @@ They also vote on when leases expire and when shared documents are compacted. Re
 through the log, so that all members reach the same decisions from them. This module checks each
 operation, and passes it to the responsible part of the store.
 
-A member wraps each operation in its own signed request (*envelope*). Unlike a client, the member
-needs no session. But the consensus protocol treats the envelope like any client request. So if the
-leader ignores the envelope, the members soon replace that leader.
+A member wraps each operation in a separate signed request (*envelope*), with all session fields set
+to 0. The consensus protocol treats the envelope like any client request. So if the leader ignores
+the envelope, the members soon replace that leader.
 """
 
 from __future__ import annotations
@@ -68,12 +68,16 @@ class MemberOperations:
         }
 
     def stale(self, member: bytes, operation: Operation) -> Refusal | None:
-        """Return a refusal if the member has already sent a newer operation of this kind."""
+        """Refuse an operation that is not newer than the member's last one of the same kind."""
         failure = self._stale[type(operation)](member, operation)
         return None if failure is None else Refusal(RefusalReason.SEQUENCE_REUSED, failure)
 
     def look_ahead(self, batch: Batch, record: EpochRecord, applied_index: int) -> None:
-        """Count the failure reports in a batch that is not executed yet, see failed_steps.py."""
+        """Count the failure reports in a batch that is not executed yet.
+
+        A replica that replays the log thus learns in advance which operations raised an exception
+        on a quorum. The replica skips those operations (failed_steps.py).
+        """
         for envelope in batch.envelopes:
             if record.member_with(envelope.client) is None:
                 continue

@@ -30,7 +30,7 @@ class OverBudgetError(Exception):
 class WorkMeter:
     """Counts units of work in `used`.
 
-    Callers look only at how much `used` has grown, so it need not survive a restart.
+    Callers use only the difference between two readings, so `used` need not survive a restart.
     """
 
     def __init__(self) -> None:
@@ -41,7 +41,8 @@ class WorkMeter:
     def start(self, budget: int, *, exempts: bool = True) -> None:
         """Set a limit of `budget` units. The limit applies until `stop` is called.
 
-        If `exempts` is False, the limit also applies inside `exempt` blocks.
+        By default, work inside a `with meter.exempt()` block does not use up the budget. Pass
+        `exempts=False` to limit that work too.
         """
         self._limit = self.used + budget
         self._exempts = exempts
@@ -72,9 +73,10 @@ class WorkMeter:
 
     @contextmanager
     def exempt(self) -> Iterator[None]:
-        """Count the work in this block, but do not take it from the operation's budget.
+        """Let the work in this block run without using up the operation's budget.
 
-        Deletes use this, because a client must always be able to free space.
+        The work is still added to `used`. Deletes are exempt, because a client must always be able
+        to free space.
         """
         if not self._exempts:
             yield
@@ -92,8 +94,9 @@ class RecentWork:
 
     A *payer* is a client. If several organizations run the cluster, each organization is one payer.
 
-    The count carries over from one log entry to the next. If it were reset for each entry, a payer
-    could queue expensive requests in many entries, and keep the members busy for a long time.
+    The store uses this count to slow down payers that cause too much work. The count carries over
+    from one log entry to the next. Otherwise a payer could avoid the limit by spreading expensive
+    requests over many entries.
     """
 
     def __init__(self, saved: Iterable[tuple[bytes, int]] = ()) -> None:

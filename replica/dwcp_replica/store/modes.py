@@ -10,7 +10,7 @@ current member is used. A report expires after REPORTS_LIVE measurement interval
 
 A decision does not switch the protocol by itself. If the chosen mode needs a different protocol
 than the current epoch, each member asks for a new epoch (consensus/epochs). The cluster can also
-fall back to PBFT when Raft fails. Such a fallback does not change the decision.
+fall back to PBFT when Raft fails. Such a fallback changes the protocol, but not the stored mode.
 
 This module also stores an administrator's request to hand the leadership to another member.
 node/mode_agent.py carries out that request.
@@ -123,14 +123,14 @@ class ModeTable:
 
     @property
     def fresh_ms(self) -> int:
-        """The age at which a member sends its report again, so that the report does not expire."""
+        """The age at which a member renews its report: half of a report's lifetime."""
         return REPORTS_LIVE * self.policy.measure_ms // 2
 
     def preference(self, record: EpochRecord, applied_index: int) -> Preference | None:
         """Return the protocol switch that this member should ask for, or None if none is needed.
 
-        `record` describes the member's current epoch. The result is also None while the member is
-        still executing entries of earlier epochs.
+        `record` describes the member's current epoch. The member asks for no switch until it has
+        executed all entries of earlier epochs.
         """
         if not record.settings.modes.detect or applied_index < record.start_index:
             return None
@@ -149,8 +149,9 @@ class ModeTable:
 
         If automatic detection is enabled later, it then starts from this mode.
 
-        Call this only while a log entry is being executed, because all replicas then use the same
-        epoch's settings. Between entries, some replicas may already have entered the next epoch.
+        Call this only as part of executing a log entry. All replicas execute an entry under the
+        same policy, so they store the same mode. Between two entries, their policies can differ,
+        because some replicas may already have entered the next epoch.
         """
         if self.state.mode is not self.mode:
             self.state = msgspec.structs.replace(self.state, mode=self.mode, asked=None)
@@ -158,8 +159,9 @@ class ModeTable:
     def save(self) -> None:
         """Write `state` to storage. The initial state is represented by storing nothing.
 
-        Members may call this at different times (comparison.py), but equal states must give equal
-        stored bytes. So if the state returns to its initial value, the stored record is removed.
+        If the state returns to its initial value, the stored record is removed. Members call `save`
+        at different times, so another member may never have stored the state in between. Both
+        members must end up with the same records, because they compare them (comparison.py).
         """
         data = None if self.state == self._first else encode(self.state)
         if data == self._saved:
@@ -203,7 +205,7 @@ class ModeTable:
         """Store a member's report, and reconsider the mode."""
         if (failure := self.stale(member, report)) is not None:
             return failure
-        # Check the report's age. A lying leader could hold it back until the network has changed.
+        # Refuse an outdated report. A lying leader could delay a report until it is no longer true.
         if abs(report.stamp_ms - now_ms) > INHERITED_MS + BEHIND_MS:
             return Failure(Code.FAILED_PRECONDITION, Reason.WRONG_REPORT_TIME)
         members = {member.identity for member in self._record.members}

@@ -12,9 +12,9 @@ reading and writing:
 - *Views*, which are read-only snapshots of the state at a checkpoint.
 - *State transfer*, in which a replica catches up by copying the differing records from others.
 
-`seal` marks a checkpoint in memory. `commit` and `write` save the state to disk. A member saves
-only stable checkpoints. So the state that it loads after a restart is signed by a quorum, and other
-replicas can copy that state at once.
+`seal` marks a checkpoint in memory. When the checkpoint is stable, `write` saves it to disk. So the
+checkpoint that a member loads after a restart is signed by a quorum, and other replicas can copy it
+at once. During a state transfer, `commit` saves the records that have been copied so far.
 
 If the disk is too full to save a checkpoint, nothing is lost. After a restart, the member loads the
 last saved checkpoint, and executes the later log entries again.
@@ -122,9 +122,9 @@ class StateRecords(BulkRecords, Protocol):
     def seal(self, index: int) -> bytes:
         """Mark the current state as the checkpoint at `index`, and return its digest.
 
-        All members must call this method at the same indexes, or their digests would differ. The
-        digest depends on how the keys are divided into ranges, and each call may split or merge
-        those ranges.
+        The digest is computed over ranges of keys, and each call may split or merge those ranges.
+        So all members must call this method at the same indexes. Otherwise they would get different
+        ranges, and therefore different digests.
         """
         ...
 
@@ -151,7 +151,7 @@ class StateRecords(BulkRecords, Protocol):
         ...
 
     def view(self) -> View:
-        """Open a view of the last committed state."""
+        """Open a view of the last saved state."""
         ...
 
     def ranges(self) -> RangeDigest:

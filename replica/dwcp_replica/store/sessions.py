@@ -20,11 +20,13 @@ that were executed.
 - A different request that reuses a sequence number is refused.
 - A request with a number of `low` or less is refused.
 
-*Memory.* Each session has a size limit for its stored answers. Above the limit, we delete answers.
-We begin with the oldest answers to read-only requests, because the client can safely repeat a read
-under a new sequence number. If a request wrote something, we try to keep a part of its answer. The
-answer has one result for each operation in the request, and at first we delete only the large
-results. The small results are still useful, since the operations may come from unrelated callers.
+*Memory.* Each session has a size limit for its stored answers. An answer has one result for each
+operation in the request. Above the limit, we free space in this order:
+
+1. Delete the answers to read-only requests. The client can safely send a read again.
+2. Delete the large results from the other answers. The small results are still useful, because a
+   request may combine the operations of unrelated callers.
+3. Delete whole answers.
 
 A deleted answer leaves a marker behind, so the request is still not executed twice. If the client
 repeats the request, it gets ANSWER_DROPPED with the original log index and revision. This tells the
@@ -42,11 +44,12 @@ If the cluster has sites, each site gets an equal share of both halves. A sessio
 site's share even after its client is removed. Otherwise a site could get more and more sessions by
 replacing its clients.
 
-*Eviction.* A program that is killed never closes its session. So if a client already has many
-sessions, opening another one evicts the client's least recently used session. If the budget is used
-up, the evicted session may belong to another client of the same site. That client must have at
-least as many sessions as the requesting client. In addition, any session expires after `idle_ms`
-without a new request. Refused and repeated requests do not count as new.
+*Eviction.* A program that is killed never closes its session. So we remove sessions in three cases:
+
+- A client with many sessions opens another one. We evict that client's least recently used session.
+- A client opens a session, but the budget is used up. We evict an idle session from the same site,
+  and prefer the client with the most sessions. No client loses a session to a client that has more.
+- A session has executed no new request for `idle_ms`. The session then expires.
 
 *Forgotten sessions.* If a request arrives for an evicted or expired session, the client needs to
 know whether that request was executed earlier. Two facts help us to answer:
@@ -109,8 +112,8 @@ class SessionLimits:
 
     - `protected_ms`: after each request, a session is protected from eviction for this long,
       because its client may still be waiting for the answer. Without this protection, clients could
-      keep evicting each other's sessions, and none would complete a request. Evictions could also
-      move `known_from_ms` up to the present, so that even new requests would look too old.
+      keep evicting each other's sessions, and none would complete a request. The protection also
+      keeps `known_from_ms` in the past (see "Forgotten sessions" above).
     - `per_client`: if a client has this many sessions, a new session evicts an unprotected old one.
     """
 
@@ -205,8 +208,8 @@ class Sessions:
         self.site_of: dict[bytes, bytes] = {}
         """Maps each client to its site. The site is identified by its public key.
 
-        When a site replaces its key, its old sessions no longer count towards its share. This is
-        intended: the old key may have been stolen, and the thief may have used up the share.
+        When a site replaces its key, it starts again with an unused share of the session budget.
+        This is intended: a thief may have stolen the old key, and used up the old share.
         """
         self._sites = 1
         self._replace_all(())
@@ -231,7 +234,8 @@ class Sessions:
         self._count: Counter[bytes] = Counter()
         self._answer_bytes: Counter[bytes] = Counter()
         """This counter and `_count` have totals per client, per site, and overall (`_ALL`)."""
-        # Sessions with the same `active_ms` are forgotten together, so ties can be in any order.
+        # The order of sessions with equal `active_ms` does not matter: `_forget` deletes all of
+        # them together.
         for session in sorted(sessions, key=lambda session: session.active_ms):
             self._insert(session)
 
@@ -463,7 +467,7 @@ class Sessions:
                 self._set_reply(session, sequence, shrink(replies[sequence]))
 
     def _shortened(self, reply: StoredReply) -> StoredReply:
-        """Drop an answer's large results.
+        """Drop an answer's large results. If the request was read-only, drop all of its results.
 
         We prefer to keep the results of writes, because a client can simply repeat a read.
         """

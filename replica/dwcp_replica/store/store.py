@@ -19,11 +19,13 @@ Results must depend only on the log, even if members run different versions of P
 program. Two rules ensure this:
 
 - A result never contains the text of a library's exception.
-- An envelope with unknown fields is invalid. Ignoring such fields would be unsafe: if a field is
-  deeply nested, the decoder might skip it on one Python version and fail on another.
+- An envelope with unknown fields is invalid. Suppose that the decoder skipped such fields instead.
+  Skipping a deeply nested field could succeed on one Python version, and overflow the stack on
+  another.
 
-An envelope is valid only in its canonical encoding. If you add a field to an operation, make the
-field optional in that encoding, so that older envelopes stay valid.
+An envelope is valid only if decoding and re-encoding it gives the same bytes. So if you add a field
+to an operation, the encoder must omit that field when it is unset. Otherwise older envelopes would
+become invalid.
 
 The whole state is stored as key-value pairs, called *records*. The first byte of a record's key
 tells what the record holds:
@@ -291,17 +293,17 @@ class Store:
         if self._results.expected is None:
             yield from outcomes
         else:
-            # This entry was executed before, and is now being replayed. Nobody may see the new
-            # results until they have been compared with the original results (machine.py). So
+            # We are replaying this entry, and must check that a user-defined state machine gives
+            # the same results as the first time (machine.py). Nobody may see unchecked results, so
             # execute all envelopes before yielding.
             yield from list(outcomes)
         is_behind = self.modes.state.mode is not self.modes.mode
         self._housekeep("modes", self.modes.end_entry, is_due=is_behind)
         if isinstance(batch.switch, AdminSwitch | SitesSwitch):
             self._audited(b"", self.trail.note_switch)
-        # This flag depends on the epoch's storage quota, so compute it while still in the entry.
-        # Between entries, members could get different values: one member may already have entered
-        # the next epoch, while another has not.
+        # Compute this flag now, so that all members get the same value. The flag depends on the
+        # epoch's storage quota. After the entry, one member may already use the next epoch's quota
+        # while another member still uses the old quota.
         self._has_garbage = keys.compactor.has_work
         self.in_entry = False
 
@@ -604,8 +606,9 @@ class Store:
             body = decode_body(envelope.body)
         except msgspec.DecodeError:
             return None
-        # Members with older code cannot decode an operation that is newer than the cluster version.
-        # All members must get the same result, so we treat such an operation as undecodable too.
+        # `_too_new` lists the operations that the cluster has not enabled yet. Members that still
+        # run older code cannot decode them. All members must get the same result, so we treat these
+        # operations as undecodable too.
         if self._too_new and self._too_new & set(map(type, body.operations)):
             return None
         return body
@@ -665,9 +668,9 @@ class Store:
     ) -> tuple[Result, ...]:
         """Execute the operations of one request, and defer those that exceed the request's budget.
 
-        The request's budget is checked only between operations. An operation that has started gets
-        a full, separate budget. So it cannot fail just because earlier operations were expensive.
-        This matters because a client may combine operations from unrelated callers in one request.
+        The request's budget decides only whether the next operation may start. Once started, the
+        operation has a full budget of its own. So an operation cannot fail just because earlier
+        ones were expensive. This matters because the operations may come from unrelated callers.
 
         If `is_small` is set, all operations share one small budget instead.
 

@@ -12,9 +12,9 @@ the cluster, the logs are also grouped by organization (*site*).
 A client such as a gateway can state that it acts for a particular user. Users get no logs of their
 own, because a client could invent any number of users.
 
-When a lease expires, its keys are deleted without a request from any client. The rows for these
-keys go into a separate log for the lease's owner. If they went into the owner's usual log, other
-clients could flood that log by attaching keys to the lease.
+When a lease expires, its keys are deleted without a request from any client. Each owner of leases
+has an extra log for these deletions. If they went into the owner's usual log, another client could
+attach many keys to the lease, and the expiry would push out the owner's own rows.
 """
 
 from __future__ import annotations
@@ -83,7 +83,8 @@ class Trail:
         self.names = {
             client.key: (client.name, site_of.get(client.key, "")) for client in record.clients
         }
-        self._current = {("", "")}  # changes of the configuration have no site and no client
+        # The (site, client) of each log in use. ("", "") is the log for configuration changes.
+        self._current = {("", "")}
         for key, (name, site) in self.names.items():
             self._current.add((site, name))
             self._current.add(_expiry_names(self._access.of(key).owner))
@@ -160,7 +161,10 @@ class Trail:
     def _of_refused_transaction(
         self, txn: wire.TxnRequest, failure: wire.Failure
     ) -> list[TrailChange]:
-        """Make a row for each write in both branches, since we don't know which one was refused."""
+        """Make a row for each write in the transaction's success and failure branches.
+
+        All writes are listed, because we don't know which write caused the refusal.
+        """
         writes = _writes(txn)
         rows = []
         for write in writes[:AUDITED_KEYS_MAX]:

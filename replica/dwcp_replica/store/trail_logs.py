@@ -8,10 +8,13 @@ Each client has one *log* of each kind. A log is a series of blocks, and each bl
 its byte offset in the log. A block holds the rows of many requests. Hashing and storing the rows of
 each request separately would cost more than executing the request.
 
-*Fairness.* A *site* is one of the organizations that run a cluster together. When a share is full,
-we take the site with the most bytes, and drop the oldest block of its largest log. For example,
-with two sites of five logs each, every log is guaranteed a tenth of the share. All former clients
-of a site together count as one client. Otherwise they would crowd out the current clients.
+*Fairness.* Each client belongs to a *site*, one of the organizations that run the cluster. When a
+share is full, we take the site with the most bytes, and drop the oldest block of its largest log.
+For example, with two sites of five logs each, every log is guaranteed a tenth of the share.
+
+A *former* client has been removed from the cluster, but its logs remain. When we look for a site's
+largest log, the logs of all its former clients count as a single log. Otherwise many small logs of
+former clients could crowd out the logs of the current clients.
 
 *Forgetting.* When all rows of a log have been dropped, we still keep the log's offsets (its
 `Extent`). From those offsets, a reader can tell that it has missed rows. But clients come and go,
@@ -20,7 +23,8 @@ so we must eventually forget the logs of former clients completely.
 Readers must also notice the loss of a forgotten log. So each site has a placeholder log named
 FORGOTTEN, which has no rows. Suppose that we forget a log that had the offsets 0 to 500. The
 placeholder's offsets then advance by 500, so a reader sees that 500 bytes were dropped. New logs
-start at the placeholder's end, here at 500. So a client that returns never reuses its old offsets.
+start at the placeholder's end, here at 500. If the forgotten client is added again, its new log
+therefore reuses none of its old offsets.
 
 *Cost.* Most requests write only one block. The sizes of the logs are cached in memory. We compare
 the logs only when we drop a block or start a new log.
@@ -61,8 +65,8 @@ class Extent(Struct, frozen=True, array_like=True, gc=False):
     """The offsets of a log.
 
     - `start`: the offset at which the log began.
-    - `first`: the oldest block that is still stored. Earlier blocks were dropped.
-    - `last`: the newest block, which can still grow. In an empty log, that block does not exist.
+    - `first`: the offset of the oldest block that is still stored. Earlier blocks were dropped.
+    - `last`: the offset of the newest block. In an empty log, the next block will begin here.
     - `lost`: when the newest dropped row was written. The log is complete after that point.
     """
 
@@ -137,8 +141,8 @@ def _rooms_bytes(sizes: list[int], total_bytes: int) -> list[int]:
         others.remove(size_bytes)
         left_bytes = total_bytes
         sharers = len(sizes)
-        # An item keeps its size if it needs less than its fair portion. The larger items divide the
-        # rest equally.
+        # Suppose that this item grows. Items that are smaller than an equal portion keep their
+        # size. This item and the remaining ones divide the rest equally.
         for other_bytes in others:
             if other_bytes * sharers >= left_bytes:
                 break

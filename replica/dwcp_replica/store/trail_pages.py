@@ -69,10 +69,10 @@ def cursors_in(logs: Mapping[Log, Extent], position: TrailPosition) -> dict[Log,
             cursors[cursor.log] = cursor
         else:
             forgotten.append(cursor)
-    # The log of a former client is eventually deleted. Suppose that it held 100 bytes. The trail
-    # then notes 100 dropped bytes in a placeholder log named FORGOTTEN, so that readers see a gap.
-    # But a reader that had already read those bytes has missed nothing. So advance the reader's
-    # cursor in FORGOTTEN by the number of bytes that it had read from the deleted log.
+    # The cursors in `forgotten` point into deleted logs, which belonged to former clients. When a
+    # log of 100 bytes is deleted, the trail adds 100 dropped bytes to a placeholder log named
+    # FORGOTTEN, so that readers see a gap. A reader that has already read those 100 bytes should
+    # see no gap. So advance its cursor in FORGOTTEN by the bytes that it read from the deleted log.
     for cursor in forgotten:
         kind, site, _ = cursor.log
         if (heir := cursors.get((kind, site, FORGOTTEN))) is not None:
@@ -101,8 +101,9 @@ class TrailPages:
             times_ms = [record.request.wall_ms for record in taken]
             spans.append(Span(min(revisions), max(revisions), min(times_ms), max(times_ms)))
         span = Span.around(spans) if spans else None
-        # Find the revision up to which the reader now has all rows. We cannot use the store's
-        # current revision: the running request may have made writes whose rows are not stored yet.
+        # Find the revision up to which the reader now has all rows. Even on the last page, that may
+        # be lower than the store's current revision. One request can write keys and then read the
+        # trail, and the rows for those writes are not stored yet.
         revision = span.revision_max if span else 0
         if following is not None:
             revision = following.changes[0].revision - 1

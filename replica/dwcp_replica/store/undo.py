@@ -21,7 +21,10 @@ from dwcp_replica.store.layout import HISTORY, LIVE, record_bytes
 from dwcp_replica.store.records import BulkRecords
 
 Join = Callable[[bytes, int, Sequence[bytes]], bytes]
-"""`join(value, number, parts)` appends `parts` to `value`. `number` is the first part's number."""
+"""A callback for `UndoRecords.extend`, which builds a record's value from numbered parts.
+
+`join(value, number, parts)` returns `value` with `parts` appended. `parts[0]` has the given number.
+"""
 _Growing = tuple[bytes, int, bytes, Join]
 """The record that `extend` is appending to.
 
@@ -102,8 +105,8 @@ class UndoRecords:
         """Append a numbered part to a record of the history.
 
         Appending each part separately would copy the record each time. So consecutive parts are
-        collected, and are later passed to `join` together. `join` must lengthen an existing value
-        by exactly the size of the parts.
+        collected, and are later passed to `join` together. The size counters are updated right
+        away, so `join` must lengthen an existing value by exactly the size of the parts.
         """
         growing, first, _, _ = self._growing
         if key == growing and number == first + len(self._parts):

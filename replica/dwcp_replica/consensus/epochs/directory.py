@@ -17,13 +17,13 @@ from typing import Final
 from dwcp.wire.records import EpochRecord, Member
 
 OUTSIDERS: Final = 1024
-"""A replica that is not a member gets the position `place + OUTSIDERS`."""
+"""A known replica that is not in the current record gets the dummy position `place + OUTSIDERS`."""
 ORDERED_MAX: Final = 1024
 """The maximum number of places that orders can add in one epoch.
 
-A limit is needed because an order adds places even if it never takes effect. Suppose that a thief
-steals the admin key, which signs orders, and uses up the limit. The owner can recover by replacing
-the key: that starts a new epoch, which resets the count.
+An order adds places even if it never takes effect. Orders are signed with the admin key, so without
+a limit, a thief with that key could fill our memory. If a thief uses up the limit, the cluster's
+owner can replace the key. The replacement starts a new epoch, which resets the count.
 """
 
 

@@ -139,9 +139,10 @@ def on_seal(core: Core, sender: int, message: Seal) -> None:
         return core.out.refuse(sender, message, "epoch")
     took = seals.take(core, sender, message)
     # The SEAL's author will never vote in this epoch again, so we must end the epoch too. We may
-    # have missed the trigger, so we use the copy in the SEAL. We do this even for a *postponed*
-    # SEAL, whose log we cannot verify until some missing election certificates arrive (epochs.md,
-    # Switching, step 2).
+    # have missed the trigger, so we use the copy in the SEAL (epochs.md, Switching, step 2).
+    #
+    # `seals.take` *postpones* a SEAL if we lack the election certificates for the SEAL's log. The
+    # trigger can be verified without those certificates, so we act on a postponed SEAL too.
     if not core.phase.sealed and (took or core.ending.postponed.get(message.member) is message):
         consider(core, sender, message.trigger)
     if took:
@@ -164,7 +165,7 @@ def retry(core: Core) -> None:
 def request(core: Core, protocol: str, *, frees_evidence: bool = False) -> None:
     """Ask to end the epoch and to continue with `protocol`. The caller checks the cool-down.
 
-    A mute replica may do this too, because the request says nothing about a log.
+    A mute replica may also send this request, because a request is not a vote on log entries.
     """
     unsigned = SwitchRequest(core.record.epoch, protocol, core.me, bytes(64), frees_evidence)  # type: ignore[arg-type]
     sig = core.signer.sign(unsigned.signing_bytes(core.membership.scope))
@@ -209,10 +210,10 @@ def on_order(core: Core, sender: int, message: AdminOrder) -> None:
         core.out.refuse(sender, message, reason)
         return
     is_added = core.ending.add_order(message)
-    # Only a few orders are stored. `is_added` is False if this order has displaced another one. In
-    # that case, an order from another member is not forwarded until the next heartbeat. The reason
-    # is that a displaced order looks new when we receive it again. If we forwarded at once, the
-    # members could pass the same orders around in an endless, fast loop.
+    # `is_added` is False if this order has pushed another order out of our short list. Forwarding
+    # at once could then cause a busy loop. Suppose that order A pushes out order B. When a peer
+    # sends us B again, B looks new and pushes out another order, and so on. So if a peer's order
+    # has pushed out another order, we forward it only with the next heartbeat.
     if sender == core.me or is_added:
         core.out.broadcast(message)
 

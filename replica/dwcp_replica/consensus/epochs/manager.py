@@ -1,8 +1,8 @@
 """Holds the data that a replica keeps across epochs, and handles the related messages.
 
 An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
-protocol, and the *start*: the log entry after which the epoch begins. Each epoch gets a new `Core`,
-but the `EpochManager` stays. It has these tasks:
+protocol, and the *start*: the log entry after which the epoch begins. A `Core` holds the consensus
+data of one epoch, and is then replaced. The `EpochManager` stays, and has these tasks:
 
 - It exchanges records and entries of ended epochs, so that lagging replicas can catch up.
 - It sends and counts READY messages. With READY, a member confirms that it has executed the log up
@@ -141,9 +141,9 @@ class EpochManager:
 
     def end(self, core: Core) -> None:
         """Note which entries the ending epoch has handed over, so that none is executed twice."""
-        # `core.execution.emitted` begins at the epoch's start, even if this replica is still
-        # waiting for entries of earlier epochs. In that case, do not copy the value, or those
-        # entries would never be executed.
+        # `waiting` means that this replica has not reached the epoch's start yet. Suppose that the
+        # epoch starts at 100, and we have handed over the entries up to 80.
+        # `core.execution.emitted` is initialized to 100, so copying it would skip entries 81-100.
         if not core.phase.waiting:
             self.emitted = max(self.emitted, core.execution.emitted)
 
@@ -457,10 +457,10 @@ class EpochManager:
     def on_fetch_epoch(self, core: Core, sender: int, message: FetchEpoch) -> None:
         """Tell a mute replica the highest epoch that may have begun, with proof."""
         following = first_page(self.past.chain.after(message.epoch, RECORDS_MAX))
-        # The members agree on the next epoch's record by PBFT (slot.py). If this member has a
-        # prepared certificate for such a record, other members may already have begun that epoch.
-        # The mute replica may even have voted in it. So the answer includes the certificate
-        # (epochs.md, Damaged tail).
+        # The members agree on the next epoch's record by PBFT (slot.py). Suppose that this member
+        # has a prepared certificate for that record. Then the next epoch may already have begun
+        # elsewhere, and the mute replica may have voted in that epoch before it lost its log's end.
+        # So the answer includes the certificate (epochs.md, Damaged tail).
         prepared = core.ending.slot.prepared
         bound = EpochBound(message.nonce, following, core.record.epoch, prepared)
         # A member that is mute itself may have forgotten an epoch, so its answer could be too low.
@@ -470,8 +470,8 @@ class EpochManager:
     def ask_bound(self, core: Core) -> None:
         """If this replica is mute, take the next step towards voting again.
 
-        The replica first asks for the highest epoch that may have begun. Then it requests a
-        refresh.
+        The replica first asks for the highest epoch that may have begun. It may have voted in any
+        epoch up to that one, so it then requests a new epoch (a refresh).
         """
         mute = self.mute_state
         if core.me == succession.NOBODY or core.phase.halted is not None:
@@ -489,9 +489,9 @@ class EpochManager:
         mine = core.ending.requests.get(core.me)
         if not refresh or mine is not None or core.mute is not None or core.phase.sealed:
             return
-        # Do not join a request whose purpose is to free disk space. Members keep an epoch's signed
-        # messages as evidence, and may delete them when the epoch ends. If we joined, one liar
-        # could end the epoch and get the evidence of its lies deleted.
+        # Members keep an epoch's signed messages as evidence until the epoch ends. With
+        # `frees_evidence`, the sender asks for a new epoch because that evidence fills its disk. Do
+        # not join such a request. Otherwise one liar could get the evidence of its lies deleted.
         if request.frees_evidence:
             return
         # Nobody can check that the sender is really mute. Each refresh therefore doubles the wait
@@ -525,8 +525,8 @@ class EpochManager:
     def look_for_switch(self, core: Core) -> None:
         """Find the SWITCH that the leader should propose now, and note when it became due.
 
-        Followers call this too, so that they can replace a leader that ignores a due SWITCH
-        (rules/empty_entries.py).
+        A SWITCH is *due* if an honest leader would certainly propose it. Followers call this method
+        too, so that they can replace a leader that ignores a due SWITCH (rules/empty_entries.py).
         """
         switch = self._wanted(core, core.stamp_ms) if not core.log.switches else None
         # An order that is about to expire does not count as due. The leader's clock may be ahead,
@@ -591,10 +591,11 @@ class EpochManager:
         A mute replica also chooses a new nonce for its `FetchEpoch` requests. The nonce is made
         from the time and from random bytes, because the time alone can repeat after a power cut.
         """
-        # The clock resumes from the newest timestamp in the log. That value is capped at the last
-        # final entry's timestamp plus `AHEAD_MS`. Without the cap, a lying leader could send an
-        # entry dated slightly ahead of our clock, and a restart would move our clock to that time.
-        # After many such restarts, the other members would reject our log as too far in the future.
+        # The clock resumes from the newest timestamp in the log, but at most `AHEAD_MS` after the
+        # last final entry's timestamp. Suppose that there were no such cap. A lying leader could
+        # send an entry dated slightly in the future, and a restart would move our clock forward to
+        # that time. These steps would add up over many restarts, until the other members rejected
+        # our log's timestamps.
         logs = ((core.log, core.certificates.final), (self.past.history, self.past.final))
         core.clock.start(max(min(log.stamp_ms, log.stamp_at(at) + AHEAD_MS) for log, at in logs))
         self.protocol_choice.resume(self.past.chain.records, core.now_ms)

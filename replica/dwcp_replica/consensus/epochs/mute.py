@@ -15,8 +15,9 @@ that began after the loss. It gets there in three steps:
 - It requests a *refresh*: a new epoch with the same members and protocol. It votes again as soon as
   it enters an epoch above the bound.
 
-Simply waiting for the next checkpoint or the next epoch would be unsafe. For example, the damaged
-log may end in epoch 4, although the replica had already voted in epoch 5.
+Simply waiting for the next checkpoint or the next epoch would be unsafe. Suppose that the damaged
+log ends in epoch 4, and the lost part held a vote from epoch 5. If the replica resumed voting in
+epoch 5, it could contradict that vote.
 """
 
 from __future__ import annotations
@@ -59,8 +60,8 @@ class MuteState:
     def answered(self, core: Core, sender: int, message: EpochBound) -> None:
         """Count a member's answer, and set the bound when a quorum has answered.
 
-        The caller has already processed the records in the answer. `core.record` is therefore the
-        newest proven record.
+        An answer carries the decided records that this replica lacks. The caller has already
+        verified and applied them, so `core.record` is the newest record that is proven.
         """
         # Answers are stored by public key, so each member is counted once. The nonce excludes
         # answers from before this process started.

@@ -78,7 +78,7 @@ class PastEpochs:
         return Membership(record, scope_of(self.chain.genesis, record), self.verifier)
 
     def end(self, core: Core, certified: CertifiedRecord) -> None:
-        """End the epoch of `core`, and copy its entries up to the new start into the history."""
+        """End the epoch of `core`. Its entries up to the next epoch's start join the history."""
         record = certified.record
         base = core.log.base
         # If `core` was still waiting for its epoch to begin, it has no entries to copy.
@@ -138,8 +138,9 @@ class PastEpochs:
     def note_start(self) -> None:
         """Mark the whole history as final if it has reached the current epoch's start."""
         record = self.record
-        # The hash covers the whole chain, and a quorum has certified the record. So this one
-        # comparison makes every entry up to the start final (epochs.md, Switching, step 4).
+        # A quorum has signed the record, so its start hash is trusted. An entry's hash also covers
+        # all earlier entries. So this one comparison makes every entry up to the start final
+        # (epochs.md, Switching, step 4).
         if self.history.hash_at(record.start_index) == record.start_hash:
             self.history.truncate(record.start_index)
             self.final = record.start_index
@@ -171,16 +172,16 @@ class PastEpochs:
         if following is None or self.chain.record(message.epoch) is None:
             return "gap"
         first = message.entries[0].header
-        # There must be no gap between the last final entry and the answer, because execution cannot
-        # skip entries.
+        # There must be no gap between our last final entry and the first fetched entry, because
+        # execution cannot skip entries.
         if not self.history.base.index < first.index <= self.final + 1:
             return "gap"
         prev = first.prev
         index = first.index
         headers = (*(entry.header for entry in message.entries), *message.links)
-        # The trusted hash proves earlier entries only through an unbroken chain. Without this
-        # check, a liar could combine invented entries with a genuine certificate (epochs.md,
-        # Chain).
+        # The headers must form an unbroken chain. `message.links` are the headers that lead from
+        # the last fetched entry to the trusted hash. Without this check, a liar could combine
+        # invented entries with a genuine certificate (epochs.md, Chain).
         for header in headers:
             if (header.prev, header.index, header.epoch) != (prev, index, message.epoch):
                 return "link"
@@ -221,7 +222,11 @@ class PastEpochs:
         return None if holds else "certificate"
 
     def is_full(self, message: History) -> bool:
-        """True if a checked answer is about as large as an honest member would make it."""
+        """True if a checked answer is large, or reaches the end of its epoch.
+
+        A liar could slow the fetch with small answers, so the caller asks the same replica again
+        only after a full answer.
+        """
         last = message.entries[-1].header.index
         following = self.chain.record(message.epoch + 1)
         size = sum(len(entry.body) + 256 for entry in message.entries)

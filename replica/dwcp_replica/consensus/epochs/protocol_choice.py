@@ -79,9 +79,9 @@ class ProtocolChoice:
     def enter(self, core: Core, before: EpochRecord) -> None:
         """Start the epoch that follows `before`."""
         self._count_change(failover=False)
-        # If the mode settings have changed, clear the cool-down, because a user's decision should
-        # take effect at once. Otherwise the cool-down would delay the new mode in clusters that
-        # switch protocols only at the members' request (see sites.md).
+        # If the user has changed the mode settings, clear the cool-down, so that the new mode takes
+        # effect at once. This matters if several organizations share the cluster (sites.md). Such a
+        # cluster has no admin who could order the switch, so the members must ask for it.
         if core.record.settings.modes != before.settings.modes:
             self.cooldown = Cooldown()
         runs = core.record.protocol
@@ -107,8 +107,8 @@ class ProtocolChoice:
     def on_preference(self, core: Core, preference: Preference) -> None:
         """Ask for the protocol that fits the network, or repeat that request."""
         # The last switch was a fail-over if this epoch runs PBFT, although the mode called for Raft
-        # when the epoch began (`at_start`). We cannot tell this from our own last request, because
-        # the other members may have switched while we lagged behind.
+        # when the epoch began (`at_start`). Our own last request would not show why the cluster
+        # switched, because the other members may have switched without us.
         self._count_change(failover=_is_failover(core.record.protocol, preference.at_start))
         if core.phase.sealed or core.phase.waiting or core.phase.halted is not None:
             return

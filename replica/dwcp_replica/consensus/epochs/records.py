@@ -87,8 +87,8 @@ def changed_by(record: EpochRecord, switch: Switch | None) -> EpochRecord:
         sites = site_rules.after(sites_of(record), switch.order, switch.stamp_ms)
         change = switch.order.admin_change or record.admin_change
         return successor(record, admin_change=change, **sites.record_fields())
-    # The only other kind of SWITCH that changes the configuration is the admin's. The protocol is
-    # not handled here: the caller sets it.
+    # Of the remaining kinds of SWITCH, only an AdminSwitch changes the configuration. The rest can
+    # change just the protocol, and the caller sets the protocol itself.
     if not isinstance(switch, AdminSwitch):
         return successor(record)
     order = switch.order
@@ -129,9 +129,10 @@ def barred_in(
 def barred_among(
     record: EpochRecord, proven: Iterable[int], members: tuple[Member, ...]
 ) -> tuple[int, ...]:
-    """Return the positions of the proven liars in `members`.
+    """Return the positions in `members` of all known liars.
 
-    The result is empty if all members would be barred, because somebody has to lead.
+    The liars are the members that `record` already bars, plus the newly `proven` ones. If every
+    member is a liar, the result is empty, because somebody has to lead.
     """
     named = [record.members[m] for m in (*record.barred, *proven)]
     # Names are compared too, so that a liar cannot lead again by changing its signing key.
@@ -168,8 +169,9 @@ def proven_liars(
 def diverged_terms(branch: LogBranch, other: LogBranch) -> set[int]:
     """Return the terms that occur in both logs after the point where the logs diverge.
 
-    Each log begins after an entry called its base. This function assumes that the logs agree up to
-    the higher of the two bases. They always do if a quorum has signed each base.
+    A `LogBranch` holds only the entries after a certain entry, its *base*. So the comparison starts
+    after the higher of the two bases, and assumes that the logs agree up to there. This assumption
+    is true if a quorum has signed each base.
     """
     low = max(branch.base.index, other.base.index)
     common = low

@@ -54,12 +54,12 @@ LOG_RECORDS: Final = (BaseRecord, EntryRecord, EnteredRecord, TermRecord, ViewCh
 def state_for_epoch(core: Core, past: PastEpochs, own: OwnState | None) -> OwnState | None:
     """Decide from which state the current epoch's log is replayed.
 
-    `own` is the state that was found on disk. It is normally returned unchanged. But if it is from
-    an earlier epoch, there are two cases:
+    `own` is the state that was found on disk. The result is one of these:
 
-    - The history has the entries that come after the state. The result is None, which means that
-      the replay begins at the epoch's start.
-    - Some of those entries are deleted. The result is an `OwnState` that marks the state as lost.
+    - None, if `own` is from an earlier epoch, and the history has all entries after `own`. Those
+      entries bring the state up to this epoch's start, so the replay begins at that start.
+    - An `OwnState` that marks the state as lost, if some of those entries are deleted.
+    - `own` itself, in all other cases.
     """
     if own is None or own.applied is None or own.applied > core.record.start_index:
         return own
@@ -181,7 +181,8 @@ def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
         records.append(SlotVoteRecord(view, slot_state.values[digest], slot_state.proposal))
     if slot_state.prepared is not None:
         records.append(SlotPreparedRecord(slot_state.prepared))
-    # The VIEW-CHANGE must come last. On replay, a vote clears a pending VIEW-CHANGE for its view.
+    # The VIEW-CHANGE must come last. If a vote for the same view came after it, replaying that vote
+    # would make this member forget the VIEW-CHANGE.
     return records + view_change
 
 

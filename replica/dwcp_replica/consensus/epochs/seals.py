@@ -50,9 +50,10 @@ def seal_epoch(core: Core, trigger: Trigger) -> None:
 
     A mute replica stops taking part in the epoch, but signs no SEAL.
 
-    The call does nothing if this replica's stable checkpoint is too old. The SEAL would list too
-    many entries, and the other members would refuse it. A member gets no second try, so the replica
-    waits for a newer checkpoint. It then seals when the other members repeat the trigger.
+    The call does nothing if this replica's stable checkpoint is too old. Its SEAL would list too
+    many entries, so the other members would refuse it. A SEAL cannot be corrected later, so the
+    replica waits for a newer checkpoint. The other members keep resending the trigger, which gives
+    the replica another chance to seal.
     """
     # A member seals an epoch only once, because a second SEAL could contradict the first.
     if core.phase.sealed or core.phase.halted is not None or lacks_checkpoint(core):
@@ -105,9 +106,10 @@ def my_seal(core: Core, trigger: Trigger) -> Seal:
     """Create and sign this member's SEAL."""
     low = core.checkpoints.low
     log = tuple(logged.header for logged in core.log.after(low))
-    # If a leader has signed two logs in one term, only the prepared certificate tells `recover`
-    # which log may be final. The certified entries may since have been replaced in this member's
-    # log. In that case they are listed separately, in `branch` (epochs.md, Recover).
+    # The SEAL includes the highest prepared certificate. If a lying leader has signed two logs in
+    # one term, `recover` needs that certificate to choose between them. A later leader may have
+    # overwritten the certified entries in this member's log. `branch` then holds the headers of
+    # those entries (epochs.md, Recover).
     prepared, branch = shown_certificate(core, low)
     base_term = core.checkpoints.stable_point.term if core.checkpoints.stable_point else 0
     refs = {
@@ -157,7 +159,8 @@ def take(core: Core, sender: int, seal: Seal) -> bool:
         core.out.refuse(sender, seal, str(invalid))
         return False
     except MissingElectionsError as missing:
-        # To limit memory, at most one SEAL per member is postponed, and none from non-members.
+        # Keep the SEAL until the missing election certificates arrive. To limit memory, we keep at
+        # most one SEAL per member, and none from non-members.
         if core.membership.key(seal.member) is not None:
             ending.postpone(seal)
         election_store.ask(core, sender, missing)
@@ -169,8 +172,9 @@ def take(core: Core, sender: int, seal: Seal) -> bool:
 def keep_mine(core: Core, seal: Seal) -> None:
     """Add this member's own SEAL to the collected SEALs. An invalid SEAL here is a bug.
 
-    This member may lack an election certificate for entries that it has fetched from a peer. It
-    then requests the certificate, and postpones the SEAL.
+    Verifying the SEAL needs the election certificates for its entries. This member may lack one, if
+    it has fetched the entries from a peer. It then requests that certificate, and adds the SEAL
+    when the certificate arrives.
     """
     try:
         core.ending.add_seal(seal, statement_of(core.membership, seal, core.elections.verified))

@@ -8,9 +8,9 @@ two changes:
 - The policy changes, for example to evict a hostile site. Enough sites must sign an *approval*.
 
 Followers replace a leader that ignores a valid order. A hostile site must not be able to use this
-rule against an honest leader. Suppose that each member collected approvals one by one. The site
-could send its approval to the followers, and a withdrawal to the leader. The followers would then
-blame the leader for ignoring an order that the leader never had.
+rule against an honest leader. Suppose that approvals were sent separately, and could be withdrawn.
+The hostile site could send its approval to all members, but its withdrawal only to the leader. The
+followers would then have a valid order that the leader lacks, and would blame the leader.
 
 So members forward only complete orders, with all required approvals. A complete order cannot be
 withdrawn, only replaced by another valid order. If an honest follower has a valid order, the leader
@@ -82,10 +82,10 @@ class SiteOrders:
         """
         for listed in order.lists:
             admitted = self._learners.setdefault((listed.policy, listed.site), set())
-            # An order without approvals must not change a learner that belongs to another site or
-            # policy. Suppose that a site's key is stolen, and a new policy adds learner L to
-            # replace that site's member. Without this rule, the thief could sign an order that
-            # gives L a false address, and nobody could reach L.
+            # A site's own order (one without approvals) must not change a learner that was admitted
+            # for another site or under another policy. Suppose that a site's key is stolen, and a
+            # new policy adds learner L to replace that site's member. Without this rule, the thief
+            # could sign an order that gives L a false address, and nobody could reach L.
             others = (some for some in self._learners.values() if some is not admitted)
             taken = set() if order.approvals else {key for some in others for key in some}
             for member in (m.member for m in listed.members if m.member.identity not in taken):
@@ -114,10 +114,11 @@ class SiteOrders:
     def gives_way(self, core: Core, order: SitesOrder) -> bool:
         """True if a site's own change should wait a moment for a change of the policy.
 
-        Suppose that a new policy evicts a hostile site, and that site orders a change of its own.
-        The leader can propose an order only when a quorum of the order's members have reported that
-        they are up to date. The hostile order may need fewer reports than the eviction, and would
-        then nearly always go first. So a new leader waits two heartbeats for the reports to arrive.
+        The leader can propose an order only when a quorum of the resulting members have reported
+        that they are up to date. Suppose that a new policy evicts a hostile site, and that site
+        orders a change of its own. The hostile order may reach its quorum of reports sooner, and so
+        overtake the eviction again and again. A new leader therefore holds back a site's own order
+        for two heartbeat intervals. This gives the reports for the eviction time to arrive.
         """
         is_early = core.now_ms - core.timers.view_since_ms < 2 * core.timers.heartbeat_every_ms
         return is_early and not order.approvals and _POLICY in self.orders

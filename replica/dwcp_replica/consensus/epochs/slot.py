@@ -13,7 +13,7 @@ record's digest, and take part only after they have sealed the epoch:
 - A quorum of PREPAREs forms a *prepared certificate*. A member stores it and votes COMMIT. A quorum
   of COMMITs decides the value.
 - After a timeout, a member sends a VIEW-CHANGE with its highest prepared certificate. From then on
-  it signs nothing in lower views, and repeats the message until a value is decided.
+  it signs nothing in lower views. It repeats the VIEW-CHANGE until a value is decided.
 - The next primary collects a quorum of VIEW-CHANGEs. It must propose the value of the highest
   prepared certificate among them. If there is no certificate, it may propose any valid value.
 
@@ -63,9 +63,11 @@ def primary(core: Core, view: int) -> int:
 def timeout_ms(core: Core) -> int:
     """The timeout of the current view. It doubles with each view.
 
-    The timeout is much shorter if the primary seems to be down. That is the case if its SEAL has
-    not arrived, or if its heartbeats are missing. As in pbft/timers.py, heartbeats are considered
-    only in the first n views.
+    The timeout is much shorter if the primary seems to be down. There are two signs of that:
+
+    - The primary's heartbeats are missing. This sign counts only in the first n views. If all n
+      members have failed as primary, the network may just be slow.
+    - The primary's SEAL has not arrived.
     """
     view = core.ending.slot.view
     if view < core.n and core.is_silent(primary(core, view)):
@@ -230,8 +232,9 @@ def proposal_fault(core: Core, message: SlotProposal) -> str | None:
         # A VIEW-CHANGE for an earlier view does not show what its signer has prepared since.
         if change.view != message.view or change_fault(membership, change) is not None:
             return "slot-changes"
-    # If a value was decided, the highest prepared certificate in any quorum is for that value. A
-    # lower one may be for a value that was abandoned (Castro and Liskov 1999, section 4.5.1).
+    # The proposal must have the value of the highest prepared certificate. If any value is already
+    # decided, it is this value. A certificate from a lower view may be for a value that was
+    # abandoned (Castro and Liskov 1999, section 4.5.1).
     bound = highest_prepared(message.changes)
     if bound is not None and bound.value != digest:
         return "slot-value"
@@ -311,7 +314,7 @@ def on_vote(core: Core, sender: int, message: SlotVote) -> None:
 def decide_if_committed(core: Core, view: int, digest: bytes) -> None:
     """If a quorum has committed a value, keep their votes as the certificate of the decision.
 
-    The certificate is built right away, because only the latest few votes of each member are kept.
+    The certificate is built right away, because newer votes could push these votes out of memory.
     """
     slot = core.ending.slot
     if slot.outcome is None and (outcome := certificate_of(core, "slot-commit", view, digest)):
@@ -426,7 +429,7 @@ def change_fault(membership: Membership, change: SlotChange) -> str | None:
 def is_valid_certificate(membership: Membership, certificate: SlotCertificate) -> bool:
     """Check a prepared certificate: valid signatures of a quorum of different members."""
     voters = {vote.member for vote in certificate.votes}
-    # A liar could otherwise repeat its own signature until it looks like a quorum.
+    # Refuse duplicate voters, or a liar could repeat its signature until it looks like a quorum.
     if len(voters) != len(certificate.votes) or len(voters) < membership.quorum:
         return False
     if certificate.phase != "slot-prepare" or certificate.epoch != membership.record.epoch:
@@ -453,7 +456,8 @@ def act_on_view_changes(core: Core) -> None:
     # time out again and again. It would end up in a higher view than the others, unable to vote
     # with them (Castro and Liskov 1999, section 4.5.2).
     if slot.timer_ms is None:
-        # A VIEW-CHANGE also counts for all lower views. View 0 begins with a quorum of SEALs.
+        # A member has reached this view if it has sent a VIEW-CHANGE for this or a higher view.
+        # View 0 has no VIEW-CHANGEs, so there we count SEALs instead.
         asking = sum(c.view >= slot.view for c in slot.changes.values())
         begun = len(core.ending.seals) if slot.view == 0 else asking
         if begun >= core.q:

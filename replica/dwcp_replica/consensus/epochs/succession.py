@@ -168,9 +168,9 @@ def succeed(
 def _carry_over(old: Core, new: Core) -> None:
     """Copy the lasting data to the new core, and requeue the requests of dropped entries."""
     new.set_time(old.now_ms, old.clock.wall_ms)
-    # Limit how far the clock may be ahead of the log's last timestamp, because the old clock may be
-    # wrong. That clock followed the times that the old epoch's members reported. If the old epoch
-    # ended long ago, more than f of its members may be compromised by now.
+    # The new clock continues from the old clock, but starts at most INHERITED_MS after the log's
+    # last timestamp. The limit is needed because the old clock follows the times that the old
+    # members report. If their epoch ended long ago, more than f of them may be lying by now.
     new.clock.start(min(old.clock.ms, old.log.stamp_ms + INHERITED_MS))
     new.execution.inherit(old.execution)
     new.evidence.inherit(old.evidence, lambda member: _number_in(new, old, member))
@@ -189,15 +189,16 @@ def _carry_over(old: Core, new: Core) -> None:
 def _expect_leader(old: Core, new: Core) -> None:
     """Time out sooner on the new epoch's first leader, if that leader has sent no SEAL.
 
-    Such a leader is probably down. If it is up after all, its next status will arrive in time.
+    Such a leader is probably down. The shorter timeout is still long enough for a running leader
+    to send its next status.
     """
     leader = _number_in(old, new, new.view.primary)
     sealed = old.ending.seals
     if leader is None or leader in (old.me, *sealed) or len(sealed) < old.q:
         return
     heartbeat_ms = old.timers.heartbeat_every_ms
-    # Use `heard_ms` only if the leader has sent a status. Until then, it may hold just the initial
-    # value that all members get when an epoch begins.
+    # Find out when we last heard the leader. `heard_ms` is reliable only if the leader has sent a
+    # status. Before that, `heard_ms` may hold the placeholder that `expect_all` has set.
     last_ms = 0
     if leader in old.peers.statuses:
         last_ms = min(old.peers.heard_ms.get(leader, 0), old.now_ms)

@@ -109,7 +109,7 @@ def _statements(
 
 
 def first_switch(core: Core, start: LogBranch, collected: adoption.Collected) -> Switch | None:
-    """The first valid SWITCH of the epoch in the recovered log. Later ones have no effect."""
+    """Find the ending epoch's first valid SWITCH in the recovered log. Later ones are ignored."""
     # Every member must compute the same record. So ignore any SWITCH in this member's own log that
     # is not part of the recovered log (epochs.md, Switching, step 4).
     in_log = (

@@ -53,10 +53,10 @@ class Membership:
         A certificate of COMMITs or of checkpoint votes is always enough. A certificate of PREPAREs
         is enough only if members are assumed never to lie (Crash trust).
         """
-        # One round is not enough if leaders can lie. Suppose that a leader sends entry A to two
-        # followers, and entry B to the third. With the leader's own vote, A has a quorum, and one
-        # follower executes A. The next leader may see only the logs of the other two followers: one
-        # with A and one with B. It could choose B, although A was already executed
+        # One round is not enough if leaders can lie. Suppose that the leader of four members sends
+        # entry A to followers 1 and 2, and entry B to follower 3. With the leader's own vote, A has
+        # a quorum, and follower 1 executes A. The next leader may not hear from follower 1. It sees
+        # A at follower 2 and B at follower 3, and could choose B, although A was already executed
         # (epochs.md, What breaks without each rule).
         return kind != "prepare" or self.record.trust == "Crash"
 

@@ -121,11 +121,11 @@ class Log:
     def not_above(self, index: int, term: int) -> int:
         """Search backwards from `index` for an entry whose term is at most `term`.
 
-        Returns that entry's index. If the search reaches an index outside the log, it returns that
-        index instead.
+        Returns that entry's index, or `base.index - 1` if there is none. An `index` outside the log
+        is returned unchanged.
 
-        Raft uses this to find the last entry that the leader and a follower share. They can skip a
-        whole term with each message, instead of a single entry (Ongaro 2014, section 3.5).
+        Raft uses this to find the last entry that the leader and a follower share. Each message
+        between them can then skip a whole term instead of one entry (Ongaro 2014, section 3.5).
         """
         at = index
         while self.base.index <= at <= self.last and self.point(at).term > term:

@@ -5,13 +5,13 @@ needs an *election certificate*. The certificate proves that a quorum agreed on 
 starts, that is, after which log entry (epochs.md, EC). *Term* and *view* mean the same here.
 
 - In Raft, the certificate is a quorum of identical votes. They name the candidate's last entry.
-- In PBFT, the certificate is a quorum of VIEW-CHANGEs. The function `recover` chooses one of their
-  logs, and the view starts at the end of that log.
+- In PBFT, the certificate is a quorum of VIEW-CHANGEs, each with its sender's log. The function
+  `recover` chooses one of these logs, and the view starts at the end of that log.
 
 A VIEW-CHANGE refers to earlier certificates by digest, so that certificates are not nested. The
 caller fetches any that are missing.
 
-Other terms used here:
+Other words used here:
 
 - An *epoch* is a period with fixed members and one protocol. Its first term needs no election.
 - A *statement* is a member's signed description of its log. It is sent as a VIEW-CHANGE when a view
@@ -102,8 +102,8 @@ def shown_statement(
 
     All terms in it must be below `below_view`. See `statement`.
     """
-    # Terms of different epochs cannot be compared. An old log with a high term would beat every log
-    # of this epoch in `recover` (epochs.md, Chain).
+    # Terms restart at 1 in each epoch. So a log from an earlier epoch could have a higher term than
+    # all current logs, and `recover` would wrongly choose it (epochs.md, Chain).
     if shown.epoch != membership.record.epoch:
         raise InvalidError("epoch")
     # A primary forwards other members' statements, for example in a NEW-VIEW. Without signatures,
@@ -113,9 +113,9 @@ def shown_statement(
         raise InvalidError("signature")
     headers = (*shown.log, *shown.branch)
     terms = {header.term for header in headers}
-    # Limit the work: each header costs a signature check, and each reference to a certificate may
-    # cause a fetch. A statement has at most two chains, `shown.log` and `shown.branch`, so it needs
-    # at most two references per term.
+    # Limit the work. Each header costs a signature check, and each certificate that is named in
+    # `shown.elections` may have to be fetched. A chain needs one certificate per term, and a
+    # statement has up to two chains: `shown.log` and `shown.branch`.
     if len(headers) > VIEW_CHANGE_HEADERS_MAX or len(shown.elections) > 2 * len(terms):
         raise InvalidError("size")
     base = _base(membership, shown.checkpoint)
@@ -178,10 +178,10 @@ def start_of(membership: Membership, election: AnyElection, starts: Starts) -> L
     members = [change.member for change in election.changes]
     if election.epoch != membership.record.epoch:
         raise InvalidError("epoch")
-    # Require a quorum of different members, so that no final entry is lost. Any quorum includes an
-    # honest member that can prove that the entry was prepared (Castro and Liskov 1999, §4.4).
-    # Refuse more than a quorum, to limit the certificate's size. Require sorted members, so that
-    # the same VIEW-CHANGEs always give the same digest.
+    # Require a quorum of different members, so that no final entry is lost. For each final entry,
+    # a quorum includes an honest member that can prove that the entry was prepared (Castro and
+    # Liskov 1999, §4.4). Refuse more than a quorum, to limit the certificate's size. Require sorted
+    # members, so that the same VIEW-CHANGEs always give the same digest.
     if len(members) != membership.quorum or members != sorted(set(members)):
         raise InvalidError("quorum")
     # A VIEW-CHANGE for an earlier view does not show its sender's later votes. A lying primary
@@ -198,9 +198,9 @@ def _voted_start(membership: Membership, election: VoteCertificate) -> Point:
         raise InvalidError("epoch")
     if record.protocol != "raft":
         raise InvalidError("protocol")
-    # Require a quorum of different voters, so that no final entry is lost. Any quorum includes an
-    # honest member that has confirmed the entry. That member votes only for a log that contains
-    # the entry (Ongaro 2014, §3.6.1; epochs.md, VOTE).
+    # Require a quorum of different voters, so that no final entry is lost. For each final entry, a
+    # quorum includes an honest member that has confirmed it. That member votes only for a log that
+    # contains the entry (Ongaro 2014, §3.6.1; epochs.md, VOTE).
     if len(members) != membership.quorum or members != sorted(set(members)):
         raise InvalidError("quorum")
     # The candidate's last entry must be from an earlier term. It also must not lie before the start
@@ -261,7 +261,8 @@ def _branch(
             else:
                 known.check(header.term, at)
         # Limit the number of entries per term. Otherwise a lying leader could sign a huge log, and
-        # `recover` would choose it as the longest. Honest members stop at PBFT's high water mark.
+        # `recover` would choose it as the longest. The limit is above PBFT's high water mark, so
+        # it does not restrict an honest leader.
         if header.index > first.index + entries_max(membership.record):
             raise InvalidError("window")
         at = Point(header.index, hash_, header.term)
@@ -276,8 +277,8 @@ def entries_max(record: EpochRecord) -> int:
 def is_too_long(record: EpochRecord, base: Point, headers: Iterable[EntryHeader]) -> bool:
     """True if other members would refuse a statement with these headers as too long.
 
-    This can happen to an honest replica, if it has fetched many final entries but not the
-    checkpoints between them.
+    This can happen to an honest replica that is catching up. If it has fetched many entries but no
+    newer checkpoint, its statement must list all entries since its old checkpoint.
     """
     first = base.index
     term = base.term

@@ -3,7 +3,10 @@
 An *epoch* is a period with fixed members and one protocol. When a view or an epoch ends, each
 member signs a *statement* that describes its log. `recover` takes a quorum of statements and
 chooses one log. Every member computes the same result, so a lying leader cannot make the choice.
-The result contains every *final* entry, that is, every entry that a member may have executed.
+
+An entry is *committed* when a quorum has voted for it. Those votes form its *prepared certificate*.
+The entry is *final* when a quorum holds that certificate, and members may then execute it. The
+chosen log contains every final entry.
 
 Logs (also called *chains*) are compared by three rules:
 
@@ -55,28 +58,28 @@ def recover(statements: Sequence[Statement]) -> LogBranch:
     # certificates below a checkpoint, so the checkpoint may be the only remaining proof
     # (epochs.md, Checkpoints).
     certified += [LogBranch(s.checkpoint, (), ()) for s in statements if s.checkpoint is not None]
-    # A member's certified entries may no longer be in its log, if a later view replaced them and
-    # then failed. So the certified chains are candidates too.
+    # The certified chains are candidates too, because they may differ from all the logs. A member
+    # keeps its certificate even if a later leader overwrites the certified entries in its log.
     chains += certified
     # Rule 1: the term. Each term starts with all entries that became final in earlier terms, so a
     # log of the newest term has them all. A longer log of an older term may come from a leader that
-    # continued without a quorum (as in Ongaro 2014, §3.6.1). A certificate of an older term must
-    # not win either. The newest term may have committed different entries, even if none of these
-    # members has seen a certificate for them.
+    # continued without a quorum (as in Ongaro 2014, §3.6.1). An older term loses even if it has a
+    # certificate and the newest term shows none. The newest term may still have committed entries,
+    # whose certificate has not reached the authors of these statements.
     top_term = max(chain.tip.term for chain in chains)
     candidates = [chain for chain in chains if chain.tip.term == top_term]
     # Rule 2: the certificate. A lying leader can sign several chains in its term, but only one
     # chain can get certificates. If an entry of this term is final, a quorum holds its certificate.
-    # At least one statement comes from an honest member of that quorum. So the chain with the
-    # highest certificate contains every final entry (Castro and Liskov 1999, §4.5.1).
+    # That quorum and the authors of the statements have an honest member in common. So the chain
+    # with the highest certificate contains every final entry (Castro and Liskov 1999, §4.5.1).
     of_term = [chain for chain in certified if chain.tip.term == top_term]
     if of_term:
         bound = max(of_term, key=_length).tip
         if any(not chain.contains(bound) for chain in candidates):
             sometimes("a certificate decided between chains of the same term")
         candidates = [chain for chain in candidates if chain.contains(bound)]
-    # Rule 3: the length. Keep the entries after the certified entry too. They may be committed,
-    # because a quorum can acknowledge an entry before any of these members sees its certificate.
+    # Rule 3: the length. Keep the entries after the certified entry too. They may already be
+    # committed, even though no statement includes their certificate.
     best = max(candidates, key=_length)
     # A quorum has executed the entries up to a stable checkpoint, and execution cannot be undone.
     # With at most f liars, the rules above always keep those entries.

@@ -3,9 +3,11 @@
 The leader fills its batches from the pool. The other members (the *backups*) use their pools to
 notice when the leader ignores a request.
 
-Requests are grouped by *owner* (shares.py). The owner is the client, or the client's site if it has
-one. A *site* is an independently operated host with its own members and clients. Members send
-requests too, such as network reports. Each member is a separate owner with a small limit.
+Requests are grouped by *owner* (shares.py). There are three kinds of owner:
+
+- A *site*: an independently operated part of the cluster. It owns the requests of all its clients.
+- A client that belongs to no site.
+- A member. Members send a few requests of their own, such as network reports.
 
 Each owner gets a limited *share* of the pool, and the owners take turns when a batch is filled. So
 a client that sends too many requests neither fills the memory nor blocks other clients. Each owner
@@ -144,9 +146,9 @@ class RequestPool:
         self.signers |= clients | members
         self.members = (self.members | members) - clients
         self._owners |= {key: shares_of(record).owner(key) for key in clients}
-        # If a client's key has become a member's key, drop the waiting requests that it signed.
-        # They may break the stricter limits for members. If an honest leader proposed them, the
-        # backups would refuse the entry and replace the leader.
+        # A key that belonged to a client may now belong to a member. Drop the requests that it
+        # signed as a client, because they may break the stricter limits for members. If an honest
+        # leader proposed them, the backups would refuse the entry and replace the leader.
         for request in list(self._waiting.values()):
             if request.envelope.client in self.members and request.owner.kind != "member":
                 self._remove(request, self._shares[request.owner].since_ms)
@@ -174,13 +176,13 @@ class RequestPool:
         return [self._waiting[digest].envelope for digest in digests if digest in self._waiting]
 
     def add(self, envelope: Envelope, now_ms: int, *, is_overdue: bool = False) -> bool:
-        """Add a request. Returns False if it is already known or its owner's share is used up.
+        """Add a request. Returns False if it is refused, for example because it is already known.
 
-        If the pool is full, the owner that uses the most space loses its newest request.
+        If the whole pool is full, the owner that uses the most space loses its newest request.
 
-        `is_overdue` means that a backup has been waiting for this request for a while. Such a
-        request is accepted even if its owner's share is used up. It then evicts that owner's newest
-        request.
+        `is_overdue` means that a backup has been waiting for this request for a while. This matters
+        when the owner's share is used up: an ordinary request is refused, while an overdue request
+        replaces the owner's newest request.
         """
         digest = envelope.digest()
         owner = self._owner(envelope.client)
@@ -193,8 +195,8 @@ class RequestPool:
             return False
         request = PendingRequest(envelope, digest, _size(envelope), owner)
         # Make room by evicting requests. If a full pool simply refused new requests, the clients
-        # that filled it could lock out all others. And if the leader refused an overdue request,
-        # the waiting backup would blame the leader (engine.md, Useless leaders and lying backups).
+        # that filled it could lock out all others. An overdue request needs room too, or the backup
+        # that waits for it would blame the leader (engine.md, Useless leaders and lying backups).
         while (loser := self._owner_to_evict(owner, request.size)) is not None:
             # Requests that are already in the log are not evicted.
             if loser not in self._queue.lines or (loser == owner and not is_overdue):
@@ -219,7 +221,7 @@ class RequestPool:
     def take(self, bytes_max: int, count_max: int) -> list[Envelope]:
         """Take the requests for the next batch. The owners take turns.
 
-        The batch has at most one request from each member. The first request is taken even if it is
+        A batch has at most one request signed by each member. The batch's first request may be
         larger than `bytes_max`.
         """
         batch: list[Envelope] = []
@@ -291,7 +293,10 @@ class RequestPool:
                 self._remove(share.head, now_ms)
 
     def drop_other_members(self, me: bytes, now_ms: int) -> None:
-        """Drop the requests that other members have signed. A backup does not need to keep them."""
+        """Drop the requests that other members have signed.
+
+        Backups call this, because only the signer and the leader need to keep such a request.
+        """
         for owner in sorted(self._shares.keys() & map(self._owner, self.members - {me})):
             for request in list(self._shares[owner].waiting.values()):
                 self._remove(request, now_ms)
@@ -322,14 +327,14 @@ class RequestPool:
         """True if this request is a duplicate that an honest leader of `term` would not propose.
 
         Backups refuse an entry with such a *stale* request. A request is stale if it is already in
-        the log or was executed recently. There are two exceptions, because an honest leader can
-        forget executed requests:
+        the log, or if the leader must remember executing it. The leader must remember that only if
+        both of these conditions hold:
 
-        - The requests in the older half of a full `_executed` cache are not stale. The leader may
-          already have dropped them from its own cache.
-        - Requests from earlier terms are not stale. The leader may have restarted since then, and
-          lost its cache. It cannot find all of them in the store either, because the store keeps no
-          record of requests that it refused.
+        - The request is among the last `EXECUTED_REMEMBERED_MAX // 2` executed requests. Older
+          requests may have dropped out of the leader's `_executed` cache.
+        - The request was executed in `term`. Before this term, the leader may have restarted and
+          lost its cache. The store cannot replace the cache, because the store keeps no record of
+          requests that it refused.
         """
         known = max(self._executed_before_term, self._executed_count - EXECUTED_REMEMBERED_MAX // 2)
         is_recent = term == self._term and self._executed.get(digest, 0) > known
@@ -347,7 +352,10 @@ class RequestPool:
         return None
 
     def overdue(self, before_ms: int) -> list[Envelope]:
-        """The requests that are not in the log, and whose timers began before `before_ms`."""
+        """Return the oldest request of each owner whose timer began before `before_ms`.
+
+        Requests that are already in the log are left out.
+        """
         heads = (share.head for share in self._overdue(before_ms))
         return [head.envelope for head in heads if head.digest not in self._in_log]
 

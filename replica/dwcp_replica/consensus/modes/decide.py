@@ -34,9 +34,10 @@ class Mode(StrEnum):
 
 
 def mode_in_force(decided: Mode, protocol: Protocol) -> Mode:
-    """The mode that is really running.
+    """Return the mode that matches the running `protocol`.
 
-    It can differ from `decided`. For example, the cluster falls back to PBFT when Raft fails.
+    This is normally the chosen mode, `decided`. But if Raft fails, for example, the cluster falls
+    back to PBFT. The result is then Internet mode.
     """
     if protocol_of(decided) == protocol:
         return decided

@@ -14,8 +14,8 @@ Until the first answer arrives, we use the kernel's estimate of the round trip. 
 between the members, the kernel's statistics describe only the path to the proxy.
 
 Bandwidth: a transfer can be slow because the sender had nothing to send, or because the receiver
-did not read. The kernel's rate is used only if neither was the case. A probe can also be slowed by
-the processes at both ends. So a probe can prove that a link is fast, but not that it is slow.
+did not read. The kernel's rate is used only if neither was the case. A probe, too, can be slowed by
+a busy process at either end. So a fast probe proves a fast link, but a slow probe proves nothing.
 
 Load: on a busy member, every ping waits for a processor or behind large messages. If the load can
 explain a bad sample, the sample does not worsen the estimate. Without this rule, load alone would
@@ -28,8 +28,8 @@ retransmission are caused by load, and are ignored:
 - After a late acknowledgment, TCP resends a segment that was never lost. The receiver reports such
   duplicates (RFC 2883), and they are subtracted.
 - A bulk transfer speeds up until a queue overflows and drops packets. So rounds with a bulk
-  transfer are skipped. The receiver of the transfer sends only small messages, so it can still
-  measure the loss from its end.
+  transfer are skipped. Real loss is still noticed by the member that receives the transfer. That
+  member sends only small messages, so it does not skip its rounds.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ On a link with 5% loss, such a streak has a chance of 1 in 2000.
 BUSY_US: Final = 10_000
 """A member counts as busy if its timers fire late by more than this."""
 WAITS_PER_PING: Final = 8
-"""How many turns of a busy event loop a ping and its answer may take."""
+"""We assume that a busy event loop delays one ping by at most this many times `late_us`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +177,7 @@ class LinkSamples:
     def link(self, enough_bps: int = 0) -> Link:
         """Return the current estimates. A value that was not measured is None.
 
-        The rate of a probe counts only if it is at least `enough_bps`.
+        `enough_bps` is the rate at which a link counts as fast. Slower probes are ignored.
         """
         # Ignore slow probes, because the cause could be a busy process. Otherwise load alone could
         # make a fast network look slow, and the cluster would switch protocols.

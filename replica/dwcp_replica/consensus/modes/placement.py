@@ -9,8 +9,9 @@ these rules apply to a link between two other members:
   and B are at least 40 ms apart.
 - If a report is missing, the link is assumed to be very slow.
 
-An honest member measures its links with pings. The answers must be signed, so a nearby accomplice
-cannot answer in place of a distant liar. Liars can therefore only pretend to be near each other.
+A liar cannot pretend to be near an honest member, because the honest member pings the liar itself.
+The answer to a ping must be signed, so a nearby accomplice cannot answer in place of the liar. Two
+liars can still pretend to be near each other, as far as the triangle inequality allows.
 
 Usually nobody knows where the clients are, so leaders are compared by the time to commit an entry.
 But some clusters consist of *sites*: independently operated hosts with their own members and
@@ -19,9 +20,11 @@ compared by the median. The mean would not work, because the huge latency of one
 would dominate it.
 
 A change of leader interrupts the service briefly. So the new leader must save more than 20% of the
-latency (`SHARE`), and more than 2 ms (`LEAST_MS`). In a cluster of sites, saving more than 20 ms
-(`SITES_MS`) is also enough, provided that all links are up. The reason is that sites on different
-continents can rarely save 20%, and have no common administrator who could move the leader by hand.
+latency (`SHARE`), and more than 2 ms (`LEAST_MS`).
+
+If sites are on different continents, a new leader rarely saves 20%. Sites also have no common
+administrator who could move the leader by hand. So while all links are up, a cluster of sites
+changes its leader for any saving above 20 ms (`SITES_MS`).
 
 A Raft leader hands over directly to the better member. In PBFT, the leadership can only move to the
 next member in a fixed order. So each member passes the leadership on, until it reaches the better
@@ -87,7 +90,8 @@ def better_leader(
             predict(protocol, leader, delay_ms, trust=trust).commit_ms for leader in members
         ]
     here_ms = times_ms[me]
-    # Give up if too many links are unknown. (Dividing by 2000 gives the one-way delay in ms.)
+    # Give up if the prediction for this member depends on an unknown link. `FAR_US / 2000` is the
+    # one-way delay of such a link, in ms.
     if here_ms >= FAR_US / 2000:
         return None
     # Barred members are proven liars and never lead. If one were chosen, the other members would
@@ -96,8 +100,8 @@ def better_leader(
     best = min(candidates, key=times_ms.__getitem__)
     # A small gain is not worth the interruption: noise alone would move the lead back and forth.
     needed_ms = max(LEAST_MS, SHARE * here_ms)
-    # The lower threshold applies only while all links are up. A follower's short outage could
-    # otherwise be enough to change the leader.
+    # Lower the threshold to SITES_MS only while all links are up. A follower's short outage changes
+    # the predictions, and could otherwise cause a needless change of leader.
     if has_sites and _are_all_links_up(delay_ms):
         needed_ms = min(needed_ms, SITES_MS)
     if here_ms - times_ms[best] <= needed_ms:
@@ -140,8 +144,8 @@ class HandOverTimer:
     The member waits for `wait_ms` after its start, and after each hand-over. In Raft, it also waits
     that long after becoming the leader.
 
-    If the leadership comes back during the wait after a hand-over, the successor has failed as a
-    leader. The wait then doubles, up to a day.
+    Suppose that this member hands over, and becomes the leader again before the wait has ended.
+    Its successor has then failed as a leader, so the wait doubles, up to a day.
 
     The caller may use any clock for the times.
     """
@@ -160,8 +164,8 @@ class HandOverTimer:
     def note_role(self, now_ms: int, *, leads: bool, rotates: bool) -> bool:
         """Note whether this member leads. Returns True if it may hand over now.
 
-        `rotates` is True for PBFT. In PBFT, becoming the leader does not restart the wait, because
-        this member may have to pass the leadership on at once.
+        `rotates` is True for PBFT. In PBFT, becoming the leader does not restart the wait. The
+        leadership may be on its way to a better member, and must then be passed on at once.
         """
         if leads and not self.led:
             self._take(now_ms)
@@ -210,8 +214,8 @@ class RequestedHandOver:
         `term` identifies the current term, as (epoch, view). `arrived` is True if the requested
         member is the leader of that term.
 
-        `rotates` is True for PBFT. A PBFT primary may try to hand over repeatedly: if the next
-        leaders are not ready, the attempt simply has no effect. A Raft leader tries only once,
+        `rotates` is True for PBFT. A PBFT leader may try to hand over repeatedly, because an
+        attempt has no effect if its successors are not ready. A Raft leader tries only once,
         because each attempt pauses writes.
         """
         self.is_over |= arrived or self.led not in (None, term)

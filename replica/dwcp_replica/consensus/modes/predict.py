@@ -28,7 +28,7 @@ from dwcp.wire.quorum import liars, quorum
 Matrix = Sequence[Sequence[float]]
 Protocol = Literal["pbft", "raft"]
 FITTING_STEPS: Final = 20
-"""The number of bisection steps in `fitted_costs`. They narrow seconds down to microseconds."""
+"""The number of bisection steps in `fitted_costs`. 20 steps shrink the range a millionfold."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ def _two_rounds(
     voted = [at + costs.persist_ms for at in proposed]
     prepared = []
     for i in range(n):
-        # the primary votes by signing the proposal
+        # The primary sends no PREPARE. Its signed proposal counts as its vote.
         votes = [proposed[i] if j == leader else voted[j] + delay_ms[j][i] for j in range(n)]
         prepared.append(max(kth(votes, q), proposed[i]) + costs.vote_ms)
     return [
@@ -179,8 +179,8 @@ def work_per_round(protocol: Protocol, n: int) -> float:
     Byzantine trust is assumed. For each entry, a member checks two quorums of signatures, and
     receives these messages:
 
-    - PBFT: two votes from every other member. An entry takes three rounds.
-    - Raft: about four messages. An entry takes four rounds.
+    - PBFT: two votes from every other member, spread over three rounds.
+    - Raft: about four messages (the average over leader and followers), spread over four rounds.
     """
     messages, rounds = (2 * (n - 1), 3) if protocol == "pbft" else (4, 4)
     return (messages + 2 * quorum(n, "Byzantine")) / rounds

@@ -77,8 +77,9 @@ def hand_over(core: PbftCore, to: int | None = None) -> None:
     """Give up the lead, because this primary is stopping or another member would be faster.
 
     `to` is the preferred successor, if there is one. Members become primary in a fixed order. For
-    example, to get from member 0 to member 2, the lead must first pass to member 1. If member 1 or
-    member 2 is unable to lead, member 0 keeps the lead, because a hand-over would delay clients.
+    example, to get from member 0 to member 2, the lead must first pass to member 1. So member 0
+    hands over only if members 1 and 2 are both able to lead. Otherwise clients would have to wait
+    for a primary that does not work.
     """
     view = view_change.next_view(core)
     if core.leads and (to is None or _can_pass_lead_to(core, view, to)):

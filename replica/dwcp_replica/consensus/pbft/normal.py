@@ -67,15 +67,17 @@ def on_pre_prepare(core: PbftCore, sender: int, message: PrePrepare) -> None:
         return keep_early(core, sender, message, header.term)
     if sender == core.view.primary:
         core.catch_up.note_proposal(header.index)
-    # A final entry is never replaced. Without the upper limit, a lying primary could make the log
-    # grow forever while no checkpoint becomes stable (Castro and Liskov 1999, §4.2).
+    # The index must be above the final entries, because those are never replaced. It must not
+    # exceed the high water mark, `core.high`. Without that limit, a lying primary could make the
+    # log grow forever while no checkpoint becomes stable (Castro and Liskov 1999, §4.2).
     if header.index <= core.certificates.final or header.index > core.high:
         return core.out.refuse(sender, message, "watermark")
     # Without this check, any member could propose entries and split the votes of the backups.
     if not core.membership.is_valid_header(header):
         return core.out.refuse(sender, message, "signature")
-    # The first proposal for an index stays. If a second one could replace it, this replica would
-    # vote for both, and two different entries could become final (Castro and Liskov 1999, §4.2).
+    # If the primary has already proposed a different entry for this index, `check_header` convicts
+    # the primary, and we drop the new proposal. If we voted for both proposals, two different
+    # entries could become final (Castro and Liskov 1999, §4.2).
     if evidence.check_header(core, header):
         return None
     if header.index <= core.log.last:
@@ -87,7 +89,8 @@ def on_pre_prepare(core: PbftCore, sender: int, message: PrePrepare) -> None:
     if header.index > core.log.last + 1:
         # Check the body now, because only the first copy of a proposal is kept. Suppose that a
         # lying backup forwards the signed header with a false body. If we kept that copy, we would
-        # drop the genuine proposal. The copy would also take memory reserved for the primary.
+        # drop the genuine proposal. The false copy would also use up backlog space that is reserved
+        # for the primary's messages.
         if batch_digest(entry.body) != header.batch:
             return core.out.refuse(sender, message, "digest")
         if header.index <= core.log.last + 2 * IN_FLIGHT_MAX:
@@ -183,8 +186,8 @@ def check_prepared(core: PbftCore) -> None:
 def commit_upto(core: PbftCore, index: int) -> None:
     """Vote COMMIT for this view's newly prepared entries, up to `index`."""
     # Send no COMMIT for entries of earlier views, because a certificate must not mix votes from
-    # different views (epochs.md, CERT-ACK). Those entries become final when this view's first entry
-    # does.
+    # different views (epochs.md, CERT-ACK). Those entries need no COMMITs of their own. When this
+    # view's first entry becomes final, all entries before it become final too.
     first = max(core.certificates.prepared + 1, core.view.start)
     core.certificates.mark_prepared(index)
     if core.certificates.highest_prepared is not None and core.membership.decides("prepare"):
@@ -200,9 +203,10 @@ def commit_upto(core: PbftCore, index: int) -> None:
 
 def check_final(core: PbftCore) -> None:
     """Find the highest entry with a quorum of COMMITs, and mark the log as final up to there."""
-    # This replica does not need the prepared certificate. The COMMITs prove that a quorum has it.
-    # Any quorum that later starts a view or an epoch therefore includes an honest member with that
-    # certificate (Castro and Liskov 1999, §4.5.1).
+    # A quorum of COMMITs is enough, even if this replica lacks the entry's prepared certificate.
+    # The COMMITs prove that a quorum has that certificate. Any quorum that later starts a view or
+    # an epoch thus includes an honest member with the certificate. So the entry cannot be lost
+    # (Castro and Liskov 1999, §4.5.1).
     certificate = tally.second_certificate(core)
     if certificate is not None:
         core.set_final(certificate)

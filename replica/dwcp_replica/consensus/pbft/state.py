@@ -101,8 +101,8 @@ class ViewChanges:
 
     def enter_view(self, view: int) -> None:
         """End the view change. Only VIEW-CHANGEs for later views are kept."""
-        # A VIEW-CHANGE for a later view still counts, because its sender can never return to
-        # `view`. If f+1 members ask for later views, this replica joins them.
+        # Keep the VIEW-CHANGEs for later views, because their senders can never return to `view`.
+        # Once f+1 members have asked for later views, this replica joins them.
         self.by_member = {m: change for m, change in self.by_member.items() if change.view > view}
         self._reset()
 
@@ -183,7 +183,8 @@ class Doubts:
         self.suspected_view = 0
         """The last view in which this replica suspected the primary.
 
-        Suspicions are not stored on disk. After a restart, the replica assumes that it had one.
+        This value is not stored on disk. To be safe, a restarted replica assumes that it has
+        suspected the primary of its current view.
         """
 
     def set_reason(self, reason: ViewChangeReason | None) -> None:
@@ -244,8 +245,8 @@ class PbftCore(Core):
         if status is None or status.view != view:
             return view > self.view.number
         if view > self.view.number:
-            # Don't count a member that is active in a later view and suspects nobody. This replica
-            # will soon receive that view's NEW-VIEW, and can then follow without a VIEW-CHANGE.
+            # Return False if the member is already working in the later view and suspects nobody.
+            # That view has begun, so we need no view change: we will soon receive its NEW-VIEW.
             return not status.active or status.suspect is not None
         return view == self.view.number and super().opposes(member, leader, with_echo=with_echo)
 

@@ -88,7 +88,7 @@ def overdue(core: PbftCore) -> ViewChangeReason | None:
     """Why the current primary should be replaced, or None if it is working."""
     primary = core.view.primary
     # If the epoch's first primary took no part in ending the previous epoch, it is probably down.
-    # Waiting a full timeout for it would make clients wait longer for the new epoch.
+    # To spare clients a full timeout, it gets only a short deadline, which is stored in `heard_ms`.
     if (
         core.peers.is_leader_missing
         and core.view.number == 1
@@ -106,8 +106,9 @@ def overdue(core: PbftCore) -> ViewChangeReason | None:
         # A primary suspects itself if its entries do not become final. It cannot rely on the
         # backups to notice the stall: a backup that has refused an entry runs no timer for it.
         return ViewChangeReason.TIMEOUT if is_stalled else None
+    # At startup, `heard_ms` is set to a time in the future, to give the primary time to connect.
     if core.peers.heard_ms.get(primary, 0) > core.now_ms:
-        return None  # this replica has just started, and the primary has not connected to it yet
+        return None
     # Requests are timed because a primary can send heartbeats and serve most clients while it
     # ignores one client (Castro and Liskov 1999, §4.4).
     oldest = core.pool.oldest_ms()
@@ -118,7 +119,8 @@ def overdue(core: PbftCore) -> ViewChangeReason | None:
     # request only to the primary.
     if is_stalled:
         return ViewChangeReason.TIMEOUT
-    # No client waits for a SWITCH or a compaction, so the request timer does not cover them.
+    # The primary must also propose entries that no client waits for: a SWITCH, or the empty entries
+    # that let the store finish a compaction. The request timer does not cover those.
     if empty_entries.is_late(core):
         return ViewChangeReason.TIMEOUT
     # Replace a dead primary before the next client has to wait for it (engine.md, Differences from
@@ -191,8 +193,8 @@ def resend_votes(core: PbftCore) -> None:
                 resend_proposal(core, PrePrepare(logged.entry))
         else:
             core.out.broadcast(core.vote_prepare(header))
-        # A COMMIT promises that this replica can show a prepared certificate of this view
-        # (epochs.md, CERT-ACK).
+        # Send a COMMIT only if we hold a prepared certificate of this view for the entry. A COMMIT
+        # is a promise that we can show such a certificate (epochs.md, CERT-ACK).
         if core.certificates.prepared >= header.index and prepared_covers(core, header):
             core.out.broadcast(core.vote_commit(header))
 

@@ -84,8 +84,8 @@ def start(core: PbftCore, view: int, reason: ViewChangeReason) -> None:
         return
     if not core.phase.active:
         sometimes("a view was given up before it had begun")
-    # A timeout suggests that the network is slower than expected. So does a primary that falls
-    # silent during its view. In both cases, give the next primary more time (Castro and Liskov
+    # Give the next primary more time if this view has timed out, or if its primary began the view
+    # and then fell silent. Both suggest that the network is slower than expected (Castro and Liskov
     # 1999, §4.5.2). Other reasons, such as a proven lie, leave the timeout unchanged.
     has_fallen_silent = reason is ViewChangeReason.SILENT and core.phase.active
     if reason is ViewChangeReason.TIMEOUT or has_fallen_silent:
@@ -163,16 +163,16 @@ def on_view_change(core: PbftCore, sender: int, message: ViewChange) -> None:
         return
     except MissingElectionsError as missing:
         # The message lists entries of earlier views, and we lack the election certificates of those
-        # views. Fetch the certificates before counting the message. Only they prove that a quorum
-        # started those views (epochs.md, EC).
+        # views. We need the certificates as proof that a quorum started those views. So fetch the
+        # certificates before counting the message (epochs.md, EC).
         core.pbft.changes.postpone(message)
         election_store.ask(core, sender, missing)
         return
     core.pbft.changes.add(message)
     if core.phase.active and message.member == core.view.primary:
         # The primary has resigned, so there is no point in waiting for a timeout (epochs.md,
-        # Restart). Advance only to the next view, even if the primary asks for a higher one. A
-        # lying primary could name a different view to each member, and none of those views would
+        # Restart). Advance only to the next view, even if the primary asks for a higher one.
+        # Otherwise a lying primary could send each member to a different view, and no view would
         # get a quorum.
         sometimes("a primary gave up its own view")
         start(core, next_view(core), ViewChangeReason.RESIGNED)
@@ -202,9 +202,10 @@ def owes_support(core: PbftCore) -> bool:
     """True if this replica must suspect the primary again, to support a member that left the view.
 
     Suppose that member M saw a quorum of suspicions and left the view. Then the other members
-    withdrew their suspicions. M cannot return to the view, so it would be stranded. Therefore
-    everybody who once suspected this primary renews that suspicion. At least f+1 honest members do
-    so, which is enough to make all members follow M.
+    withdrew their suspicions. M cannot return to the view, so it would be stranded. Therefore every
+    member that once suspected this primary renews its suspicion when it sees M's VIEW-CHANGE. The
+    quorum that M saw includes f+1 honest members. Their suspicions make the remaining members
+    suspect the primary too, so all members leave the view.
     """
     if core.pbft.doubts.suspected_view != core.view.number:
         return False
@@ -218,9 +219,10 @@ def own_reason(core: PbftCore) -> ViewChangeReason:
     doubts = core.pbft.doubts
     if doubts.reason is not None:
         return doubts.reason
-    # Suppose that this replica timed out, but the overdue message arrived later and cleared
-    # `doubts.reason`. If the view has finalized no entry, still return `TIMEOUT`, so that `start`
-    # doubles the timeout. Otherwise the same short timeout could end every later view too.
+    # `late_view` is the view in which this replica last timed out. The overdue message may have
+    # arrived since then, and cleared `doubts.reason`. If the view has finalized no entry, return
+    # `TIMEOUT` anyway, so that `start()` doubles the timeout. Otherwise the same short timeout
+    # could end every later view too.
     has_worked = core.phase.active and core.certificates.final >= core.view.start
     if doubts.late_view == core.view.number and not has_worked:
         return ViewChangeReason.TIMEOUT
@@ -230,9 +232,9 @@ def own_reason(core: PbftCore) -> ViewChangeReason:
 def await_new_view(core: PbftCore) -> None:
     """Start the timer for the NEW-VIEW once a quorum has reached this view or a later one."""
     # The primary cannot send a NEW-VIEW without a quorum, so the timer must not start earlier
-    # (Castro and Liskov 1999, §4.5.2). Also count the members that are already in this view or a
-    # later one. They will never ask for this view again, so waiting for their VIEW-CHANGEs could
-    # take forever (epochs.md, Liveness).
+    # (Castro and Liskov 1999, §4.5.2). A member counts if it has asked for this view, has entered
+    # it, or has moved beyond it. Counting only the VIEW-CHANGEs for this view could take forever,
+    # because members that are ahead no longer send them (epochs.md, Liveness).
     reached = sum(core.view_of(member) >= core.view.number for member in range(core.n))
     if reached >= core.q:
         core.pbft.changes.start_timer(core.now_ms)
@@ -310,15 +312,16 @@ def lead(core: PbftCore) -> None:
             adoption.ask_bodies(core, core.me, headers)
             waited_ms = core.now_ms - core.pbft.changes.elected_ms
             if headers and waited_ms > (core.timers.timeout_ms() + core.timers.transfer_ms) // 2:
-                # A liar can list a header and withhold the body, which would block every view. An
-                # honest member would have sent the body within half the timeout. Use the remaining
-                # half to start the view from other VIEW-CHANGEs.
+                # A liar can list a header and withhold the body, which would block every view. So
+                # wait only half of the timeout for the body. That leaves enough time to start the
+                # view from VIEW-CHANGEs that don't list this header.
                 exclude_changes_with(core, headers[0])
         case adoption.Adopted() as adopted:
             core.pbft.changes.drop_election()
             # Replace the log now, because the view's first entry must be built on the new log.
-            # `enter` stores the view number only afterwards. A crash in between is harmless: the
-            # VIEW-CHANGE on disk already shows that this replica has left the old view.
+            # A replica normally stores the new view number first, so that a crash cannot take it
+            # back to the old view (see `enter`). The primary does not need that order: its
+            # VIEW-CHANGE on disk already shows that it has left the old view.
             save_election(core, election, branch.tip)
             adopted.apply(core)
             # Begin the view with an empty entry. Entries of earlier views become final only
@@ -334,8 +337,8 @@ def exclude_changes_with(core: PbftCore, header: EntryHeader) -> None:
     """Try again without the VIEW-CHANGEs that show this invalid or unavailable entry."""
     sometimes("a new primary left out a statement with an entry that nobody has")
     core.pbft.changes.drop_election()
-    # This cannot lose a final entry, even if an honest member was only slow: the view still needs a
-    # full quorum of the remaining VIEW-CHANGEs.
+    # We may exclude an honest member that was only slow. That is safe: the view still needs a
+    # quorum of VIEW-CHANGEs, and any quorum preserves all final entries.
     left_out = False
     for member, change in core.pbft.changes.by_member.items():
         if member != core.me and (header in change.log or header in change.branch):
@@ -486,10 +489,11 @@ def enter(
     save_election(core, message.election, start)
     lies_below = first.header.index <= core.log.base.index
     shown = message.first if lies_below else None
-    # Store the new view number before replacing any entry (epochs.md, On disk first). A replica can
-    # enter a view without having stored a VIEW-CHANGE. Suppose that such a replica replaced its
-    # entries first, and then crashed. It would restart in the old view and vote for the new
-    # entries. Those votes would contradict its earlier votes, and it would be convicted.
+    # Store the new view number before replacing any entry (epochs.md, On disk first). A backup may
+    # get here without having sent a VIEW-CHANGE, so its disk may still show the old view. Suppose
+    # that the backup replaced its entries first, and then crashed. It would restart in the old
+    # view, and vote for the new entries. It has already voted for other entries in that view, so it
+    # would be convicted.
     core.out.persist(EnteredRecord(view, message.election.digest(), shown))
     adopted.apply(core)
     if not lies_below and core.log.hash_at(core.view.start) != first.hash:

@@ -10,6 +10,8 @@ Words used here:
 - A member is *convicted* when two contradicting signatures prove that it has lied.
 - Terms start at 1 in each epoch. The leader of term 1 is appointed without an election.
 - *Catch-up* is how a lagging replica fetches committed entries from other members.
+- A member *enters* a term when it becomes a follower or the leader in that term.
+- A member that *leaves* a term keeps the term's number, but no longer leads or acks entries in it.
 """
 
 from __future__ import annotations
@@ -64,7 +66,7 @@ def driver() -> ProtocolDriver[RaftCore]:
 def resume(core: RaftCore, entered: int) -> None:
     """Restore the term after a restart, and decide whether this member may ack entries in it.
 
-    `entered` is the last term in which the member was a follower or the leader. A former leader or
+    `entered` is the last term that the member entered before the restart. A former leader or
     candidate never resumes that role in the same term, because it may have forgotten what it sent
     (epochs.md, Restart).
     """
@@ -81,8 +83,8 @@ def resume(core: RaftCore, entered: int) -> None:
     # disk. If it went on leading, it would sign different entries for the same indexes and be
     # convicted (epochs.md, Restart).
     #
-    # A follower stays in the term only if it had entered the term and has stored the term's first
-    # entry, the new leader's no-op. Term 1 has no such entry, so having entered term 1 is enough.
+    # A follower stays in the term only if it had entered the term. From term 2 on, it must also
+    # have stored the no-op entry with which an elected leader begins its term.
     if core.view.number != entered or led or not (began or entered == 1):
         core.leave_view()
 
@@ -95,7 +97,7 @@ def begin(core: RaftCore) -> None:
     if first_is_mine and core.mute is None:
         # Record on disk that this member has begun to lead term 1. After a restart, `resume` sees
         # the record and makes the member leave the term. If the member led the term again, it could
-        # mistake answers to old heartbeats for new answers.
+        # mistake answers to heartbeats from before the restart for answers to its new heartbeats.
         core.out.persist(core.raft.terms.promise(1, None))
         leader_role.begin(core)
         # The followers may still be starting, so give them extra time for their first answer.
@@ -104,7 +106,7 @@ def begin(core: RaftCore) -> None:
 
 
 def restored(core: RaftCore) -> None:
-    """Do nothing when a copy of the store has been fetched. Raft needs no action at that point."""
+    """Called after this member has copied the store from other members. Raft has nothing to do."""
 
 
 def read(core: RaftCore, token: bytes) -> None:
@@ -116,9 +118,9 @@ def read(core: RaftCore, token: bytes) -> None:
 
 def follow_up(core: RaftCore) -> None:
     """After each event: leave the term if necessary. As the leader, propose and send entries."""
-    # `is_contradicted` means that catch-up or a checkpoint replaces entries that this member has
-    # acked. The member must then stop acking in this term. Acking the replacements too would be a
-    # double vote (engine.md, Proofs that a member lied).
+    # `is_contradicted` means that this member has acked entries that it must now replace, because
+    # catch-up or a checkpoint has shown different ones. The member stops acking in this term, so
+    # that it never acks two entries at one index (engine.md, Proofs that a member lied).
     if core.view.is_contradicted:
         core.view.resolve_contradiction()
         if core.phase.active and core.mute is None:

@@ -5,9 +5,9 @@ particular log, which the voter has verified. Each term belongs to one member, a
 can be a candidate in the term.
 
 Before a member starts a new term, it asks whether the others would vote for it (pre-vote, section
-9.6). They refuse while their leader is working. The leader can override this refusal by signing a
-`Transfer`, which allows one named member to be elected. Usually that member is a successor
-(section 3.10). The leader can also name itself, to move to a higher term (see `readmit` in
+9.6). They refuse while their leader is working. For a *hand-over* (section 3.10), the leader signs
+a `Transfer` that names a successor. The members then vote for that successor although their leader
+is working. A leader can also name itself, to be re-elected in a higher term (`readmit` in
 timers.py).
 
 Words used here:
@@ -84,11 +84,12 @@ def start_election(
 def next_term(core: RaftCore, above: int) -> int | None:
     """Choose the term for this member's next campaign. Returns None if the member may not lead.
 
-    The term is higher than the current term, than the argument `above`, and than any term that f+1
-    members have reached. However, it is capped at `TERM_JUMP_MAX` terms past the current term.
+    We take the highest of three terms: the current term, the argument `above`, and the highest term
+    that f+1 members have reached. The result is this member's next own term after that. Voters
+    refuse a jump of more than `TERM_JUMP_MAX` terms, so a larger jump is shortened.
     """
     # Members report their terms, and a liar could report a huge one. So ignore the f highest
-    # reports. The next report is safe to use: some honest member is in that term or a later one.
+    # reports. The highest remaining term is safe to use, because an honest member has reached it.
     others = sorted((*core.raft.terms.reported.values(), core.view.number), reverse=True)
     seen = max(above, others[min(core.f, len(others) - 1)])
     return own_term(
@@ -313,8 +314,9 @@ def log_objection(core: RaftCore, shown: LogBranch) -> str | None:
     # quorum has an honest member with a prepared certificate for A, and that member refuses B
     # (epochs.md, VOTE, rules 3 and 4).
     #
-    # The check is skipped if `tip.term` is later than `certified.term`. The members that elected
-    # the leader of `tip.term` have already made it.
+    # If `tip.term` is later than `certified.term`, the log need not contain our certified entry.
+    # The members that elected the leader of `tip.term` have already checked that leader's log
+    # against their own prepared certificates.
     if certified.term > tip.term:
         return "certificate-above"
     if certified.term == tip.term and not shown.contains(certified):

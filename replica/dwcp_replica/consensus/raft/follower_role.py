@@ -5,7 +5,7 @@ Unlike in plain Raft, the leader may lie, so the follower verifies everything th
 Within a term, the log only grows. At the start of a new term, the leader's log may differ from the
 follower's. The follower then *stages* the leader's entries: it collects them in memory, apart from
 its log (`StagedEntries`). When the new term's first entry arrives, the staged entries replace the
-end of the log in one step.
+end of the log in one step. The follower has then *entered* the term (`core.phase.active`).
 
 Words used here:
 
@@ -63,7 +63,7 @@ def on_append(core: RaftCore, sender: int, message: Append) -> None:
         return core.out.refuse(sender, message, "convicted")
     if not follow(core, sender, message):
         return None
-    if core.phase.active:  # heartbeats delay an election only after the term's first entry arrived
+    if core.phase.active:  # heartbeats reset the election timer only after we have entered the term
         core.raft.hear_leader(core.now_ms)
     if message.entries:
         core.catch_up.note_proposal(message.entries[-1].header.index)
@@ -126,8 +126,8 @@ def staged(core: RaftCore) -> StagedEntries | None:
     if core.log.hash_at(collected.above) != collected.entries[0].header.prev:
         sometimes("catch-up changed the log below the start of a term")
         return None  # catch-up has changed the log in the meantime
-    # Ignore the staged entries if catch-up has already put them into the log. They may be final
-    # by now, and replacing the end of the log would cut off final entries.
+    # Ignore the staged entries if catch-up has already put them into the log. Installing them again
+    # would cut off the end of the log, which may be final by now.
     top = collected.entries[-1]
     # Compare hashes, because the log may hold a different entry at the same index.
     return None if core.log.hash_at(top.header.index) == top.hash else collected
@@ -296,10 +296,11 @@ def gather(core: RaftCore, term: int, below: int, logged: LogEntry) -> str | Non
 def install(core: RaftCore, term: int, below: Point, first: LogEntry) -> str | None:
     """Replace the end of the log with the staged entries, and enter the term.
 
-    Catch-up may have made some of these entries final in the meantime.
+    `first` is the term's first entry, and `below` is the position just before `first`. Entries that
+    catch-up has already put into the log are skipped.
     """
     election, start = role.start_of_term(core, term) or (None, None)
-    # The term must begin right after `start`, the end of the log that the voters have checked.
+    # The term must begin right after `start`, the last entry that the leader showed to its voters.
     # Otherwise a liar could win the election with a complete log, and then drop final entries
     # (epochs.md, VOTE).
     if election is None or start is None or (start.index, start.hash) != (below.index, below.hash):
@@ -307,9 +308,9 @@ def install(core: RaftCore, term: int, below: Point, first: LogEntry) -> str | N
     collected = staged(core)
     keep, entries = (below.index, []) if collected is None else (collected.above, collected.entries)
     keep, entries = core.log.skip_known(keep, [*entries[: below.index - keep], first])
-    # Final entries may already be executed, and that cannot be undone. If the elected log lacks
-    # them, more members have lied than the cluster tolerates. This member then stops and keeps the
-    # evidence (epochs.md, Execution).
+    # Never replace a final entry, because it may already be executed. An elected leader can lack a
+    # final entry only if more members have lied than the cluster tolerates. This member then stops
+    # and keeps the evidence (epochs.md, Execution).
     if entries and keep < core.certificates.final:
         core.halt(
             f"the start of term {term} lacks entry {core.certificates.final}, which is final here"
@@ -440,11 +441,11 @@ def take_prepared(core: RaftCore, sender: int, certificate: Certificate) -> None
         # can receive a certificate that it has already stored.
         core.set_prepared(certificate)
     core.certificates.mark_prepared(header.index)
-    # Under Crash trust, the prepared certificate makes the entry final. That would be unsafe if
-    # members may lie. Suppose that the leader shows the certificate to only one member, which
-    # executes the entry. The other members could then start the next term or epoch without that
-    # entry. So the entry is final only when cert-acks prove that a quorum knows the certificate
-    # (epochs.md, Execution).
+    # Under Crash trust, the prepared certificate makes the entry final.
+    #
+    # If members may lie, the entry is final only after a quorum has sent cert-acks. A lying leader
+    # could show the prepared certificate to only one member. The other members could then start the
+    # next term or epoch without the entry, so executing it now is unsafe (epochs.md, Execution).
     if core.membership.decides("prepare"):
         if header.index > core.certificates.final:
             core.set_final(certificate)
@@ -482,9 +483,9 @@ def answer(core: RaftCore, sender: int, message: Append, index: int, *, rejected
             hint_term=core.log.nearest(index, core.view.number).term,
             prepared=core.certificates.prepared,
             final=core.certificates.final,
-            # An old number could be mistaken for the answer to a new heartbeat. A replaced leader
-            # could then believe that it still leads, and serve a stale read (Ongaro 2014, section
-            # 6.4).
+            # The leader could mistake a number from another term for the answer to its latest
+            # heartbeat. It could then believe that it still leads after it has been replaced, and
+            # serve a stale read (Ongaro 2014, section 6.4).
             beat=message.beat if message.term == core.view.number else 0,
         ),
     )

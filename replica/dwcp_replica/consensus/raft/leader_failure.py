@@ -29,16 +29,17 @@ def panic_reason(core: RaftCore) -> PanicReason | None:
     """Why Raft should be replaced by PBFT (epochs.md, Liveness), or None."""
     if core.timers.attempts > PANIC_ELECTIONS:
         return PanicReason.ELECTIONS_FAILED
-    # Send no PANIC for delays while this replica cannot hear a quorum (an outage), because its own
-    # link may be the cause. A PANIC stays valid for the whole epoch. So PANICs from unrelated
-    # outages would add up, until there were enough to end a healthy epoch.
+    # An *outage* means that this replica cannot hear a quorum. Its own link may be the cause, so it
+    # sends no PANIC for delays during an outage. Otherwise members that lose their links at
+    # different times would each send a PANIC. A PANIC stays valid for the whole epoch, so these
+    # PANICs would add up and end a healthy epoch.
     return PanicReason.STARVED if is_starved(core) and not core.outage.is_on else None
 
 
 def is_starved(core: RaftCore) -> bool:
     """True if requests or entries still wait although there was time to elect another leader.
 
-    The timeout doubles with each failed election.
+    The allowed wait is `PANIC_TIMEOUTS` timeouts. The timeout doubles with each failed election.
     """
     # Wait longer than it takes to replace a leader, so that an election is tried first. Count only
     # the time since this process joined the epoch (`begun_ms`), so that a restarted member does not

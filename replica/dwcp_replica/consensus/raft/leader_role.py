@@ -145,8 +145,9 @@ def on_ack(core: RaftCore, sender: int, message: Prepare) -> None:
     note_follower_progress(core, sender, message)
     if not leads_term_of(core, sender, message):
         return None
-    # This entry already has enough acks. Still, check the signed header in the ack. If it conflicts
-    # with a final entry, it may prove that its signer has lied.
+    # If the entry already has enough acks, don't count this ack. But the ack repeats the entry's
+    # header, which a leader has signed. Compare that header with our final entries, because a
+    # conflict may be proof of a lie.
     if message.header.index <= core.certificates.prepared:
         return tally.check_against_final(core, message.header)
     if tally.count(core, sender, message, core.certificates.prepares):
@@ -224,14 +225,14 @@ def may_send_early(core: RaftCore) -> bool:
 
     A crash can then lose an entry that the leader has signed. This is safe for two reasons:
 
-    - A restarted leader never leads the same term again, so it cannot sign a conflicting entry. It
-      knows that it has led the term, because the term's first entry is on its disk. That first
-      entry is never sent early.
-    - The lost entry has no certificate. Only the leader collects the acks, and it sends the
-      certificate only after its own disk write.
+    - The leader cannot sign a conflicting entry after its restart, because it never leads the same
+      term again. It recognizes that term by the term's first entry, which it always writes to disk
+      before sending.
+    - No follower has a certificate for the lost entry. Only the leader collects the acks, and it
+      sends the certificate only after its own disk write.
 
-    If the leader alone is a quorum, it never sends early. Its signature on the entry counts as an
-    ack, and would already be a whole certificate.
+    The second reason requires a quorum of at least two (`core.q > 1`). The leader's signature on
+    an entry counts as an ack. With a quorum of one, that signature would already be a certificate.
     """
     return core.certificates.prepared >= core.view.start and core.q > 1
 
@@ -360,8 +361,9 @@ def elections_for(
 def rests(core: RaftCore) -> bool:
     """True if the leader is idle and all followers are connected and up to date.
 
-    A resting leader sends heartbeats only as often as its status. The longer gaps cause no
-    election, because followers wait longer for a leader that is still connected (`role.grace_ms`).
+    Such a leader *rests*: it sends heartbeats less often, at the same rate as status reports. The
+    longer gaps cause no election, because followers wait longer for a leader that is still
+    connected (`role.grace_ms`).
     """
     leader = core.raft.leader
     fresh_ms = core.now_ms - 3 * core.timers.heartbeat_every_ms // 2
@@ -388,9 +390,10 @@ def beat(core: RaftCore) -> None:
     latest = certificates(core)
     for member, progress in raft.leader.progress.items():
         is_in_contact = min(progress.sent_ms, raft.leader.answered_ms.get(member, 0)) > since_ms
-        # A follower with recent contact is skipped, with two exceptions. A waiting read needs fresh
-        # answers to confirm that this member still leads. And a paused follower needs a heartbeat
-        # to end its pause.
+        # A follower needs a heartbeat in any of these cases:
+        # - We have had no recent contact with the follower.
+        # - A read is waiting for fresh answers, which confirm that this member still leads.
+        # - We have paused sending entries to the follower. The heartbeat ends that pause.
         if is_in_contact and not raft.reads.waiting and not progress.paused:
             continue
         progress.resume()
@@ -422,9 +425,9 @@ def on_appended(core: RaftCore, sender: int, message: Appended) -> None:
     """Process a follower's report of its log. It is used only for flow control."""
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
-    # In plain Raft, a leader steps down when it sees a higher term (Ongaro 2014, section 3.3). Here
-    # the leader only records the term, for `readmit` in timers.py. The report comes without proof,
-    # so with Raft's rule one liar could depose every leader.
+    # In plain Raft, a leader steps down when it sees a higher term (Ongaro 2014, section 3.3). But
+    # the reported term comes without proof, so one liar could depose every leader. Here the leader
+    # only records the term. `readmit` in timers.py later helps members that are in a higher term.
     if 0 <= sender < core.n:
         core.raft.terms.note_reported(sender, message.term)
     progress = core.raft.leader.progress.get(sender)
@@ -432,20 +435,20 @@ def on_appended(core: RaftCore, sender: int, message: Appended) -> None:
     if not role.leads(core) or progress is None or message.term != core.view.number:
         return None
     # A read waits until a quorum answers a heartbeat that was sent after the read arrived (Ongaro
-    # 2014, section 6.4). Each answer repeats its heartbeat's number. Refuse a number that is too
-    # high, because that answer would also count for future reads.
+    # 2014, section 6.4). Heartbeats are numbered, and each answer repeats the number. Refuse a
+    # number that we have not sent yet, because such an answer would also count for future reads.
     if message.beat > core.raft.leader.beat:
         return core.out.refuse(sender, message, "beat")  # this member never sent such a heartbeat
     core.raft.leader.note_answer(sender, core.now_ms)
     progress.reported(message.prepared, message.final, message.beat)
     # A heartbeat can arrive ahead of large entries. The follower then reports those entries as
-    # missing, although they are still in transit.
+    # missing, although they are still in transit. We ignore such an early report.
     is_early = message.beat and progress.is_awaited and core.peers.is_leaving(sender, core.now_ms)
     if message.rejected and not is_early:
         back_up(core, progress, message)
     elif not is_early and message.index <= core.log.last:
-        # The follower got entries and accepted none. Sending them again at once would only bring
-        # the same answer, in a busy loop.
+        # `beat == 0` means that the follower is answering entries, not a heartbeat. If it accepted
+        # no new entry, pause. Resending at once would only bring the same answer, in a busy loop.
         if message.beat == 0 and message.index <= progress.match:
             progress.pause()
         progress.accepted(message.index)
@@ -460,8 +463,9 @@ def back_up(core: RaftCore, progress: Progress, message: Appended) -> None:
     If that position is far behind, the follower must fetch the missing entries by catch-up.
     """
     near = core.log.nearest(message.index, message.hint_term)
-    # The follower's hint is not trusted. A liar could name index 0 to have the whole log sent
-    # again. Old entries are therefore available only through catch-up, which is rate-limited.
+    # The follower's reported position is not trusted. A liar could name index 0 to have the whole
+    # log sent again. So we never go back beyond `lowest`. Older entries are available only through
+    # catch-up, which is rate-limited.
     final = core.certificates.final
     lowest = max(core.log.reach_back(final, BEHIND_BYTES_MAX), final - BEHIND_MAX)
     progress.rejected(max(lowest, near.index) + 1, behind=message.index < lowest)
@@ -539,8 +543,9 @@ def hand_over(core: RaftCore, to: int | None = None) -> None:
 
 def _may_lead(core: RaftCore, member: int) -> bool:
     """True if the member can be elected. A hand-over to any other member would time out."""
-    # A proven liar cannot win. A `barred` liar may not be a candidate, and a `convicted` liar gets
-    # no votes. A mute member (see `is_mute`) cannot even vote for itself.
+    # Three kinds of member cannot win. A `barred` member may not lead in this epoch, because of an
+    # earlier lie. A `convicted` member is a proven liar, and gets no votes. A mute member (see
+    # `is_mute`) cannot even vote for itself.
     has_lied = member in core.record.barred or member in core.evidence.convicted
     return not has_lied and not is_mute(core, member)
 

@@ -103,8 +103,8 @@ class Progress:
         # Pause if the follower now claims to lack entries that it has already confirmed. It may be
         # lying to have them sent again and again.
         self.paused = self.paused or next_index <= self.match
-        # If we are already probing at `next_index`, don't send another probe right away. Otherwise
-        # probes and rejections could alternate in a busy loop.
+        # The next probe is due at once, unless it would repeat the probe that was just rejected.
+        # Repeating that probe at once could cause a busy loop of probes and rejections.
         self.due = not self.probing or self.next != next_index
         self.is_awaited &= not self.due
         self.match = min(self.match, next_index - 1)

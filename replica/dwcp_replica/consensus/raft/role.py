@@ -51,16 +51,17 @@ def grace_ms(core: RaftCore) -> int:
     """The extra time that a silent leader gets on top of the election timeout.
 
     The election timeout is short, so that a dead leader is replaced quickly. But a leader with an
-    open connection may just be busy, and a new leader would be equally busy. So for a connected
-    leader, the wait is extended to the much longer request timeout, which PBFT also uses.
+    open connection may just be busy, and a new leader would be equally busy. So a connected leader
+    may normally stay silent for a whole request timeout, which is much longer.
     """
     timer = core.raft.timer
     if timer.has_resigned:
         return 0
     if not core.is_leader_connected:
         return rested_ms(core, core.view.primary, timer.heard_ms or core.now_ms)
-    # Allow only a short extra time if the term has no established leader yet. Do the same if the
-    # appointed leader of term 1 has been silent since the previous epoch, and so is probably down.
+    # The extra time is short in two cases:
+    # - The term has no established leader yet.
+    # - The leader of term 1 is probably down: it was already silent when the previous epoch ended.
     if not core.phase.active or (core.peers.is_leader_missing and timer.heard_ms is None):
         return core.timers.delay_ms
     return max(0, core.timers.timeout_ms() - election_ms(core))
@@ -69,10 +70,10 @@ def grace_ms(core: RaftCore) -> int:
 def rested_ms(core: RaftCore, member: int, heard_ms: int) -> int:
     """The extra time that a disconnected member gets because the cluster was idle.
 
-    `heard_ms` is when the member was last heard. That can be a while ago even for a healthy member,
-    because an idle leader skips heartbeats (`leader_role.rests`). If the election timeout ran from
-    `heard_ms`, it could expire as soon as the connection closes, leaving no time to reconnect. So
-    we act as if the member was last heard one heartbeat interval before the connection closed.
+    `heard_ms` is when we last heard from the member. That can be long ago, because an idle cluster
+    skips heartbeats (`leader_role.rests`). The member could then time out as soon as its connection
+    closes, with no chance to reconnect. So we act as if we had heard from the member shortly before
+    the connection closed.
     """
     skipped_ms = core.peers.closed_ms.get(member, 0) - beat_every_ms(core) - heard_ms
     return max(0, min(skipped_ms, core.timers.heartbeat_every_ms))
@@ -93,8 +94,8 @@ def rearm(core: RaftCore) -> None:
 
 def leads(core: RaftCore) -> bool:
     """True if this replica leads the current term and may propose entries."""
-    # Having won the term is not enough, because a leader must not resume its term after a restart.
-    # `leader.term` is kept only in memory, so a restart clears it (epochs.md, Restart).
+    # A leader must not resume its term after a restart (epochs.md, Restart). So we also check
+    # `leader.term`, which is kept only in memory and is cleared by a restart.
     return core.raft.leader.term == core.view.number and core.leads
 
 

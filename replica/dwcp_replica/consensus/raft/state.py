@@ -179,11 +179,12 @@ class Campaign:
 class StagedEntries:
     """Entries of earlier terms that this follower has received from the new leader of `term`.
 
-    `above` is the index just before the first of these entries.
+    `above` is the index just before the first staged entry.
 
-    Invariant: the entries stay outside the log until the first entry of `term` has arrived. Putting
-    them into the log may cut off entries that this follower has acknowledged. If the leader then
-    stopped sending, the follower would be left without those acknowledged entries.
+    Invariant: the follower changes its log only once the first entry of `term` has arrived too.
+    The staged entries may replace the end of the log, which the follower has already acknowledged.
+    Suppose that the follower replaced that end earlier, and the leader then stopped sending. The
+    follower would have dropped acknowledged entries, and have only part of the new leader's log.
     """
 
     term: int
@@ -390,7 +391,10 @@ class RaftCore(Core):
         self.raft = RaftState(draw)
 
     def fail_reads(self) -> None:
-        """Send the waiting reads through the log, because this replica no longer leads."""
+        """Fail the waiting reads, because this replica no longer leads.
+
+        The answer None means that the read must go through the log instead.
+        """
         for read in self.raft.reads.take_all():
             self.out.answer_read(read.token, None)
 
@@ -399,13 +403,16 @@ class RaftCore(Core):
         record = self.raft.terms.record
         entered = self.view.election
         saved = max(record.term if record else 1, entered.view if entered else 1)
-        # A follower normally adopts a new leader's term without writing the term to disk. Here it
-        # must write the term first. Otherwise it could crash, and restart in the old term with the
-        # new entries. It would then ack a second entry for the same term and index, which counts as
-        # proof of lying (epochs.md, On disk first).
+        # `saved` is the term that is on disk. The current term (`self.view.number`) can be higher,
+        # because a follower adopts a new leader's term in memory first.
         #
-        # The write is skipped if the first new entry's term is above `saved`. A restarted replica
-        # finds that higher term in its log, so it cannot return to the old term.
+        # Suppose that `saved` is 3, and the leader of term 5 replaces our entries with others from
+        # term 3. After a crash, we would restart in term 3 and ack the replacements. Two different
+        # acks for one term and index count as proof of lying. So we write term 5 to disk first
+        # (epochs.md, On disk first).
+        #
+        # Replacements from term 4 or 5 need no such write. After a crash, we would find their term
+        # in our log, and would not return to term 3.
         if entries and keep < self.log.last and entries[0].header.term <= saved < self.view.number:
             self.out.persist(self.raft.terms.promise(self.view.number, None))
         super().replace_above(keep, entries)

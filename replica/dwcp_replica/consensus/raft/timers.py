@@ -24,7 +24,7 @@ from dwcp_replica.consensus.transfer import catchup
 from dwcp_runtime.wire.peer import Status
 
 READMIT_ELECTIONS: Final = 2
-"""How many election timeouts the leader waits before its first readmission (see `readmit`)."""
+"""The initial wait in `readmit`, as a number of election timeouts."""
 
 
 def on_tick(core: RaftCore) -> None:
@@ -47,7 +47,7 @@ def on_tick(core: RaftCore) -> None:
     if leader_failure.ignores_request(core):
         # A malicious leader could ignore our requests while it serves most other members. Those
         # members would see no reason to elect a new leader. So announce that we suspect the leader.
-        # If enough members announce this, all the others join in (rules/suspicion.py).
+        # If enough members announce this, all members suspect the leader (rules/suspicion.py).
         suspicion.suspect(core, core.view.primary)
     reason = election_reason(core)
     if reason is not None:
@@ -69,8 +69,8 @@ def election_reason(core: RaftCore) -> ViewChangeReason | None:
 def silent_after_ms(core: RaftCore) -> int:
     """The time of this replica's next election attempt, if no leader is heard before then."""
     timer = core.raft.timer
-    # A leader that may just be busy gets a grace period. That period delays only the first election
-    # attempt. Further attempts wait only for the election timeout.
+    # A silent leader may just be busy, so it gets a grace period before the election timeout
+    # starts. The grace period runs from the leader's last message, so it does not delay retries.
     heard_ms = core.timers.view_since_ms if timer.heard_ms is None else timer.heard_ms
     return max(timer.since_ms, heard_ms + role.grace_ms(core)) + timer.patience_ms
 
@@ -115,7 +115,7 @@ def readmit(core: RaftCore) -> None:
     Suppose that the leader is in term 5, and a member has lost an election for term 6. That member
     may no longer acknowledge entries of term 5. So the leader gets itself re-elected in a term
     above 6, which takes one round of votes. A liar could provoke such elections again and again, so
-    the leader waits twice as long each time.
+    the leader waits before each of these elections, and doubles the wait each time.
     """
     # Reported terms come without proof. Ignore terms that are far ahead, so that a liar cannot make
     # the cluster use up its term numbers.
@@ -141,8 +141,8 @@ def on_status(core: RaftCore, sender: int, message: Status) -> None:
     if message.suspect is not None:
         suspicion.join(core)
     if sender == core.view.primary and message.view >= core.view.number:
-        # An inactive sender is either a leader that has resigned, or a candidate that has not won
-        # yet. It has resigned only if we have already heard from it as the leader.
+        # `message.active` is False in two cases: the sender has resigned as the leader, or it has
+        # not won its election yet. If we have already heard from it as the leader, it has resigned.
         has_led = core.raft.timer.heard_ms is not None
         if message.mute or (has_led and not message.active):
             core.raft.timer.note_resignation()

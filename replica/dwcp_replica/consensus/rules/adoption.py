@@ -41,7 +41,7 @@ class Adopted:
     entries: Sequence[LogEntry] = ()
 
     def apply(self, core: Core) -> None:
-        """Change the log. Before this call, the replica must save to disk that it left its view."""
+        """Change the log. The replica must first record on disk that it has left the old view."""
         if self.keep is not None:
             core.replace_above(self.keep, list(self.entries))
 
@@ -50,7 +50,7 @@ class Adopted:
 class MissingEntries:
     """The view cannot start yet, because the bodies for `headers` are missing.
 
-    `headers` is empty if the local log does not connect to the branch at all.
+    `headers` is empty if the local log does not contain the branch's base.
     """
 
     headers: tuple[EntryHeader, ...]
@@ -78,8 +78,7 @@ def adopt(core: Core, branch: LogBranch, view: int, first: LogEntry | None = Non
     enter the view right away. `first` is the view's first entry, from the NEW-VIEW. It is None if
     this replica is the new primary.
 
-    If catch-up has already fetched entries of this view, the log needs no change. The branch must
-    contain every entry that became final in an earlier view. Otherwise this replica halts.
+    This replica halts if the branch lacks an entry that became final in an earlier view.
     """
     if core.log.base.term == view and core.log.base.index > branch.tip.index:
         # The log begins at a stable checkpoint within this view, so it is already past the view's
@@ -95,15 +94,15 @@ def adopt(core: Core, branch: LogBranch, view: int, first: LogEntry | None = Non
         if same and following.header.prev == branch.tip.hash:
             sometimes("catch-up brought a view's first entry before its NEW-VIEW")
             return Adopted()
-        return InvalidEntry(following.header)  # the primary has started this view twice
-    # With at most f liars, a new view keeps every entry that became final in an earlier view. If
-    # the branch lacks such an entry, more than f members have lied. This replica then halts,
-    # because it cannot undo the entry's execution (epochs.md, Execution).
+        return InvalidEntry(following.header)  # the primary has signed two different first entries
     if not branch.contains(final):
-        # There is no need to halt if the missing entry belongs to `view` or a later view. The
-        # cluster has then moved on without this branch, so we just refuse the branch.
+        # If our newest final entry is from `view` or a later view, the branch is merely outdated.
+        # The cluster has moved on, so we refuse the branch.
         if final.term >= view:
             return InvalidEntry(branch.headers[-1] if branch.headers else own_header(core))
+        # The final entry is from an earlier view. A new view can lack such an entry only if more
+        # than f members have lied. Halt, because the entry's execution cannot be undone (epochs.md,
+        # Execution).
         core.halt(
             f"the start of a new view lacks entry {core.certificates.final}, which is final here"
         )
@@ -168,8 +167,8 @@ def collect(core: Core, branch: LogBranch) -> Collected | MissingEntries | Inval
 def body_of(core: Core, header: EntryHeader) -> bytes | None:
     """Return the body for a header, or None if this replica does not have it.
 
-    We look in the cache, in the log, and in `certificates.branch`. The latter holds prepared
-    entries that a view change has removed from the log.
+    We look in the cache and in the log. We also look at the prepared entries that an earlier view
+    change has removed from the log. Those are kept in `core.certificates.branch`.
     """
     cached = core.bodies.get(header.batch)
     if cached is not None:
@@ -187,8 +186,8 @@ def ask_bodies(core: Core, to: int, headers: tuple[EntryHeader, ...]) -> None:
     batches = tuple(header.batch for header in headers)
     core.bodies.want(batches, core.now_ms)
     # If the network is busy, ask one member at a time, so that we don't get the same large bodies
-    # from everyone. Do this for at most `transfer_ms_max`. Otherwise a liar could delay the fetch
-    # forever by keeping the network busy.
+    # from everyone. After `transfer_ms_max`, stop holding back our requests. Otherwise a liar could
+    # delay the fetch forever by keeping the network busy.
     if core.timers.transfer_ms and core.now_ms - core.bodies.since_ms < core.timers.transfer_ms_max:
         holders = [
             m for m, status in core.peers.statuses.items() if status.last >= headers[0].index

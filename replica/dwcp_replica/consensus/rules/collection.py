@@ -1,7 +1,7 @@
 """Garbage collection of the log after a stable checkpoint (Castro and Liskov 1999, section 4.3).
 
 `collect` frees memory. It may delete an entry once a stable checkpoint covers the entry and the
-entry's effects are saved on disk. It spares the newest of these entries (one checkpoint interval),
+entry's effects are saved on disk. But it keeps about one checkpoint interval of these old entries,
 so that members that are slightly behind can still fetch them.
 
 `durable` helps to free disk space. It returns the remaining consensus state as a list of records. A
@@ -78,8 +78,8 @@ def durable(core: Core, saved: int = 0) -> list[Record]:
 
     They are enough to restart from the saved state, whose log index is `saved`.
     """
-    # A restart does not need the entries up to `floor`. To save disk space, copy only the newest of
-    # them to the new file (about `interval_bytes`).
+    # A restart needs only the entries after `floor`. We also copy about `interval_bytes` of older
+    # entries, which slower members may still want to fetch.
     floor = min(saved, core.checkpoints.low)
     base = core.log.point(core.log.reach_back(floor, core.checkpoints.interval_bytes))
     records: list[Record] = [

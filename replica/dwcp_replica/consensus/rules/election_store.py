@@ -32,10 +32,10 @@ def ask(core: Core, sender: int, missing: MissingElectionsError) -> None:
 
     If `sender` is this replica, ask all members.
 
-    A previous answer may have shown that the missing certificates depend on older ones. We ask for
-    the older certificates in the same request, because answers are rate-limited. With two separate
-    requests, the first could use up the limit on every retry, and the second would never be
-    answered.
+    The missing certificates may depend on older ones. If a previous answer has revealed such
+    dependencies, they are in `core.elections.needed`, and we include them in this request. A
+    separate request for them might never be answered: `sender` limits the rate of its answers, and
+    this request could use up that limit on every retry.
     """
     parts = [FetchElections(missing.digests, missing.starts)]
     parts += [part for member, part in core.elections.needed.items() if sender in (member, core.me)]

@@ -57,11 +57,11 @@ def proven_liar(membership: Membership, proof: Evidence) -> int | None:
 
 def _forked(membership: Membership, proof: Fork) -> int | None:
     """The leader that signed entries of one term on two different chains, or None."""
-    # A lying leader can start its term twice, on two different logs. Suppose that it signs entry 5
-    # of log A (`first`) and entry 9 of log B (`last`). These are too far apart for `contradicts`.
-    # So the proof includes headers 5 to 9 of log B (`other`), which show that the logs differ at
-    # index 5. We check only the signatures of `first` and `last`, because the hash in `last`
-    # covers the earlier headers (epochs.md, Equivocation proof).
+    # Suppose that a lying leader builds two different logs in one term. It signs entry 5 of log A
+    # (`first`) and entry 9 of log B (`last`). These are too far apart for `contradicts`. So the
+    # proof includes headers 5 to 9 of log B (`other`), which show that the logs differ at index 5.
+    # Headers 5 to 8 of log B need no signature check, because a chain of hashes ties them to the
+    # signed header 9 (epochs.md, Equivocation proof).
     first = proof.first
     other = proof.other
     last = other[-1]
@@ -83,8 +83,8 @@ def _double_voter(membership: Membership, proof: DoubleVote) -> int | None:
     first = proof.first
     second = proof.second
     same_place = (first.epoch, first.index) == (second.epoch, second.index)
-    # An honest member may vote for another entry at the same index in a later term. Checkpoint
-    # votes are the exception: they are for executed entries, which are the same in all terms.
+    # Checkpoint votes for one index must match even across terms, because executed entries never
+    # change. Other votes may differ between terms, because a later term may replace the entry.
     if proof.kind != "checkpoint":
         same_place = same_place and first.term == second.term
     contents = (first.hash(), proof.first_state), (second.hash(), proof.second_state)

@@ -68,8 +68,9 @@ def forward_new(core: Core, envelope: Envelope) -> None:
     leader = core.view.primary
     if not core.phase.active or leader == core.me:
         return
-    # The leader would fetch a large request from every backup that offers it. So only one backup
-    # offers it now. The other backups offer it later, in `forward_overdue`.
+    # Every backup forwards a small request now. A large request is offered now by only one backup,
+    # because the leader would fetch a copy from each backup that offers it. The other backups offer
+    # it later, in `forward_overdue`.
     if len(envelope.body) <= SMALL_BYTES or core.me == (leader + 1) % core.n:
         _forward(core, [], [envelope])
 
@@ -89,8 +90,8 @@ def forward_overdue(core: Core) -> None:
     core.pool.drop_settled(before_ms, core.now_ms)
     if not _prepare_to_forward(core):
         return
-    # The first copy may have been lost, or the leader's pool may have been full. So the leader gets
-    # another chance before the timer expires.
+    # Forward the overdue requests again before their timers expire. The first copy may have been
+    # lost, or the leader's pool may have been full.
     oldest_ms = core.pool.oldest_ms()
     if oldest_ms is not None and oldest_ms < before_ms:
         _forward(core, core.pool.overdue(before_ms), core.pool.waiting(FORWARD_AGAIN_MAX))
@@ -99,8 +100,8 @@ def forward_overdue(core: Core) -> None:
 def _prepare_to_forward(core: Core) -> bool:
     """Return True if this replica is a backup in an active view, and so can forward requests.
 
-    On a backup, this also cleans the pool. Members can sign requests just as clients do, but only
-    the signer and the leader keep such a request. So a backup drops the requests of other members.
+    A backup also drops from its pool all requests that other members have signed. Members can sign
+    requests just as clients do, but only the signer and the leader keep them (see `_has_turn`).
     """
     if core.view.primary == core.me:
         return False
@@ -165,8 +166,8 @@ def on_forward(core: Core, sender: int, message: Forward) -> None:
     pool = core.pool
     for place, envelope in enumerate(message.envelopes[:FORWARD_MAX]):
         is_overdue = place < message.overdue
-        # Refuse a request from an unknown client, but go on with the next request. The sender may
-        # be honest, and may know the client from a newer configuration.
+        # Refuse a request from an unknown client, but go on with the next request. The sender need
+        # not be a liar: it may already have a newer configuration, which lists this client.
         if envelope.client not in pool.signers:
             core.out.refuse(sender, message, "client")
         elif not pool.knows(envelope.digest()):

@@ -55,9 +55,8 @@ def next_batch(core: Core) -> Batch | None:
     """
     if core.log.switches or not core.has_room(PROPOSED_INTERVALS):
         return None
-    # Limit the bytes in flight. One batch is enough to keep the links busy while the leader waits
-    # for the votes on the previous batch. More batches would only sit in queues and delay later
-    # requests.
+    # Wait if more than one full batch of bytes is proposed but not prepared yet. That much data
+    # keeps the links busy. Further batches would only sit in queues and delay later requests.
     if (
         core.log.bytes_after(max(core.certificates.prepared, core.certificates.final))
         > BATCH_BYTES_MAX
@@ -68,8 +67,8 @@ def next_batch(core: Core) -> Batch | None:
     if not (core.pool.has_unproposed or empty_entries.wants_entry(core)):
         return None
     if core.log.last > core.certificates.final and not core.pool.has_unproposed_of_clients:
-        # Only the members' own requests are waiting. Hold them back while an entry is in flight, so
-        # that they cannot fill the pipeline and delay clients.
+        # The waiting requests all come from members (such as votes that a lease has expired). Hold
+        # them back while an entry is in flight, so that they cannot delay the clients' requests.
         return None
     return batch_of(core, tuple(core.pool.take(BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX)))
 
@@ -84,13 +83,14 @@ def batch_of(
 def _switch_batch(core: Core) -> Batch | None:
     """Return the batch with the SWITCH, or delay the SWITCH if a checkpoint is overdue.
 
-    Old entries can be deleted only below a *stable* checkpoint, which a quorum has voted for. But
-    the members stop voting at a SWITCH. If every epoch ended before it had a stable checkpoint,
-    the log would grow forever. So an overdue checkpoint delays the SWITCH in two cases:
+    A checkpoint is taken at every multiple of `interval`, and is *stable* once a quorum has voted
+    for it. Old entries can be deleted only below a stable checkpoint. But the members stop voting
+    at a SWITCH. If every epoch ended before it had a stable checkpoint, the log would grow forever.
+    So an overdue checkpoint delays the SWITCH in two cases:
 
-    - This epoch has already reached a checkpoint index. The leader waits until that checkpoint is
-      stable.
-    - The next index is a checkpoint index. The leader proposes an empty entry there.
+    - This epoch already contains a checkpoint. The leader waits until that checkpoint is stable.
+    - The SWITCH itself would land on a checkpoint's index. The leader proposes an empty entry for
+      that index instead, and then waits as in the first case.
     """
     if core.ending.is_checkpoint_overdue:
         interval = core.checkpoints.interval
@@ -175,11 +175,11 @@ def acceptable(core: Core, entry: Entry) -> LogEntry | str:
 def is_skewed(core: Core, stamp_ms: int) -> bool:
     """True if an entry's timestamp is too far from this replica's clock (cluster_clock.py).
 
-    There is one exception. Suppose that the previous entry's timestamp is already too far ahead.
-    The leader cannot choose an earlier time, so it may repeat that timestamp.
+    The upper limit is `AHEAD_MS` ahead of our clock, or the previous entry's timestamp if that is
+    later. Timestamps never go back, so we cannot demand an earlier one from the leader.
 
-    A timestamp that is too old is always refused. Otherwise a lying leader could stop the agreed
-    time by repeating one timestamp forever, and no client session would expire.
+    The lower limit keeps the agreed time moving. Without it, a lying leader could repeat one
+    timestamp forever, and no client session would expire.
     """
     latest_ms = max(core.clock.ms + AHEAD_MS, core.log.stamp_ms)
     return not core.clock.earliest_ms(core.timers.transfer_ms) <= stamp_ms <= latest_ms
@@ -262,9 +262,8 @@ def checked(core: Core, entry: Entry, stamp_ms: int) -> LogEntry | None:
     `stamp_ms` is the timestamp of the previous entry. Returns the decoded entry, or None if the
     entry is invalid.
 
-    Honest members accept a proposal only if its timestamp is near their own clock. So if the
-    timestamp is far in the future, no honest member has voted for the entry, and refusing it is
-    safe.
+    A timestamp far in the future makes the entry invalid. Refusing such an entry is safe: no honest
+    member would have voted for it, so it cannot be final.
     """
     if len(entry.body) > BODY_BYTES_MAX:
         return None

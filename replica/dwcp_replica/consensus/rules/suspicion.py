@@ -29,7 +29,8 @@ LASTS_TIMEOUTS: Final = 2
 
 def suspect(core: Core, leader: int) -> None:
     """Suspect the leader of being too slow."""
-    # Only a cluster that tolerates liars (f > 0) checks the speed (engine.md, Judging a leader).
+    # Slowness counts only in a cluster that tolerates liars (f > 0). See engine.md, Judging a
+    # leader.
     if not core.f or core.mute is not None or core.outage.is_on:
         return
     with _announced(core):
@@ -49,8 +50,8 @@ def join(core: Core) -> None:
     opponents = _opponents(core, core.view.primary, with_echo=False)
     if len(opponents) <= core.f or core.mute is not None:
         return
-    # With f = 0, one member with a bad link would be enough to make everyone echo. So we add a
-    # condition: echo only if the members that still support the leader are too few for a quorum.
+    # With f = 0, one member with a bad link would be enough to make everyone echo. So with f = 0,
+    # don't echo as long as a quorum still supports the leader.
     if not core.f and _is_quorum_left(core, opponents):
         return
     sometimes("a member joined the suspicion of others")

@@ -5,7 +5,7 @@ certificate*. A quorum of COMMITs forms a *final certificate*. The entry is then
 executed, and can never be undone. `core.q` is the size of a quorum.
 
 As in Raft, only entries of the current term get a certificate. A certificate also covers all
-earlier entries (see epochs.md).
+earlier entries (see epochs.md). The code also uses PBFT's word *view* for a term.
 """
 
 from __future__ import annotations
@@ -35,10 +35,11 @@ def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) ->
         core.out.refuse(sender, message, "term")
         return False
     if header.index <= core.certificates.final:
-        check_against_final(core, header)  # the vote is no longer needed, but it may prove a lie
+        # We no longer need the vote, but its header may prove that the leader has lied.
+        check_against_final(core, header)
         return False
-    # Votes are kept by index. Without the water mark, a lying leader could fill the memory with
-    # headers and votes for far-off indexes (Castro and Liskov 1999, §4.2).
+    # Refuse indexes above `core.high`, PBFT's high water mark. Otherwise a lying leader could fill
+    # our memory with headers and votes for far-off indexes (Castro and Liskov 1999, §4.2).
     if header.index > core.high:
         core.out.refuse(sender, message, "watermark")
         return False
@@ -69,7 +70,7 @@ def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) ->
 
 
 def check_against_final(core: Core, header: EntryHeader) -> None:
-    """Convict the primary if it signed a header that contradicts a final entry."""
+    """Convict the leader of lying if it signed a header that contradicts a final entry."""
     if core.log.hash_at(header.index) != header.hash() and core.membership.is_valid_header(header):
         evidence.check_header(core, header)
 
@@ -89,10 +90,10 @@ def first_certificate(core: Core) -> Certificate | None:
 
 def second_certificate(core: Core) -> Certificate | None:
     """Make a final certificate for the highest entry with enough COMMITs, or return None."""
-    # This round needs q COMMITs, not q - 1: the leader's signature on the header does not count. A
-    # COMMIT says that its sender holds the prepared certificate, and the header does not say that.
-    # If a full quorum holds the certificate, an honest member will report it in every later view
-    # change, so the entry cannot be lost (epochs.md, CERT-ACK).
+    # This round needs q COMMITs, not q - 1. A COMMIT says that its sender holds the prepared
+    # certificate. The leader signed the header before that certificate existed, so its signature
+    # cannot count as a COMMIT. If q members hold the prepared certificate, an honest member will
+    # report it in every later view change, so the entry cannot be lost (epochs.md, CERT-ACK).
     for logged in of_term(core, core.certificates.final):
         if core.certificates.commits.count(logged.header.index) < core.q:
             continue
@@ -105,7 +106,7 @@ def second_certificate(core: Core) -> Certificate | None:
 def of_term(core: Core, above: int) -> Iterator[LogEntry]:
     """The entries of the current term above an index, highest first.
 
-    Yields nothing outside an active view.
+    Yields nothing during an election or view change.
     """
     if not core.phase.active:
         return

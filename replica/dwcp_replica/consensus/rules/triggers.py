@@ -58,8 +58,9 @@ def switch_fault(membership: Membership, switch: Switch) -> str | None:
         return _admin_switch_fault(membership, switch)
     if isinstance(switch, RequestedSwitch):
         return _requests_fault(membership, switch)
-    # The remaining kinds of SWITCH must keep the current protocol. Their signatures don't cover
-    # `switch.protocol`, so the leader could have put any value there.
+    # Two kinds of SWITCH remain: an order from the sites, and a version upgrade. Both must keep the
+    # current protocol. Their signatures don't cover `switch.protocol`, so without this check a
+    # lying leader could choose the protocol.
     if switch.protocol != membership.record.protocol:
         return "switch-protocol"
     if isinstance(switch, SitesSwitch):
@@ -102,8 +103,8 @@ def _admin_switch_fault(membership: Membership, switch: AdminSwitch) -> str | No
 def admin_order_fault(membership: Membership, order: AdminOrder, stamp_ms: int) -> str | None:
     """Check an admin order at the cluster time `stamp_ms`.
 
-    Some orders only add learners (replicas that don't vote yet). Such an order passes this check,
-    but `_admin_switch_fault` refuses it as part of a SWITCH.
+    This function also accepts an order that only adds learners (replicas that don't vote yet). Such
+    an order must not end the epoch, so `_admin_switch_fault` refuses it inside a SWITCH.
     """
     record = membership.record
     # An order is valid for one epoch. Otherwise a liar could replay an old one, and bring back
@@ -168,9 +169,9 @@ def members_fault(members: tuple[Member, ...], trust: Trust) -> str | None:
 
 
 def _requests_fault(membership: Membership, switch: RequestedSwitch) -> str | None:
-    # Require d+1 requests, so that at least one comes from an honest member. Otherwise the liars
-    # could send the cluster back to Raft right after Raft has failed. An honest member waits for a
-    # while before it asks for Raft again (epochs.md, Switching, step 1).
+    # Require d+1 requests, so that at least one comes from an honest member. After Raft has failed,
+    # an honest member waits for a while before it asks for Raft again. So the liars cannot force an
+    # immediate return to Raft (epochs.md, Switching, step 1).
     askers = [request.member for request in switch.requests]
     if len(set(askers)) != len(askers) or len(askers) < needed_to_end(membership):
         return "switch-requests"
@@ -214,7 +215,10 @@ def _are_valid_panics(membership: Membership, trigger: Panics) -> bool:
 
 
 def _is_valid_switch_proof(membership: Membership, proof: SwitchProof) -> bool:
-    """Check that the entry contains a valid SWITCH, and that the certificate covers the entry."""
+    """Check that the proof's entry contains a valid SWITCH, and that the entry was committed.
+
+    The proof includes a *certificate*: the signed votes of a quorum for an entry's header.
+    """
     header = proof.entry.header
     # The certificate covers the header, which contains the body's digest. Check that the body
     # matches this digest. Otherwise a liar could attach a SWITCH to any certified header.

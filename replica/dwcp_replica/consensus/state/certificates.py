@@ -26,8 +26,8 @@ class Certificates:
     - `highest_prepared` is the highest certificate of PREPAREs, compared by term and then by index.
       It never goes down, even in a view change. When this replica sends a COMMIT, it promises to
       present that certificate in later view changes (epochs.md, Recover).
-    - The entries of `highest_prepared` are in the log or in `branch`, unless a stable checkpoint
-      has replaced them.
+    - The chain of `highest_prepared` is never lost. Each of its entries is in the log, is in
+      `branch`, or is covered by a stable checkpoint.
     - `prepares` and `commits` are votes of the current view. They are dropped once their entry is
       final.
     """
@@ -52,8 +52,9 @@ class Certificates:
         members. So the read must wait for all entries up to `highest_prepared`. We cannot use the
         field `prepared`, because a new view resets it.
 
-        A certificate from an earlier term may have had a higher index. We can ignore it: if any of
-        its entries became final, they are also in the chain of `highest_prepared`.
+        Suppose that term 1 prepared index 9, and `highest_prepared` is index 7 of term 2. Waiting
+        for index 7 is enough: if entry 8 or 9 had become final in term 1, term 2 would have started
+        after that entry.
         """
         return max(self.final, self.highest_prepared.header.index if self.highest_prepared else 0)
 
@@ -99,8 +100,9 @@ class Certificates:
         """
         is_due = self._unsaved_final is not None or certificate.header.index > self.final + 1
         self.latest_final = certificate
-        # A "prepare" certificate is already on disk. It serves as the final certificate in clusters
-        # that assume that members never lie (Crash trust), because one round is enough there.
+        # If members are trusted never to lie (Crash trust), one round of votes is enough. The
+        # "prepare" certificate then also makes the entry final. That certificate is already on
+        # disk, so it need not be saved again.
         self._unsaved_final = certificate if certificate.kind != "prepare" else None
         return is_due
 

@@ -38,12 +38,15 @@ class Checkpoints:
         self.low = record.start_index
         self.stable: Certificate | None = None
         self.by_index: dict[int, Certificate] = {}
-        """The stable checkpoints within the log. They serve as proofs for members that catch up."""
+        """The stable checkpoints whose entries are still in the log.
+
+        We send them to members that catch up, to prove that the entries are committed.
+        """
         self.postponed: Certificate | None = None
         """A stable checkpoint whose entry is not in the log yet."""
         self.votes = VoteSet("checkpoint")
         self.headers: dict[bytes, EntryHeader] = {}
-        """The headers that other members have voted for, by hash."""
+        """The headers of the log entries that other members' votes refer to, by hash."""
         self._my_vote: CheckpointVote | None = None
         self.my_states: dict[int, bytes] = {}
         """The digests of this replica's own state, by index."""
@@ -125,7 +128,7 @@ class Checkpoints:
     def begin_collection(self, base: int, floor: int) -> bool:
         """Note an attempt to delete the log entries between the indexes `base` and `floor`.
 
-        Returns False if the previous attempt had the same indexes, so that there is nothing to do.
+        Returns False if this only repeats the previous attempt, and can therefore be skipped.
         """
         is_new = self._collected != (base, floor)
         self._collected = (base, floor)

@@ -7,19 +7,19 @@ members refuse a timestamp that is far from their own reading (rules/proposals.p
 An entry is *final* when it can never be undone and may be executed. Up to f members may lie, and up
 to d may be down. Four rules keep the readings close together:
 
-1. The clock advances with monotonic time, but stops `AHEAD_MS` after the timestamp of the last
-   final entry. After a restart, a member resumes from the timestamps in its log, so its clock loses
-   at most `AHEAD_MS`. An idle cluster writes entries often enough to keep the clock running
-   (store/lease_voter.py). During a long outage, the clock stands still.
+1. The clock advances with monotonic time, but pauses when it is `AHEAD_MS` past the timestamp of
+   the last final entry. The pause limits what a restart can lose: a member resumes from the
+   timestamps in its log, so its clock goes back by at most `AHEAD_MS`. The clock pauses only in a
+   long outage, because even an idle cluster writes entries regularly (store/lease_voter.py).
 2. The clock jumps forward to a reading that f+1 other members have reached. At least one of them is
    honest, and network delay can only make a reading look lower. So the jump never overtakes the
    fastest honest clock.
 3. The clock jumps back if d+1 other members stay behind for a while. This corrects a clock that
    runs fast. The wait gives those members time to catch up by rule 2. Without the wait, this clock
    could jump back just as their clocks jump forward, and a liar could make that repeat forever.
-4. The clock never lags more than `INHERITED_MS` behind the timestamp of the last final entry. A
-   smaller lag is left alone. Otherwise a lying leader could speed up everyone's clock, by giving
-   each entry a timestamp that is slightly in the future.
+4. If the clock lags more than `INHERITED_MS` behind the timestamp of the last final entry, it jumps
+   forward to reduce the lag to `INHERITED_MS`. If the clock jumped all the way, a lying leader
+   could speed up everyone's clock, by dating each entry slightly in the future.
 
 This module also compares the members' wall clocks, but only to report those that are wrong.
 """
@@ -86,12 +86,13 @@ class ClusterClock:
     def earliest_ms(self, transfer_ms: int) -> int:
         """Return the oldest timestamp that is acceptable in a proposal.
 
-        The limit is `BEHIND_MS` before the time at which the proposal may have been sent. We have
-        two lower bounds for that time, and use the later one:
+        We estimate the earliest time at which the leader can have sent the proposal, and subtract
+        the tolerance `BEHIND_MS`. The estimate is the later of two bounds:
 
-        - `transfer_ms` ago. The links have been busy for that long, which delays proposals.
-        - The time at which this replica appended the entry `IN_FLIGHT_MAX` positions earlier. A
-          leader must wait for that entry to be final before it sends this proposal.
+        - Now minus `transfer_ms`. Large messages have kept the links busy for that long, and the
+          proposal may have waited behind them.
+        - The time at which we appended entry i - `IN_FLIGHT_MAX`, where i is the proposal's index.
+          The leader may propose entry i only after that earlier entry is final.
 
         Without the second bound, a liar could keep a link busy and reuse an old timestamp forever.
         """
@@ -111,8 +112,8 @@ class ClusterClock:
             self._ahead_since_ms = None
             return
         self.ms = max(self.ms, sorted(ms for ms, _ in recent)[-1 - self._f] - TICK_MS)
-        # Members that receive no messages stop their clocks (rule 1). Up to d such members must not
-        # hold the rest back, so the d lowest readings are skipped.
+        # Rule 3. Up to d members may be cut off from new entries, so that their clocks pause
+        # (rule 1). Skip the d lowest readings, so that those members cannot pull our clock back.
         readings = sorted(ms + now_ms - at_ms for ms, at_ms in recent)
         lowest_ms = min(readings[self._faulty_max :], default=self.ms)
         # With f = 0, rule 2 moves all members to the highest reading, so rule 3 is not needed.

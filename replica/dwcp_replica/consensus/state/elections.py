@@ -47,7 +47,7 @@ class KnownElections:
         hash of the entry after which the term starts. These sets hold both kinds of hashes.
         """
         self.needed: dict[int, FetchElections] = {}
-        """For each member, the earlier certificates that are needed to verify its last answer."""
+        """For each member, the missing certificates that those in its last answer refer to."""
 
     def add(self, election: AnyElection, start: Point, unsaved_max: int) -> None:
         """Keep a verified certificate. If the cache is full, drop the oldest unsaved ones."""
@@ -97,8 +97,8 @@ class KnownElections:
     def need(self, member: int, missing: FetchElections) -> None:
         """Note that a certificate from `member` cannot be verified without those in `missing`.
 
-        Only the first call after `begin_answer` has an effect. The certificates in an answer are
-        checked oldest first, so we remember what the oldest unverified certificate needs.
+        Only the first call after `begin_answer` has an effect. An answer's certificates are checked
+        oldest first, so that call is about the oldest certificate that could not be verified.
         """
         self.needed.setdefault(member, missing)
 

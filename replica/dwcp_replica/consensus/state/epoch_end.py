@@ -78,9 +78,9 @@ class SlotState:
 
     - `view` never goes down, and the member accepts one value in each view. Two quorums share an
       honest member, so two values cannot be prepared in the same view.
-    - `prepared` is the certificate of the highest view in which this member has sent a COMMIT. Its
-      value may already be decided. The member includes the certificate in its VIEW-CHANGEs, so that
-      later views propose the same value.
+    - `prepared` is a quorum of PREPAREs, from the highest view in which this member has sent a
+      COMMIT. Other members may already have decided on that value. So this member includes
+      `prepared` in its VIEW-CHANGEs, which makes later primaries propose the same value.
     - `outcome` never changes once it is set.
     """
 
@@ -132,8 +132,8 @@ class SlotState:
         """Enter `view` and accept `value`. Drop all other values except the prepared one."""
         assert self.voted is None or self.voted[0] < view, "one value in a view"
         assert view >= self.view, f"a slot vote below the view asked for: {view} < {self.view}"
-        # Members vote on the hash of the whole record. Agreeing on the epoch's start is not enough:
-        # they must also agree on its protocol and members (epochs.md, Switching, step 3).
+        # Members vote on the hash of the whole record. They thus agree on the next epoch's protocol
+        # and members, and not only on where the epoch starts (epochs.md, Switching, step 3).
         digest = value.record.hash()
         if view > self.view:
             self.view = view
@@ -209,9 +209,10 @@ class SlotState:
 
     def restore_vote(self, view: int, value: SlotValue, proposal: SlotProposal | None) -> None:
         """Restore an accepted value. `proposal` is set if this member proposed the value itself."""
-        # An old vote must not undo a later vote or VIEW-CHANGE. Votes can be read out of order,
-        # because each new log file begins with copies of earlier votes. If a crash interrupts the
-        # copying, we may read views 1 and 2 from the old file, and then only view 1 from the new.
+        # Votes can be read from disk out of order, and an old vote must not undo a later vote or
+        # VIEW-CHANGE. Suppose that a log file holds our votes for views 1 and 2. The next file
+        # begins with copies of those votes. If a crash interrupts the copying, we may read the
+        # views in the order 1, 2, 1.
         if view >= self.view:
             self.view = view
             self.change = None
@@ -264,7 +265,7 @@ class EpochEnd:
         proofs are still being fetched.
         """
         self.excluded: set[int] = set()
-        """The members whose SEALs are unusable, because an entry is invalid or has no body."""
+        """The members whose SEALs list an invalid entry, or an entry whose body we cannot fetch."""
         self.slot = SlotState()
 
     # --- reasons ---------------------------------------------------------------------------------

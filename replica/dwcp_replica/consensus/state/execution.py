@@ -37,12 +37,12 @@ class Execution:
         self.has_garbage = False
         """True while the store is compacting its history, a little with each executed entry."""
         self.stateless = False
-        """True if the state is lost, or if there is a gap between the state and the log."""
+        """True if the state is lost, or is so old that the log lacks the next entry to execute."""
         self.transfer: StateTransfer | None = None
 
     @property
     def has_state(self) -> bool:
-        """True if the state is usable. It is needed to execute entries and to detect duplicates."""
+        """True if the state is usable for executing entries and detecting duplicate requests."""
         return self.transfer is None and not self.stateless
 
     @property
@@ -83,13 +83,13 @@ class Execution:
     # --- losing and fetching the state -----------------------------------------------------------
 
     def lose_state(self) -> None:
-        """Note that the state is lost, or does not connect to the log."""
+        """Note that the state is lost, or that the log lacks the next entry to execute."""
         self.stateless = True
 
     def begin_transfer(self, checkpoint: Certificate) -> None:
         """Fetch the state at a checkpoint.
 
-        If this replaces a running transfer, the members that lied in that transfer stay excluded.
+        If this replaces a running transfer, keep its list of liars, so that we keep avoiding them.
         """
         liars = () if self.transfer is None else self.transfer.liars
         self.transfer = StateTransfer(checkpoint, liars)

@@ -13,16 +13,17 @@ can estimate how long a request should take. The *estimate* is the sum of:
 - the time to send those entries over the slowest supported link
 
 Requests are grouped by *owner*. The owner is the client, or the client's site if it has one. A
-*site* is an independently operated host with its own members and clients. Only each owner's oldest
-request is judged, so a leader cannot hide one delayed request behind many quick ones.
+*site* is an independent organization with its own members and clients. Only each owner's oldest
+waiting request is judged. So a leader cannot make up for delaying that request by serving the
+owner's later requests quickly.
 
 If a request takes longer than allowed, the excess is added to the leader's *debt*. When the debt
 reaches a limit, this member suspects the leader. A leader that a quorum suspects is replaced
 (rules/suspicion.py).
 
-When in doubt, assume that the leader is honest. For example, a hostile client can send many
-requests that the store will refuse. An honest leader cannot foresee the refusals, and proposes
-those requests anyway. So the estimate includes the work for them.
+When in doubt, the estimate favors the leader. For example, a hostile client can send many requests
+that will fail when they are executed. An honest leader cannot foresee that, and proposes those
+requests anyway. So the estimate includes the time that was spent on them.
 """
 
 from __future__ import annotations
@@ -56,13 +57,14 @@ CONGESTED_MS: Final = 150
 ENTRIES_AHEAD_MAX: Final = 3 * IN_FLIGHT_MAX
 """How many new, small entries a leader may put ahead of a request.
 
-Any further entries ahead of the request add no work to its estimate.
+Each of these entries raises the request's estimate. Further entries do not, so the time that they
+take counts against the leader.
 """
 FULL_REQUESTS: Final = BATCH_ENVELOPES_MAX // 4
-"""A batch counts as full with this many requests. The leader's own requests are not counted."""
+"""A log entry counts as full with this many requests. The leader's own requests are not counted."""
 DEBT_MS_MIN: Final = 4000
 SLOW_REQUESTS_MIN: Final = 2.5
-"""It takes at least this many slow requests to reach the debt limit, so one stall is forgiven."""
+"""One request adds at most `limit / SLOW_REQUESTS_MIN` to the debt, so one stall is forgiven."""
 TOLERANCE_STEP: Final = 4
 FORGET_MS: Final = 600_000
 """A suspicion is forgotten after this time. This is also the half-life of `Judge._tolerance`."""
@@ -90,8 +92,8 @@ class _Wait:
         contains this request.
         """
         if self.entries_left > 0 or is_own:
-            # Divide by FACTOR, because `_add_debt` multiplies the whole estimate by FACTOR. The
-            # sending time needs no safety margin, since it already assumes the slowest link.
+            # The sending time already assumes the slowest link, so it needs no safety margin.
+            # `_add_debt` will multiply the whole estimate by FACTOR. Dividing here cancels that.
             sending_ms = transfer_ms(max(0, size_bytes - PROBED_BYTES)) / FACTOR
             work_ms = self.work_ms + load * (timing.own_ms - self.own_ms) + sending_ms
             # Cap the estimate at the time that has really passed. On a fast link, `sending_ms` is
@@ -146,8 +148,8 @@ class Judge:
         """
         owner = shares_of(self._record).owner(envelope.client)
         digest = envelope.digest()
-        # Large requests are not timed, because they are not forwarded at once. The leader gets only
-        # their digests, and has to fetch them.
+        # Large requests are not timed, because they reach the leader late. A backup forwards only
+        # the digest of a large request, and the leader then has to fetch the request itself.
         fits = len(envelope.body) <= SMALL_BYTES and len(self.waits) < BATCH_ENVELOPES_MAX
         if not fits or self._leader in (None, owner) or digest in self.waits:
             return False
@@ -162,7 +164,7 @@ class Judge:
             _owner_of(record, envelope.client) != self._leader for envelope in entry.envelopes
         )
         round_ms = self._round_ms(entry.rtts_ms)
-        # Do not judge the leader after a full batch. Under such load, even an honest leader may
+        # Do not judge the leader after a full entry. Under such load, even an honest leader may
         # delay or drop requests.
         if round_ms is None or others >= FULL_REQUESTS:
             self.waits.clear()
@@ -204,7 +206,7 @@ class Judge:
         size_bytes = sum(
             len(envelope.body) for envelope in entry.envelopes if envelope.client not in members
         )
-        # A Raft leader handles the messages of all members.
+        # A Raft leader has more work than a backup, because it talks to every member.
         load = max(1, (len(members) - 1) / FACTOR) if record.protocol == "raft" else 1
         for digest, wait in self.waits.items():
             wait.add_entry(timing, load, size_bytes, is_own=digest in done)
@@ -218,7 +220,7 @@ class Judge:
         # A timed request is only a sample. Its client sent other requests to the leader alone, and
         # those were probably just as slow. `span_ms` estimates the client's total wait since its
         # previous sample. If 30% of this sample's wait was excess, 30% of `span_ms` becomes debt.
-        # A quick sample reduces the debt.
+        # If the sample was quicker than allowed, the excess is negative, and the debt shrinks.
         span_ms = SAMPLE_EVERY_MIN * waited_ms + SAMPLE_MS
         span_ms = min(span_ms, now_ms - self._judged_ms.get(wait.owner, -inf))
         self._judged_ms[wait.owner] = now_ms
@@ -255,8 +257,8 @@ class Judge:
 def _owner_of(record: EpochRecord, key: bytes) -> Owner:
     """Return the owner of a public key.
 
-    If the key is a member's key and the member has a site, the owner is that site. In contrast,
-    `shares.owner` treats each member as a separate owner.
+    This differs from `shares.owner` only for a member that belongs to a site. We return the site,
+    whereas `shares.owner` returns the member itself.
     """
     shares = shares_of(record)
     return shares.members.get(key) or shares.owner(key)

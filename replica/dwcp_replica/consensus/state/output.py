@@ -61,7 +61,7 @@ class StepOutput:
     def send(self, to: int, message: PeerMessage, *, early: bool = False) -> None:
         """Send a message to one member.
 
-        As an exception, an `early` message may be sent before this step's records are on disk.
+        If `early` is True, the shell may send the message before this step's records are on disk.
         """
         assert to != self._me, "a replica does not write to itself"
         self.messages.append(Outbound(to, message, early))
@@ -85,9 +85,11 @@ class StepOutput:
     def note_progress(self, part: float = 1.0) -> None:
         """Mark the incoming message as useful, even if nothing is stored or executed.
 
-        `part` is the useful fraction of the message. The shell throttles peers that send many
-        useless messages (net/throttle.py). Do not mark a message that a liar could send again and
-        again, because the liar would then never be throttled.
+        The shell throttles peers that send many useless messages (net/throttle.py). `part` is the
+        fraction of this message that was useful.
+
+        Do not mark repeated copies of a message as useful. Otherwise a liar could send the same
+        message forever, and would never be throttled.
         """
         self._progress += part
 

@@ -20,7 +20,7 @@ ANSWER_BURST_BYTES: Final = 16 * 1024 * 1024
 ANSWER_BYTES_PER_MS: Final = 64 * 1024
 """The rate limit for large answers to one peer. `ANSWER_BURST_BYTES` is the allowed burst."""
 MEMBER_REQUEST_EVERY_MS: Final = 50
-"""Like clients, members can submit requests. Each member may average one request per interval."""
+"""Like clients, members can submit requests. Each may submit one every 50 ms, on average."""
 
 
 class Peers:
@@ -38,7 +38,7 @@ class Peers:
         self._n = n
         self.statuses: dict[int, Status] = {}
         self.outsiders: dict[int, Status] = {}
-        """The statuses of learners and former members. They may hold old data that members lack."""
+        """The statuses of learners and former members, which may have data that members lack."""
         self.heard_ms: dict[int, int] = {}
         """When each member was last heard.
 

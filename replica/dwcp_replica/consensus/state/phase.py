@@ -12,8 +12,8 @@ data that it lacks from earlier epochs. It votes while ACTIVE, and waits for a n
 CHANGING. A Raft term is called a view here.
 
 When the epoch ends, the member *seals* it: the member stops voting on the epoch's entries for good.
-If it is still fetching at that point, its phase becomes SEALED_FETCHING. SEALED is the last phase,
-because the next epoch gets a new `Phase` object.
+If it is still fetching at that point, its phase is SEALED_FETCHING until the data has arrived.
+No transition leads out of SEALED, because the next epoch gets a new `Phase` object.
 """
 
 from __future__ import annotations
@@ -27,8 +27,10 @@ class EpochPhase(Enum):
 
     FETCHING = "it lacks entries before the epoch, or the state"
     ACTIVE = "it takes part in the current view"
+    # A member is also CHANGING while it waits for the current view to begin.
     CHANGING = "it has left its view, or asks for the current one"
     SEALED = "the epoch has ended here, and the next one is being decided"
+    # The member has sealed the epoch, but is still fetching data from earlier epochs.
     SEALED_FETCHING = "the epoch has ended here, and it still lacks what FETCHING lacks"
 
 

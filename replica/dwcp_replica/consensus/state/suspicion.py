@@ -90,9 +90,9 @@ class Outage:
     is heard again. During an outage, requests are late through no fault of the leader. So the
     replica raises no new suspicion, and does not ask to fall back from Raft to PBFT.
 
-    Invariant: once a quorum is heard again, the outage ends on schedule, even if the links fail
-    again in the meantime. Between two outages there is at least one clock tick in which the replica
-    can suspect the leader. So flapping links can delay a suspicion, but cannot prevent it.
+    Invariant: flapping links can delay a suspicion, but cannot prevent it. Once a quorum is heard
+    again, the end of the outage is fixed, even if the links fail again. The next outage begins at
+    least one clock tick later. In between, the replica can suspect the leader.
     """
 
     def __init__(self) -> None:

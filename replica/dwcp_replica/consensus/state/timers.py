@@ -17,12 +17,12 @@ from dwcp.limits import Backoff
 HEARTBEATS_PER_TIMEOUT: Final = 4
 ALIGNED_MS: Final = 30
 DELAYS_PER_REQUEST: Final = 8
-"""A request passes through about this many steps, and a busy process can delay each step.
+"""A request passes through about this many processing steps. A busy replica can delay each step.
 
-The number includes steps of an earlier entry, for which the request may have to wait.
+A request may have to wait for the previous log entry, so that entry's steps are counted too.
 """
 ROUND_TRIPS_PER_TIMEOUT: Final = 5
-"""A request takes up to three round trips, and may wait for an earlier entry."""
+"""The minimum timeout in round trips: three for a request, and two to wait for an earlier entry."""
 EXTRA_TIMEOUTS_MAX: Final = 3
 TIMEOUT_MS_MAX: Final = 60_000
 TRANSFER_MS_MAX: Final = 20_000
@@ -31,8 +31,8 @@ TRANSFER_ROUND_TRIPS: Final = 400
 """On long-distance links, the limit `TRANSFER_MS_MAX` is raised to this many round trips.
 
 For example, a round trip of 100 ms gives a limit of 40 s. The limit never exceeds `TIMEOUT_MS_MAX`.
-The number is so high because TCP may carry only 8 kB per round trip (at 3% packet loss, without
-BBR). Sending a full batch of requests then takes hundreds of round trips.
+The number is so high because TCP can be very slow: at 3% packet loss, it may carry only 8 kB per
+round trip. Sending a full batch of requests then takes hundreds of round trips.
 """
 
 
@@ -45,12 +45,12 @@ class Timers:
       delay (Castro and Liskov 1999, section 4.5.2).
     - The doubling is reset only when an entry becomes final. If each new view reset it, members on
       a very slow network would change views forever.
-    - The timeout is at least a few round trips. The round trip is measured with pings, as the time
-      until a quorum has answered. A liar cannot inflate it by answering late, because the other
+    - The timeout is at least a few round trips. A round trip is the time until a quorum has
+      answered our ping. A liar cannot inflate that time by answering late, because the other
       members form a quorum without the liar.
-    - A busy replica waits longer, by at most `EXTRA_TIMEOUTS_MAX` request timeouts. It considers
-      only its own delays. If it considered the leader's delays, a lying leader could earn more time
-      by being slow.
+    - A busy replica assumes that the leader is busy too, and waits up to `EXTRA_TIMEOUTS_MAX`
+      request timeouts longer. The extra time depends only on the replica's own delays. If it
+      depended on the leader's delays, a lying leader could earn more time by being slow.
     - The timeout also grows by the time spent on large messages, up to `transfer_ms_max`.
     """
 
@@ -59,7 +59,7 @@ class Timers:
         self.heartbeat_every_ms = max(20, request_timeout_ms // HEARTBEATS_PER_TIMEOUT)
         """The time between two status messages."""
         self.silent_wait_ms = self.heartbeat_every_ms // 2
-        """The shortened wait for a new leader that is probably down."""
+        """How long to wait for a new view's leader if that member already seems to be down."""
         self.heartbeat_ms = self._sent_ms = 0
         """When the next status is due, and when the last one was sent."""
         self.view_since_ms = 0
@@ -96,7 +96,10 @@ class Timers:
         return 2 * self.extra_ms // DELAYS_PER_REQUEST
 
     def allow_for(self, delay_ms: int) -> None:
-        """Extend the timeout, because this replica stalled for `delay_ms` and others may too."""
+        """Extend the timeout after this replica has stalled for `delay_ms`.
+
+        The other members have a similar load, so they may stall as well.
+        """
         limit_ms = EXTRA_TIMEOUTS_MAX * self._backoff.first_ms
         self.extra_ms = min(DELAYS_PER_REQUEST * delay_ms, limit_ms)
 

@@ -42,8 +42,8 @@ class StateTransfer:
 
     Invariants:
 
-    - A missing part stays in `root`, `pages` or `ranges` until a valid copy arrives. So a late
-      answer can still be checked, and a part that a liar withholds is requested again.
+    - A part stays marked as missing until a valid copy arrives, even if its request has ended. So a
+      late answer can still be checked, and a part that a liar withholds is requested again.
     - Each part is checked against a hash from its verified parent. The root is checked against the
       digest in the certificate.
     - A member has at most one open request.
@@ -89,7 +89,9 @@ class StateTransfer:
         self.ranges.update({number: wanted for number, (wanted, own) in pairs if wanted != own})
 
     def ask(self, member: int, count: int, now_ms: int) -> PartsRequest | None:
-        """Choose up to `count` unassigned parts to request from a member. None if there are none.
+        """Choose up to `count` parts to request from a member.
+
+        Returns None if all missing parts have already been requested from other members.
 
         Ranges are chosen before pages. This keeps `self.ranges` small, because each fetched page
         can add more missing ranges. A request asks for at most one page, because comparing a page

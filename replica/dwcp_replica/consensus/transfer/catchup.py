@@ -6,8 +6,8 @@ contains the hash of the previous entry, so one certificate also proves all earl
 sender therefore need not be trusted.
 
 The replica normally asks one member at a time, because answers are large and would all be the same.
-If it gets no valid answer in time, it asks the next member. A member that has failed to answer
-before still gets its turn, but the replica does not wait for that member before asking the next.
+If it gets no valid answer in time, it asks the next member. Suppose that it is member A's turn, and
+A has failed to answer before. The replica then asks both A and the next member at once.
 
 Words used here:
 
@@ -88,7 +88,8 @@ def are_proposals_arriving(core: Core) -> bool:
     A small status can arrive before a large proposal, so that this replica only seems to be behind.
     """
     has_gap = not (core.phase.active or core.phase.sealed) or core.catch_up.proposed > core.log.last
-    # Without this limit, a lying leader could keep a member behind by sending to it slowly.
+    # Wait for the proposals only while our lag is small. Otherwise a lying leader could keep us
+    # behind by sending its proposals slowly.
     lag_ms = core.clock.ms - core.log.stamp_at(core.certificates.final)
     is_recent = lag_ms < core.timers.transfer_ms_max + LAG_MS_MAX
     is_leader_sending = core.peers.is_arriving(core.view.primary, core.now_ms)
@@ -126,8 +127,9 @@ def wanted_from(core: Core, status: Status) -> int | None:
 def on_fetch(core: Core, sender: int, message: Fetch) -> None:
     """Send final entries, with the certificate that proves them.
 
-    We try to end the answer at a stable checkpoint. The checkpoint's certificate is then all that
-    the receiver needs. Any other answer also carries the election certificates for its entries.
+    If possible, the answer ends at a stable checkpoint, because the receiver then needs only the
+    checkpoint's certificate. An answer that ends elsewhere must also carry the election
+    certificates for the terms of its entries.
     """
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
@@ -246,8 +248,9 @@ def on_entries(core: Core, sender: int, message: Entries) -> None:
     # The request is closed only after the checks, so that an invalid answer cannot close it.
     core.catch_up.complete()
     # Under a lying leader, this member may have voted for entries that differ from the final ones.
-    # It must not replace those entries while it is in the same view. It could then vote for a
-    # second entry at the same index, and be convicted (engine.md, Proofs that a member lied).
+    # It must leave the view before it replaces those entries. Otherwise it could vote for two
+    # entries at the same index in one view, and be convicted (engine.md, Proofs that a member
+    # lied).
     if entries and core.has_voted_from(entries[0].header.index):
         sometimes("catch-up contradicted a vote of the present view")
         # Leave the view first, and store this decision. The entries will be fetched again.
@@ -277,8 +280,8 @@ def chain_fault(core: Core, message: Entries) -> str | None:
     if not is_final or not core.membership.is_valid_certificate(certificate):
         return "certificate"
     first = message.entries[0].header
-    # The entries must connect to this replica's last final entry, or to an earlier one. Later
-    # entries in this log may have been abandoned by the quorum.
+    # The first fetched entry must directly follow an entry that is final here. We cannot build on
+    # an entry that is not final, because the other members may have abandoned that entry.
     if first.index > core.certificates.final + 1:
         return "gap"
     if first.index <= core.log.base.index:

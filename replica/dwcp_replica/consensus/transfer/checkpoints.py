@@ -34,7 +34,7 @@ def on_applied(core: Core, index: int, state: bytes | None, saved: int = 0) -> N
     """Note that the entries up to `index` were executed, and vote if `index` is a checkpoint.
 
     `state` is the state's digest if `index` is a checkpoint, and otherwise None. `saved` is the
-    index from which a restart would continue.
+    index up to which the state is saved on disk.
     """
     assert index <= core.certificates.final, "only final entries are executed"
     core.execution.mark_applied(index)
@@ -60,7 +60,8 @@ def vote(core: Core, index: int, state: bytes) -> None:
     logged = core.log.at(index)
     assert logged is not None, "executed entries stand in the log"
     # A member must not sign in these two cases:
-    # - `mute`: it may have forgotten earlier votes (epochs.md, Damaged tail).
+    # - `mute`: it may have lost data, so a new vote might contradict a forgotten one
+    #   (epochs.md, Damaged tail).
     # - `sealed`: it has stopped voting, because the protocol or the members are about to change
     #   (epochs.md, Switching, step 2).
     if core.mute is None and not core.phase.sealed:
@@ -80,8 +81,8 @@ def on_checkpoint_vote(core: Core, sender: int, message: CheckpointVote) -> None
     # section 4.3).
     if header.index > votes_upto(core):
         return core.out.refuse(sender, message, "watermark")
-    # Members rely on these votes when they delete entries or copy a state. Nobody must be able to
-    # vote in another member's name.
+    # Check the signature, so that nobody can vote in another member's name. Forged votes could make
+    # us delete entries too early, or copy a false state.
     signed = vote_signing_bytes(core.membership.scope, "checkpoint", header, message.state)
     if not core.membership.signed(message.member, signed, message.sig):
         return core.out.refuse(sender, message, "signature")
@@ -128,8 +129,8 @@ def set_stable(core: Core, certificate: Certificate) -> None:
     # Never return to an older checkpoint. The entries after it may already be deleted.
     if header.index <= core.checkpoints.low:
         return
-    # If this log lacks the checkpoint's entry, it may differ from the quorum's log. Adopting the
-    # checkpoint now could mark the wrong entries as final.
+    # If our log lacks the checkpoint's entry, our earlier entries may differ from the quorum's too.
+    # Adopting the checkpoint now would mark those entries as final.
     if core.log.hash_at(header.index) != header.hash():
         core.checkpoints.postpone(certificate)
         return
@@ -165,8 +166,8 @@ def on_stable_checkpoint(core: Core, sender: int, message: StableCheckpoint) -> 
     """
     certificate = message.certificate
     header = certificate.header
-    # Only a peer that this replica has asked can start a transfer. Otherwise a liar could start
-    # transfers at will, and the replica cannot use its state during a transfer.
+    # Start a transfer only if we have asked this peer for data. We cannot use our state during a
+    # transfer, so a liar must not be able to start transfers at will.
     if not core.execution.shows_state or (
         sender not in core.catch_up.asked and core.execution.transfer is None
     ):
@@ -187,8 +188,8 @@ def on_stable_checkpoint(core: Core, sender: int, message: StableCheckpoint) -> 
     # and Liskov 1999, section 4.3).
     if certificate.kind != "checkpoint" or not core.membership.is_valid_certificate(certificate):
         return core.out.refuse(sender, message, "certificate")
-    # The replica takes the entry's timestamp from the body. The signatures cover only the body's
-    # digest, so the body must match that digest.
+    # The message includes the body of the checkpoint's entry, because we need the timestamp in it.
+    # The quorum signed only the header, so check the body against the digest in the header.
     if batch_digest(message.body) != header.batch:
         return core.out.refuse(sender, message, "digest")
     try:

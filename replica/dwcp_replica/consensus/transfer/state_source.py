@@ -65,8 +65,8 @@ def on_fetch_state(core: Core, sender: int, message: FetchState) -> None:
     if not core.afford(sender, 0):
         return
     chunk, size = build_chunk(state, message)
-    # Ranges that we send to a peer for the first time do not count against its allowance. An honest
-    # peer needs each range only once, so its transfer runs at full speed.
+    # An answer is free if all its ranges go to this peer for the first time. An honest peer needs
+    # each range only once, so the allowance does not slow down its transfer.
     is_first = core.peers.note_ranges(sender, {part.number for part in chunk.ranges})
     if is_first:
         core.out.note_progress()

@@ -13,8 +13,9 @@ This module works together with the *shell*, the code that does the I/O and exec
 
 - `begin` asks the shell to stop executing entries. The shell's confirmation leads to `on_begun`.
 - The replica walks down the tree, and asks several members in parallel for the parts that differ
-  from its own. It adopts the range boundaries from each page. It sends its own listing with each
-  request for a range, and receives only the records that it lacks.
+  from its own. When a page arrives, the replica splits its own keys into the page's ranges, so that
+  it can compare the hashes. When it asks for a range, it sends its own listing of that range, and
+  receives only the records that it lacks.
 - `finish` tells the shell that the state is complete. The shell's confirmation leads to
   `on_restored`, which resumes execution.
 
@@ -91,12 +92,13 @@ def begin_at_stable(core: Core) -> None:
 def begin(core: Core, certificate: Certificate, stamp_ms: int, body: bytes | None) -> None:
     """Fetch the state at this checkpoint.
 
-    If the log does not contain the checkpoint's entry, the log is emptied and continues from the
-    checkpoint.
+    There are three cases:
 
-    There is one exception. The replica must not drop entries at or after the checkpoint if it has
-    voted for them in the current view, because it could then vote twice at one index. So the
-    transfer is put off until the replica has left the view and fetched the checkpoint again.
+    - The log contains the checkpoint's entry. The log is kept, and the transfer starts.
+    - The log has a different entry there, and the replica has voted at that index or a later one in
+      the current view. If it dropped those entries, it could vote twice at one index. So no
+      transfer starts yet: the replica first leaves the view, and then fetches the checkpoint again.
+    - Otherwise the log is emptied and continues from the checkpoint, and the transfer starts.
     """
     header = certificate.header
     if core.execution.transfer is not None:
@@ -165,7 +167,7 @@ def sources(core: Core, transfer: StateTransfer) -> list[int]:
     ahead = [m for m, status in sorted(statuses.items()) if status.final >= transfer.index]
     possible = ahead or [m for m in range(core.n) if m != core.me]
     honest = [m for m in possible if m not in transfer.liars] or possible
-    # `honest` is empty if this replica is the only member.
+    # `max` avoids a division by zero: `honest` is empty if this replica is the only member.
     first = (core.me + core.now_ms // ASK_AGAIN_MS) % max(1, len(honest))
     return [*honest[first:], *honest[:first]]
 
@@ -193,12 +195,12 @@ def known(own: RangeReader, range_: StateRange) -> bytes:
 def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
     """Check all parts of an answer against their expected hashes, and write the missing records."""
     transfer = core.execution.transfer
-    # An answer is accepted even if its request has timed out. But a known liar is heard only while
-    # we have an open request to it. Otherwise its bad answers could cause a flood of warnings.
+    # Refuse a known liar's answer if we have no open request to that liar, because each bad answer
+    # causes a warning. Other members may answer even after their request has timed out.
     if transfer is None or not transfer.walking or sender in transfer.liars - transfer.asked.keys():
         return core.out.refuse(sender, message, "not-asked")
-    # A late answer for an earlier checkpoint would fail the hash checks, and an honest member would
-    # be reported as a liar.
+    # Drop a late answer for an earlier checkpoint here. It would fail the hash checks below, and
+    # its honest sender would be reported as a liar.
     if (message.index, message.state) != (transfer.index, transfer.certificate.state):
         return core.out.refuse(sender, message, "checkpoint")
     missing = transfer.missing_of(message)

@@ -159,8 +159,8 @@ class Admission:
         verdict = self._rules.check(envelope, is_client=is_client)
         if isinstance(verdict, Refusal):
             return self._refuse(envelope, verdict, answer)
-        # `is_early` means that the client's site has used up its share of time for now. If the
-        # envelope came over the client's own connection, `in_turn` has already checked the share.
+        # Answer "busy" if the client's site has used up its share of time (`is_early`). Check only
+        # relayed envelopes. An envelope that the client sent itself has waited in `in_turn`.
         is_early = sender != envelope.client and self._engine.site_time.pause_s(envelope.client)
         if isinstance(verdict, Verdict) or self._engine.disk.is_full or is_early:
             if self._engine.disk.is_full:
@@ -190,9 +190,9 @@ class Admission:
         if query.client not in self._clients:
             parsed = (RefusalReason.UNKNOWN_CLIENT, "this key is not one of the cluster's clients")
         elif self.shares.sites and sender != query.client:
-            # With several sites, a query must come over its client's own connection. Otherwise a
-            # hostile site could replay other sites' signed queries, which never expire. That would
-            # use up the victims' shares, and let the attacker read even after its eviction.
+            # With several sites, a query must come over its client's own connection. Signed queries
+            # never expire, so a hostile site could otherwise replay the queries of another site. It
+            # could use up that site's share, and keep reading after its removal from the cluster.
             parsed = (RefusalReason.UNKNOWN_CLIENT, "send a query over its client's own WebSocket")
         if not isinstance(parsed, QueryBody):
             return self._reject(query, *parsed, answer)
@@ -263,7 +263,7 @@ class Admission:
             answer(self._rejected(pull.digest(), bytes(SIGNATURE_BYTES), TOO_MANY_WATCHES, message))
 
     def _lacks_rights_of(self, client: bytes) -> bool:
-        """True if the client is so new that the store does not know its permissions yet."""
+        """True if a new epoch has added the client, but the store has yet to reach that epoch."""
         record = self._store.record
         return record.epoch < self._epoch and not record.has_client(client)
 
@@ -398,8 +398,8 @@ class Admission:
     def _was_removed_before(self, index: int) -> bool:
         """True if this replica was removed from the cluster before the log entry at `index`.
 
-        The replica must not answer for such an entry. Its answer would carry the old epoch's
-        number, so the client would not learn that there is a new epoch.
+        The replica must not answer for such an entry. A removed replica still signs with the number
+        of its last epoch, so the client would not learn that there is a new epoch.
         """
         engine = self._engine
         if engine.record.epoch == self._epoch or engine.status.me is not None:

@@ -47,7 +47,7 @@ AGAIN_S: Final = 0.05
 SLICE_S_MAX: Final = 0.01
 """After serving pulls for this long, let other tasks run."""
 SLOT_BYTES: Final = 1024
-"""In the limit `pulls_max`, a pull counts once, and once more for every SLOT_BYTES of its keys."""
+"""Towards the limit `pulls_max`, a pull counts as 1 + (size of its range bounds) // SLOT_BYTES."""
 PAGE_BUDGET: Final = 20_000
 """The work limit for one page, in the units of store/meter.py. Large events use it up sooner."""
 
@@ -169,7 +169,7 @@ class PendingPulls:
                 self._filled.clear()
                 await self.serve_due()
                 # Reset the timer only if a pull needs a retry, or if the timer is (almost) due. A
-                # new pull needs no reset, because the older pulls time out first.
+                # new pull needs no reset, because the timer fires before that pull can time out.
                 if self._arrived or loop.time() + AGAIN_S / 2 > due_s:
                     timer.cancel()
                     due_s = loop.time() + self._until_next_s()
@@ -206,8 +206,8 @@ class PendingPulls:
         try:
             self._answer(waiting)
         except Exception:
-            # Drop the pull. Otherwise `_matched` would advance `quiet`, and the client would miss
-            # the events that we failed to deliver.
+            # Drop the pull. If it kept waiting, a later write would move its `quiet` position past
+            # the events that we failed to deliver (`_matched`). The client would never get them.
             self._drop((waiting.answer, waiting.pull.watch))
             raise
         cost_s = time.monotonic() - began_s
@@ -263,9 +263,9 @@ class PendingPulls:
             self._refuse(waiting, failures.PERMISSION_DENIED)
             return
         # If an operation has raised an unexpected exception in our store, our later events may be
-        # wrong. We hide them until a quorum reports the same exception, which shows that our state
-        # still matches theirs (store/failed_steps.py). `certain` is the last revision that is safe
-        # to show, or None if nothing is hidden.
+        # wrong. We hide those events until a quorum reports the same exception. Then we know that
+        # our state still matches the quorum's state (store/failed_steps.py). `certain` is the last
+        # revision that is safe to show, or None if nothing is hidden.
         certain = self._store.failed.certain_revision
         read = partial(
             read_page,

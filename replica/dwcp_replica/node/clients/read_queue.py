@@ -1,12 +1,12 @@
-"""Answers queries, which are reads that need no log entry. Clients take turns.
+"""Queues and answers *queries*: reads that need no log entry. Clients are served in turn.
 
 admission.py first reserves room for a query with `hold`. It then checks the query's signature, and
 queues the query with `enter`.
 
-A linearizable read must see every write that this replica has voted to commit. Other replicas may
-already have executed such a write and confirmed it to the client (client/dwcp/_session/reads.py).
-So each query comes with a log index, and waits until this replica has executed the entry at that
-index. If the wait takes too long, the query is refused.
+A linearizable read must see every write that this replica has voted to commit, because other
+replicas may already have confirmed that write to a client (client/dwcp/_session/reads.py). So
+`enter` takes the index of the last log entry that the query must see. The query waits until this
+replica has executed that entry. If the wait takes too long, the query is refused.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ class ReadQueue:
                     since_s = time.monotonic()
 
     async def refresh_index(self) -> None:
-        """Keep the store's key index up to date. It speeds up counting the keys in a range."""
+        """Keep the store's key index up to date. The index speeds up counting a range's keys."""
         while True:
             has_more = self._refresh_slice()
             idle_s = until_next_s(self._limits.index_pause_s)

@@ -12,7 +12,7 @@ store. The main loop never blocks on the documents' loop.
 
 Each job in the queue has an *owner*, usually the member or client that sent the message. If the
 owner's share of the queue is full, the message is dropped. No edit is lost that way, because a
-client resends its edit until it has enough receipts. Members repeat lost messages too.
+client resends its edit until it has enough receipts. Members also resend lost messages.
 
 The two threads share the GIL. The process sets Python's switch interval to half a millisecond, so
 the main loop waits only briefly for the GIL.
@@ -196,7 +196,8 @@ class DocumentThread:
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
         """Switch to a new cluster configuration, for signing receipts and checking authors."""
-        self._read_agreed()  # update the documents first, because receipts depend on their state
+        # Update the documents first. Their state decides which operations may get a receipt.
+        self._read_agreed()
         _post(self._loop, self.member.enter, record, me, signer)
 
     async def hand_over(self) -> bool:
@@ -365,11 +366,12 @@ class DocumentThread:
     # --- from the main loop to the documents' loop ----------------------------------------------
 
     def _read_agreed(self) -> FrontierVotes | None:
-        """Read from the key-value store which documents exist, and the votes on their compaction.
+        """Return the existing documents and the votes on compacting them, from the key-value store.
 
-        This method also tells the documents' loop to create missing documents and delete obsolete
-        ones. Normally `deliver` does that, but `deliver` never sees the log entries that a state
-        transfer skips. Both methods run on the main loop, so their changes arrive in order.
+        This method also tells the documents' loop to create and delete documents to match the
+        store. `deliver` alone is not enough, because it never sees the log entries that a state
+        transfer skips. This method and `deliver` both run on the main loop, so the documents' loop
+        gets their changes in order.
         """
         keys = self._keys()
         if keys is None:

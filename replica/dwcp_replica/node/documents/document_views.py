@@ -52,7 +52,7 @@ class DocumentViews:
     def enter(self, record: EpochRecord) -> None:
         """Switch to a new epoch record, which holds the cluster's configuration."""
         self._record = record
-        # Make `_choose` rebuild the strategies, because some look up clients in the record.
+        # Make `_choose` rebuild the strategies, because they can depend on the record's clients.
         self._rules_in_use = None
 
     def announce(self, name: str) -> None:

@@ -57,7 +57,7 @@ class DocumentWriter:
         self._has_work.set()
 
     def delete(self, document: Document) -> None:
-        """Schedule the removal of a document's rows, and stop waiting for its operations."""
+        """Schedule the removal of a document's rows. Its operations no longer count as pending."""
         for operation_hash in self.pending.intersection(document.graph.numbers):
             self._release(operation_hash)
         self._deleted.add(document.name)

@@ -51,7 +51,7 @@ VOTE_PAUSE_S: Final = 0.1
 DOCUMENTS_AT_ONCE: Final = FRONTIER_VOTES_MAX // 4
 """How many documents a member votes on in a round. It picks the most urgent ones."""
 _CLOCK: Final = ""
-"""The ages of operations are saved by document name. This fake name stores the running time."""
+"""A fake document name. The member saves its running time under it, next to the documents' ages."""
 
 _log = logging.getLogger(__name__)
 
@@ -78,9 +78,12 @@ class _Attempt:
     rounds: int = 0
     proposed: tuple[bytes, ...] | None = None
     digests: dict[tuple[tuple[bytes, ...], bool], bytes] = field(default_factory=dict)
-    """The digests of the images that we have computed. The key is (heads, `Frontier.forgets`)."""
+    """The digests of the images that we have computed, keyed by (heads, forgets).
+
+    `forgets` says whether the image leaves out the bookkeeping about old editing sessions.
+    """
     image: bytes = b""
-    """The image that we computed last. If it wins, it need not be computed again."""
+    """The image that we computed last. If it wins the vote, we need not compute it again."""
 
 
 class OperationAges:

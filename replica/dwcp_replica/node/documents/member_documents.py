@@ -132,7 +132,7 @@ class MemberDocuments:
         self.quotas = Quotas(self.store)
         self._receipt_waiters = ReceiptWaiters(self.gossip, self._receipt, self._send_receipt)
         self._holders: dict[bytes, set[bytes]] = {}
-        """For each operation in `hand_over`, the public keys of the peers that confirmed it."""
+        """The peers (by public key) that have confirmed each operation that `hand_over` offers."""
         self.writer = DocumentWriter(file, self.store, self._receipt_waiters.saved)
         self.views = DocumentViews(self.store, self.gossip.parts, records[-1], metrics)
         self.enter(records[-1], me, signer)
@@ -148,8 +148,8 @@ class MemberDocuments:
             self.store.put(document)
             self.gossip.renewed(document.name)
             self.quotas.renew(document)
-            # Forget the arrival times of operations that were damaged on disk. These operations
-            # will be fetched again and treated as new.
+            # `ages` records when operations arrived. Drop the entries for operations that were
+            # damaged on disk. These operations will be fetched again and treated as new.
             marks = ages.get(document.name, ())
             self.ages[document.name] = tuple(
                 (time_s, newest) for time_s, newest in marks if newest in document.graph
@@ -186,13 +186,17 @@ class MemberDocuments:
     def follow(self, name: str, frontier: Frontier | None, newest: int) -> None:
         """Create or delete a document to match the replicated log.
 
-        `frontier` is the document's agreed state of compaction, or None if the document should not
-        exist. Each new document gets a serial number from the log, called its *incarnation*.
-        `newest` is the highest incarnation so far.
+        The log gives each new document a serial number, called its *incarnation*. `newest` is the
+        highest incarnation that the log has given out so far.
+
+        `frontier` is what the log says about this document: its incarnation and its last
+        compaction. It is None if the document should not exist.
         """
         old = self.store.find(name)
         incarnation = frontier.incarnation if frontier else 0
-        if old.incarnation > newest:  # after a restart, the file can be ahead of the log
+        # After a restart, our file may have a document whose creation we have not replayed from the
+        # log yet. Keep that document.
+        if old.incarnation > newest:
             return
         if old.incarnation != incarnation:
             if name in self.store:
@@ -203,9 +207,9 @@ class MemberDocuments:
 
     def _forget(self, document: Document) -> None:
         name = document.name
-        # Remove the document from the store first. After `writer.delete`, the document's unsaved
-        # operations look as if they were saved. If the document were still in the store, we would
-        # sign receipts for them.
+        # Remove the document from the store first, so that `_receipt` cannot find it any more.
+        # `writer.delete` takes the unsaved operations out of `writer.pending`, and `_receipt` would
+        # then mistake them for saved operations.
         self.store.reset(name, 0)
         self.writer.delete(document)
         self.quotas.remove(name)
@@ -283,7 +287,7 @@ class MemberDocuments:
             self.catch_up.note(link, message)
 
     def dropped(self, member: Link, size_bytes: int) -> None:
-        """Count a member's dropped messages as processed, so that its send window stays open."""
+        """Acknowledge bytes that we dropped. Otherwise the member would wait, and stop sending."""
         self.gossip.exchanges.dropped(member, size_bytes)
 
     def _receipt(self, document: str, operation: bytes) -> Receipt | None:
@@ -293,9 +297,9 @@ class MemberDocuments:
         graph = self.store.find(document).graph
         if self._me is None or operation in self.writer.pending or operation not in graph:
             return None
-        # Very old ("late") operations get no receipt, because a compaction may drop them. Only a
-        # recent image tells us which operations are late (dwcp/crdt/coverage.py). So if our copy of
-        # the document is more than one compaction behind the log, we sign no receipts for it.
+        # Sign no receipt for a *late* operation: one so old that a future compaction may drop it.
+        # Each image says which operations are late (dwcp/crdt/coverage.py). If we have missed more
+        # than one compaction, our image is too old to tell, so we sign no receipts at all.
         is_behind = graph.compactions + 1 < self._agreed_numbers.get(document, 0)
         if is_behind or graph.is_late(graph.numbers[operation]):
             return None
@@ -346,7 +350,8 @@ class MemberDocuments:
                 self._holders |= {head: set() for head in heads if head not in self._holders}
                 for link in self.gossip.members():
                     self.gossip.send_control(link, Claim(name, heads))
-                    # Members usually have the document, so sync only if the first claim failed.
+                    # Members usually have the document already. Send its operations only if an
+                    # earlier `Claim` did not bring enough receipts.
                     if is_repeated:
                         self.gossip.exchanges.begin(link, name, monotonic_ms())
                 # Pause regularly, so that the send queues don't overflow. Also pause after the last
@@ -369,7 +374,7 @@ class MemberDocuments:
     def _answer(
         self, member: Link, message: Claim | RootDigest | Digests | Versions, size_bytes: int
     ) -> None:
-        """Answer a small but possibly expensive request, unless the sender's allowance is used up.
+        """Answer a member's request, or drop it if the member has used up its processor time.
 
         Dropping a request is safe, because clients and members both repeat their requests.
         """
@@ -473,7 +478,8 @@ class MemberDocuments:
         document = self.store.document(name)
         held = [operation.hash() for operation in document.held]
         document.adopt(image)
-        # The operations in `held` were waiting for predecessors, which the image may contain.
+        # The operations in `held` were waiting for predecessors. If the image contains those
+        # predecessors, `document.adopt` has now applied the operations, and we must save them.
         released = tuple(
             operation_hash for operation_hash in held if operation_hash in document.graph
         )

@@ -8,7 +8,7 @@ turn, and calls `begin_copy` when the turn is granted. The defragmenter has thes
 
     Idle       --> Requested   a user has asked the cluster to defragment
     Idle       --> Copying     many pages have been unused for a while, and this member has its turn
-    Requested  --> Copying     deletions before the request are saved, and this member has its turn
+    Requested  --> Copying     earlier deletions have reached the disk, and this member has its turn
     Requested  --> Idle        a copy would free too little, or there is no room for it
     Copying    --> Idle        the copy has replaced the file, or was abandoned
 """
@@ -59,8 +59,8 @@ class _Requested:
 class _Copying:
     """A thread is copying the file.
 
-    During the copy, no changes are saved to the state file, so the log cannot be compacted. If the
-    log grows beyond `log_bytes_max`, the copy is abandoned.
+    During the copy, changes are saved only in the consensus log, and not in the state file. So the
+    log cannot be compacted. If it grows beyond `log_bytes_max`, the copy is abandoned.
     """
 
     copy: asyncio.Future[None]

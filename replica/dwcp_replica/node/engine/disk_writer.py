@@ -24,7 +24,7 @@ from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.limits import NodeLimits
 
 STALL_SHOWN_S: Final = 5.0
-"""After a slow write, the disk is reported as stalled for this long, or until a write is fast."""
+"""How long the disk counts as stalled after a slow write. A fast write ends this period early."""
 
 _log = logging.getLogger(__name__)
 

@@ -82,7 +82,7 @@ class Intake:
     """Brings messages to the engine's inbox, in order for each sender.
 
     `leads` says whether a sender is the current leader. `account` maps a sender to an account
-    number. Limits apply per account, and several senders can share an account.
+    number. Senders with the same account share their limits. By default, each has its own account.
     """
 
     def __init__(
@@ -143,8 +143,8 @@ class Intake:
         pass_on = partial(self._inbox.put, FromPeer(sender, message), account, stepped)
         check_count = self._gate.push_message(checks, pass_on, sender)
         # Don't charge the leader for the signature checks in its proposals. If we lag far behind,
-        # its proposals are useless to us. That is not the leader's fault, so the checks must not
-        # get it throttled.
+        # we cannot use the proposals, so the throttle would count the checks as wasted time. It
+        # would then slow down a leader that has done nothing wrong.
         if check_count and isinstance(message, PrePrepare | Append) and self._leads(sender):
             check_count = 0
         checking_s = time.thread_time() - began_s + check_count * CHECK_S

@@ -78,8 +78,8 @@ class LogCompactor:
         """Adapt to `shares`, the budget for disk space. If space is low, compact more often."""
         enough_bytes = self._log_bytes or shares.log_growth_bytes
         if is_low:
-            # A compaction rewrites all records that are still needed, about `_kept_bytes`. That is
-            # worthwhile only after the log has grown by at least half as much.
+            # Lower the threshold to a quarter, but not below half of `_kept_bytes`. Each compaction
+            # rewrites about `_kept_bytes`, which is not worthwhile if it frees very little.
             sooner_bytes = max(enough_bytes // 4, self._kept_bytes // 2)
             enough_bytes = min(enough_bytes, sooner_bytes)
         self._enough_bytes = enough_bytes
@@ -104,9 +104,9 @@ class LogCompactor:
         """True if the state cannot be saved, and the unsaved changes exceed their memory limit."""
         if self.state_failure is None:
             return False
-        # Raise the limit so that a user can still free disk space. The user must first delete keys,
-        # and then compact the keys' history. In between, the deleted values count as unsaved
-        # changes. With the normal limit, the replica would stop before it executed the second step.
+        # Saving may have failed because the disk is full. To free space, a user first deletes keys
+        # and then compacts their history. The deleted values count as unsaved changes, and can be
+        # as large as the quota. So raise the limit, or the replica would stop between these steps.
         deleted_bytes = 0 if store.is_fetching_state else store.record.settings.quota_bytes
         return self._state.records.unsaved_bytes > self.limits.unsaved_bytes_max + 2 * deleted_bytes
 

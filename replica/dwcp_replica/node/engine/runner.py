@@ -82,7 +82,12 @@ class Effects(Protocol):
         ...
 
     def links(self) -> tuple[frozenset[int], frozenset[int], frozenset[int]]:
-        """Return the sets of peers for the `Tick` fields `connected`, `arriving` and `leaving`."""
+        """Return three sets of peers, for the fields of `Tick`.
+
+        - `connected`: the peers with an open connection.
+        - `arriving`: the peers that are sending us a large message.
+        - `leaving`: the peers to which we are sending a large message.
+        """
         ...
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
@@ -320,9 +325,9 @@ class Engine:
             if ready.events or not is_progress:
                 is_routine = False
         self._status = None
-        # A step is routine if it only brings an entry closer to being final and executed. Such a
-        # step never starts a short timer in the core. So if a tick is due soon anyway, we need not
-        # ask the core for its next deadline.
+        # Ask the core when it needs the next tick. We can skip this if a tick is due soon anyway,
+        # and all steps were routine. A routine step only advances an entry towards execution, and
+        # never starts a timer that would expire before that tick.
         if is_routine and ticker.next_s <= ticker.last_s + TICK_S_MAX:
             return
         ticker.plan_next(self.core.deadline_ms(), self.core.quiet_ms())
@@ -443,8 +448,8 @@ class Engine:
         for answer in group.reads:
             executed = self._store.applied_index - self._store.in_entry
             for then in self._pending_reads.pop(answer.token, ()):
-                # An index in the answer confirms that we still lead. The read is up to date only if
-                # we have also executed all entries up to that index.
+                # The core answers with an index only if it has confirmed that we are the leader.
+                # The read is then up to date if we have executed all entries up to that index.
                 then(answer.index is not None and executed >= answer.index)
         if group.transfer is not None:
             await self.disk.retry_while_full(
@@ -504,9 +509,9 @@ class Engine:
     def serve(self, record: EpochRecord) -> None:
         """Switch the store to this epoch as soon as all entries of earlier epochs are executed.
 
-        The store then accepts the new epoch's clients. We cannot wait for the epoch's first entry.
-        Suppose that the only active client was added in this epoch. The store would refuse that
-        client's requests, so there would never be a first entry.
+        The store then accepts the new epoch's clients. Switching only at the epoch's first entry
+        would be too late. Suppose that the only active client was added in this epoch. The store
+        would refuse that client's requests, so there would never be a first entry.
         """
         self._next_record = record
         self._enter_next_epoch()
@@ -553,7 +558,8 @@ class Engine:
             batch = decode_batch(entry.body)
             for outcome in self._store.steps(index, batch):
                 outcomes.append(outcome)
-                # Duplicates don't count against the client, because a hostile leader can add them.
+                # Charge the execution time to the client. Duplicates are free, because a hostile
+                # leader could repeat a client's request to run up the charge.
                 if not outcome.duplicate:
                     self.site_time.charge(outcome.client, time.monotonic() - began_s)
                 if time.monotonic() - since_s > self.limits.execute_s_max:
@@ -564,9 +570,9 @@ class Engine:
             self._flush_outcomes(outcomes)
             if self.core.is_timing:
                 self.inbox.put(Executed(batch.envelopes, self.timing(), self.rtts_ms))
-            # Decide whether a checkpoint is due before entering the next epoch. All members must
-            # make the same decision, and the decision depends on the epoch's storage quota. We
-            # cannot use the next epoch's quota, because some members may not know it yet.
+            # `executed` decides whether a checkpoint is due, which depends on the epoch's storage
+            # quota. All members must use the same quota, but some may not know the next epoch yet.
+            # So this call must come before `_enter_next_epoch`.
             state = self._checkpoints.executed(len(entry.body))
             self.comparison.executed(state)
             if self._next_record is not None:

@@ -75,7 +75,7 @@ class SignatureFinder:
         return (query.client, query_signing_bytes(self._genesis, query.body), query.sig)
 
     def message(self, message: PeerMessage) -> list[Check]:
-        """List the signatures in a peer's message. A message that is just one vote is skipped."""
+        """List the signatures in a peer's message. A single vote is left for the core to check."""
         # Cap the list, so that one message cannot tie up the threads. The core checks the rest.
         return list(islice(self._message(message), CHECKS_PER_MESSAGE_MAX))
 
@@ -84,8 +84,8 @@ class SignatureFinder:
             case PrePrepare(entry):
                 yield from self._entry(entry)
             case Forward(envelopes):
-                # Skip requests that were signed by members. A member could flood us with them. The
-                # core drops most of such a flood unchecked, so checking here would be wasted work.
+                # Members can sign requests too, and a hostile member could flood us with them. Skip
+                # those requests, because the core would drop most of them without any check.
                 yield from self._envelopes(
                     envelope for envelope in envelopes if envelope.client not in self._keys
                 )
@@ -221,8 +221,9 @@ class SignatureGate:
     def push_message(self, checks: list[Check], then: Callable[[], None], sender: int = 0) -> int:
         """Call `then` after the signatures in a peer's message have been checked.
 
-        If there are only a few signatures, `then` is called immediately, and the checks are left to
-        the core. That can save work, because the core drops outdated messages without any check.
+        As a shortcut, `then` is called at once if there are only a few signatures, and no earlier
+        message of the sender is waiting. The core then does the checks itself. That can save work,
+        because the core drops outdated messages without any check.
 
         Returns the number of signatures that were not in the cache.
         """

@@ -5,12 +5,12 @@ site has its own members and clients, and must not be able to slow down the othe
 
 Taking turns in a queue is not enough, because one request can cost a thousand times as much as
 another. So the member measures how much time it spends on each site's clients. While a site is over
-its share, the member pauses reading from that site's clients. The member does not blame the leader
-for this delay, because it starts a request's timer only after reading the request.
+its share, the member pauses reading from that site's clients. A pause cannot make the leader look
+slow, because the member starts a request's timer only after reading the request.
 
 The scheme has a drawback: a site is limited to its share even if the other active sites need very
-little time. So the scheme is not used for individual clients. If it were, a health check with one
-request per second would get half of the time, and a busy client could use only the other half.
+little time. That is why we divide the time only among sites, and not among individual clients.
+Otherwise a health check with one request per second would limit a busy client to half of the time.
 """
 
 from __future__ import annotations
@@ -98,7 +98,8 @@ class SiteTime:
         for position, envelope in enumerate(message.envelopes):
             if self._site(envelope.client) != site:
                 kept.append(envelope)
-                if position < message.overdue:  # the overdue requests come first
+                # `Forward` starts with the requests that have waited long. Count how many remain.
+                if position < message.overdue:
                     overdue += 1
         return Forward(tuple(kept), overdue)
 

@@ -65,7 +65,8 @@ class _WriteBurst:
     def has_ended(self, log_bytes: int, applied_index: int) -> bool:
         """Record a measurement. Returns True if a burst has just ended."""
         now_s = time.monotonic()
-        # Count growth only if entries were executed. A compaction also makes the log grow briefly.
+        # Count growth only if entries were executed since the last call. Otherwise we would mistake
+        # a log compaction for a burst, because a compaction briefly takes extra space.
         if log_bytes > self._log_bytes + MIB and applied_index != self._applied_index:
             self._log_bytes = log_bytes
             self._grew_s = now_s
@@ -143,7 +144,7 @@ class VolumeKeeper:
             self._engine.resume()
 
     async def run(self) -> None:
-        """Check the volume after each commit and every second, until cancelled."""
+        """Check the volume after each commit, and also once per second, until cancelled."""
         while True:
             self._woken.clear()
             self._measure()

@@ -1,22 +1,22 @@
 """Writes the documents into a backup, and verifies them in a restore.
 
-A backup contains the cluster's replicated *state*, which a quorum has signed. Documents are not
-part of that state: they are CRDTs, and members exchange most edits outside the log. So the
-documents need a proof of their own. This module uses these terms:
+A backup contains the cluster's replicated *state*, which a quorum has signed. The documents'
+contents are not part of that state: documents are CRDTs, and members exchange most edits outside
+the log. So the documents need a proof of their own. This module uses these terms:
 
 - A document consists of a snapshot, called its *image*, and the signed edits (*operations*) that
   came after the snapshot.
 - A document's *heads* are the hashes of its newest operations.
-- A document's *frontier* is the state's entry for that document. It holds the digest of the image
-  that the members have agreed on.
+- The state holds only a small summary of each document, called its *frontier*. The frontier has the
+  digest of the image that the members have agreed on.
 - A *witness* is a member that has signed the heads of all its documents for this backup.
 - An *epoch* is a period in which the cluster's members and clients stay the same.
 
 Up to f members may lie, and up to d may be down. A restore checks three things:
 
-- *Nothing is forged.* Each operation must have its author's signature, and each image must match
-  its frontier. There is one exception: an image that was made during the backup is newer than the
-  frontier. Such an image is accepted if f+1 witnesses have signed its digest.
+- *Nothing is forged.* Each operation must have its author's signature. Each image's digest must
+  either be in the frontier, or be signed by f+1 witnesses. The second case is for an image that was
+  made while the backup was running, and so is newer than the backup's frontier.
 - *Nothing is missing.* The backup must contain every head that a witness has signed. A head's hash
   covers all earlier operations, so those cannot be missing either.
 - *Deleted documents stay deleted.* The state says which documents exist. If a deleted document is
@@ -85,7 +85,8 @@ class Holding:
 def holdings_of(documents: Iterable[Document], known: Versions | None = None) -> list[Holding]:
     """Copy one witness's documents. Any thread may read the copies.
 
-    The copies omit the images and operations that the `known` versions already contain.
+    `known` has the document versions that are already backed up. The copies omit the images and
+    operations of those versions.
     """
     known = known or {}
     edited = (document for document in documents if len(document.graph))
@@ -250,8 +251,8 @@ class DocumentImporter:
         """Update the list of valid authors, after more epochs were read from the backup."""
         for record in self.chain.records:
             self._authors.add(record)
-        # A document holds back any edit that was signed for an epoch that it does not know yet.
-        # Retry those edits, because their epochs may be known now.
+        # Each edit names an epoch. If that epoch is unknown, the author cannot be checked, so the
+        # edit is held back. Retry those edits, because their epochs may be known now.
         for document in self.store:
             for epoch in document.held.epochs():
                 document.epoch_known(epoch)
@@ -434,8 +435,8 @@ class DocumentImporter:
             if not is_current(holding, self.store):
                 continue
             ours = self.store.find(holding.name)
-            # Check each operation too. `covers` accepts any newer image, but a newer image may lack
-            # some edits of an earlier version.
+            # `covers` alone is not enough. It returns True whenever our image is newer, even if
+            # that image lacks some of the holding's edits. So check each operation too.
             has_versions = all(covers(ours, held) for held in holding.versions if held)
             if not (has_versions and all(map(ours.has, holding.operations))):
                 return f"lacks edits of the document {holding.name[:64]!r}"

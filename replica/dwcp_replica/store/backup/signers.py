@@ -9,8 +9,8 @@ A backup is *proven* if enough current members have signed each of these parts:
 - The log. Its signers are the members that voted for its last entry. The log needs no signers if
   the trusted history has the hash of that entry, or of a later entry in the same hash chain.
 - The state, which is the content of the store. Its signers are the members that voted for its
-  checkpoint. In an idle cluster, the checkpoint may be so old that those members have all left. So
-  members sign the state again when the backup is made.
+  checkpoint, plus the members that signed it when the backup was made. The fresh signatures matter
+  in an idle cluster, whose last checkpoint may be so old that its voters have all left.
 - The list of shared documents, which are kept outside the state. The members that supply the
   documents sign this list, and are called *witnesses*.
 - Each document's snapshot (its *image*). The witnesses are its signers. An image needs no signers
@@ -47,7 +47,8 @@ def signers_of(certificate: Certificate, record: EpochRecord) -> set[bytes]:
 class BackupSigners:
     """The public keys of each part's verified signers.
 
-    A set is empty if its part needs no signature.
+    A set is empty if its part needs no signature. `unwitnessed_edits` holds keys of clients: the
+    authors of edits that are neither in the log nor confirmed by a witness.
     """
 
     log: set[bytes] = field(default_factory=set)
@@ -83,10 +84,10 @@ class BackupSigners:
             yield trusted.judge("the backup's state", self.state)
         for keys in self.images:
             yield trusted.judge("a document in the backup", keys)
-        # The next two parts are checked only if a former member has signed them. Otherwise one
-        # signature is enough, so that users can back up a cluster in which most members have
-        # failed. The risk is small: forging these parts can only remove data, and the user is
-        # warned when data may be missing.
+        # The next two parts have a weaker rule, so that users can back up a cluster in which most
+        # members have failed. If no signer is a former member, one signature is enough. If any
+        # signer is a former member, the usual check applies. The risk is small: forging these parts
+        # can only remove data, and the user is warned when data may be missing.
         if trusted.has_former_key(self.document_list):
             yield trusted.judge("the backup's list of documents", self.document_list)
         if trusted.has_former_key(self.skipped_commands):

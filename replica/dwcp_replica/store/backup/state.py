@@ -21,8 +21,9 @@ A restored state belongs to a new cluster. It equals the state after the last en
 - Client sessions are deleted, because signatures for the old cluster are not valid in the new one.
   For the same reason, each document's signed edits are replaced by an image.
 - The old members' reports on their network and disks are deleted. So are their votes on frontiers.
-- The audit trail is deleted, because its rows refer to the old cluster's entries and epochs. The
-  hashes of the trail's archives are kept, and the restore is recorded in each archive.
+- The audit trail is deleted, because its rows refer to the old cluster's entries and epochs. Users
+  may have exported rows to archives. The state keeps the hashes of those archives, and notes that a
+  restore has happened.
 - The revision jumps ahead, and all earlier revisions are compacted.
 """
 
@@ -85,8 +86,9 @@ AHEAD_ENTRIES_MAX: Final = 1024
 AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limits on how far a restore reads ahead of the entry that it executes.
 
-A later entry may report that an operation failed on the members. The restore must then skip that
-operation (failed_steps.py).
+Suppose that an operation in entry 10 raised an exception on the members, and entry 12 reports this.
+The restore must skip that operation, so it must read entry 12 before it executes entry 10
+(failed_steps.py).
 """
 SESSIONS: Final = b"\x01"
 SESSIONS_END: Final = b"\x03"
@@ -201,7 +203,7 @@ class Importer:
         self.signers = BackupSigners()
         self.last_header: EntryHeader | None = None
         self._named_index = 0
-        """The index of the last entry read so far whose hash is in a trusted epoch record."""
+        """The index of the newest entry so far that a trusted epoch record names by its hash."""
         self._jump = jump
         self._documents: DocumentImporter | None = None
         self.images: dict[str, bytes] = {}
@@ -389,9 +391,9 @@ class Importer:
     def _take_epochs(self, head: BackupHead | BackupEpochs) -> None:
         if self._chain is None:
             raise UncheckableError("this is an incremental backup: use `dwcp backup export` first")
-        # A backup may omit commands of a user-defined state machine. Such a backup lists the
-        # machine's expected results, and a member signs that list. An incremental backup cannot
-        # follow, because it would add results that the member has not signed.
+        # A backup may tell us to skip the commands of a user-defined state machine. We then rely on
+        # the backup's list of the machine's results, which a member has signed. An incremental
+        # backup must not follow, because it would add unsigned results to that list.
         if self._results.skipped_from is not None:
             raise BackupFaultError("nothing can follow a backup that leaves out commands")
         if (problem := self._chain.extend(head.records.unpacked())) is not None:
@@ -427,8 +429,9 @@ class Importer:
         if self._head is None or self._store is not None:
             raise BackupFaultError("the backup's parts are not in order")
         for bound in bounds:
-            # Each bound must be above all keys and bounds so far. `cut` reads every stored record
-            # above the bound, so a forger could otherwise make us read the same records many times.
+            # Each bound must be above all keys and bounds so far. The call to `cut` below reads all
+            # stored records above the bound. With low bounds, a forger could make us read the same
+            # records many times.
             if bound <= self._highest or len(bound) > KEY_BYTES_MAX:
                 raise BackupFaultError("the backup's state is not the one that was certified")
             self._records.ranges().cut(bound)
@@ -571,9 +574,9 @@ class Importer:
             raise BackupFaultError(f"nothing proves that entry {self._index} is final")
         is_named = self.index <= self._named_index
         self.signers.log = set() if is_named else keys
-        # Members sign the backup's list of documents. Their signatures matter only if the state has
-        # any documents. We test that now, after executing all entries, because a forger could put
-        # the list before the entries that create the documents.
+        # The backup's list of documents needs trusted signers only if the state has documents. We
+        # look at the state now, after all entries, and not when the list arrives. Otherwise a
+        # forger could escape the check by putting the list before the first document is created.
         self.signers.document_list = set(self.documents.witnessed) if self.frontiers else set()
 
     def _other_signers_of_last_entry(self) -> set[bytes]:
@@ -624,8 +627,8 @@ class Importer:
         self._records.remove(MODES)
         self._records.ranges().rebalance()
         state = self._rewrite(ZERO_HASH)
-        # If a key prefix was append-only at the last restored entry, it stays append-only. This
-        # holds even if a later epoch removed that protection.
+        # Take the append-only key prefixes from the epoch in force at the last restored entry.
+        # These prefixes stay protected, even if a later epoch removed the protection.
         started = [epoch for epoch in self._chain.records if epoch.start_index <= index]
         in_force = started[-1]
         machine, _ = store.machine.latest()

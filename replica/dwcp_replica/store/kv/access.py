@@ -10,12 +10,14 @@ Leases need extra rules, because a lease decides how long its attached keys live
 revoke it or attach a key to it, a client must meet two conditions:
 
 - As in etcd, the client must have write access to all keys that are attached to the lease.
-- The client must be allowed to write every key that the lease's *owner* may write. The owner is the
-  client that created the lease. So clients with equal rights can share their leases. This condition
-  does not apply if the owner has been removed from the cluster.
+- The client must be allowed to act for the lease's *owner*.
 
-If several organizations (*sites*) run the cluster, a lease is owned by a site. The second condition
-is then that the client belongs to that site.
+Usually the owner is the client that created the lease. Client B may act for owner A if B may write
+every key that A may write. So clients with equal rights can share their leases. Once A is removed
+from the cluster, any client may act for A.
+
+If several organizations (*sites*) run the cluster, the owner is the site whose client created the
+lease. Only that site's clients may act for the owner.
 
 No rights are checked when a lease expires. Otherwise a client that has lost its rights would hold
 its locks forever.
@@ -61,7 +63,7 @@ class Caller(KeyRights):
         self.name = name
         self.rights = rights
         self.owner = name.encode() if site is None else SITE_OWNER + site.encode()
-        """The name under which this client owns leases. A new signing key does not change it."""
+        """The owner name for this client's leases. It stays the same if the signing key changes."""
         self.has_all_rights = rights == ALL_RIGHTS
         self.check_units = len(self.grants) // GRANTS_PER_UNIT
         """The work that is charged for checking one key range."""
@@ -260,8 +262,9 @@ class AccessTable:
         owning = self._by_name.get(owner)
         if owning is None or owning is caller:
             return True
-        # If the owner has lost all write access, any caller would pass the comparison below. So in
-        # that case, require write access to every key (the empty prefix).
+        # The caller must be allowed to write every prefix that the owner may write. If the owner
+        # has no such prefixes left, any caller would pass. So in that case, require write access to
+        # all keys (the prefix "").
         written = owning.rights.write or ("",)
         self._meter.charge(len(written) * len(caller.rights.write) // GRANTS_PER_UNIT)
         return are_within(written, caller.rights.write)
@@ -276,8 +279,9 @@ class AccessTable:
     def _covers_keys(self, caller: Caller, id_: int, *, write: bool) -> bool:
         """True if the client may read all keys of a lease, or write them if `write` is set.
 
-        We check only one key in each range that the client may access, and skip the lease's other
-        keys in that range. So the cost depends on the number of ranges, not on the number of keys.
+        Suppose that the client may access the prefix "a/". After checking the lease's first key
+        under "a/", we skip all its other keys under "a/". So the cost depends on the number of the
+        client's prefixes, not on the number of keys.
         """
         start: bytes | None = b""
         while start is not None and (keys := self._leases.attached(id_, 1, start)):

@@ -8,9 +8,10 @@ are dropped. To keep them, an auditor copies the rows to an *archive* outside th
 2. The auditor stores the part.
 3. `commit` adds the part's hash to the state. The hashes later prove that the archive is unchanged.
 
-Only an archive's owner can add parts. Otherwise another auditor could commit a part that the owner
-has never stored. The hashes do not count towards the store's quota, so archiving still works when
-the store is full.
+The auditor that creates an archive is its *owner*. Only the owner can add parts. Otherwise another
+auditor could commit a part that the owner has never stored.
+
+The hashes do not count towards the store's quota, so archiving still works when the store is full.
 """
 
 from __future__ import annotations
@@ -85,9 +86,9 @@ class ArchiveTable:
             archive = replace(archive, is_new=False)
             self._set(ARCHIVE, archive)
             return audit.ArchivePrepared(b"", archive, is_last=True)
-        # Each part is a node in a binary hash tree, and we store only the trees' roots. If the two
-        # newest trees have the same size, the new part becomes their parent. Otherwise the new part
-        # starts its own tree. So n parts need only O(log n) roots.
+        # The parts form a list of binary hash trees, with one part in each node. We store only the
+        # roots. If the two newest trees have the same size, the new part becomes their parent.
+        # Otherwise the new part starts its own tree. So n parts need only O(log n) roots.
         trees = archive.trees
         has_twins = len(trees) >= 2 and trees[-1].parts == trees[-2].parts
         children = trees[-2:] if has_twins else ()
@@ -156,10 +157,10 @@ class ArchiveTable:
         if self._access.has_client_named(archive.owner):
             return caller.name == archive.owner
         if self._access.is_outside_sites(archive.holder):
-            # Several organizations (sites) run this cluster, and the site that created the archive
-            # has left. A cluster with sites has no admin, so any auditor may delete the archive.
-            # But deleting the hashes makes the archived rows impossible to verify. So we allow it
-            # only when there is no room for another archive.
+            # Several organizations (sites) run this cluster, so it has no admin. The site that
+            # created the archive (`holder`) has left. Any auditor may delete such an archive, but
+            # only when there is no room for a new archive. Deleting is a last resort, because the
+            # archived rows cannot be verified without the hashes.
             return len(self.find(audit.ArchiveListRequest()).archives) >= ARCHIVES_MAX
         return caller.rights.admin or caller.owner == archive.holder
 

@@ -120,7 +120,8 @@ def last_changes(keys: Mvcc, request: LastChangesRequest) -> LastChangesResponse
 def list_changes(keys: Mvcc, request: ChangesRequest) -> ChangesResponse | Failure:
     """List a page of the changes between two revisions.
 
-    Later writes do not affect the page. So members give the same answer even if some are ahead.
+    Writes after `request.last_revision` do not affect the page. So members give the same answer
+    even if some of them have executed more writes.
     """
     if max(request.revision, request.last_revision) > keys.revision:
         return failures.FUTURE_REVISION

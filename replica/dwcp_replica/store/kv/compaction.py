@@ -18,11 +18,13 @@ all members compact at the same entry. There are three triggers:
   slice per log entry.
 
 The first two triggers are checked at the start of an entry, so an idle store compacts only when the
-next entry arrives. If the user has chosen how much history to keep, the third trigger starts no
-compaction. It only speeds up the deletion of events that an earlier compaction made unreadable.
+next entry arrives.
 
-This module also drives the background work after a client deletes many keys at once. The size of
-those keys is measured gradually, a portion per log entry (pending_deletes.py).
+If the user has chosen how much history to keep, lack of space does not shorten that history. The
+*Space* trigger then only speeds up the deletion of events that are already compacted.
+
+This module also drives the background work of *large deletes*. When a client deletes many keys at
+once, the store adds up their sizes later, a portion per log entry (pending_deletes.py).
 """
 
 from __future__ import annotations
@@ -79,7 +81,8 @@ class Compactor:
         if self._needs_room and not keys.has_garbage:
             # A compaction at revision r keeps the events of r itself. After a large delete, those
             # events can take much space, and only a compaction at r + 1 frees them. A full store
-            # refuses puts, so r + 1 might never come. We therefore create it as an empty revision.
+            # refuses puts, so revision r + 1 might never come. We therefore create revision r + 1
+            # ourselves, with no changes in it.
             if head.compacted == head.revision:
                 head.end_revision()
             head.compact(keys.revision_that_frees(self._excess_bytes, EVENTS_PER_SLICE))
@@ -100,9 +103,9 @@ class Compactor:
             if not keys.has_garbage:
                 if quota.counts_history:
                     return
-                # Unlike `advance`, we must not add an empty revision here. A client computes each
-                # operation's revision by counting the writes in its request. An extra revision
-                # would make that computation wrong.
+                # Unlike `advance`, we must not add an empty revision here. The client is told only
+                # the revision after its whole request. To get each operation's revision, it counts
+                # backwards, one revision per write. An extra revision would shift those numbers.
                 if keys.head.compacted == keys.head.revision:
                     return
                 keys.head.compact(keys.revision_that_frees(left_bytes, EVENTS_PER_SLICE))

@@ -38,9 +38,10 @@ class Disks(Struct, frozen=True, array_like=True):
 
     - `reports`: each member's public key and newest report.
     - `queue`: the members that want to defragment. The first member's turn began at `turn_ms`.
-    - `file_bytes`: a typical size of the members' database files. It is picked from the middle of
-      the sorted reports, so that liars cannot make it extreme.
-    - `defragmented`: the serial number of the last DefragmentRequest that a quorum has handled.
+    - `file_bytes`: a typical size of the members' database files. With four members, it is the
+      second largest of the reported sizes, so one liar cannot make it extreme.
+    - `defragmented`: users' requests to defragment are numbered. This is the number of the last
+      request that a quorum of members has handled.
     """
 
     reports: tuple[tuple[bytes, DiskReport], ...] = ()

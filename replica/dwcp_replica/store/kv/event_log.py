@@ -15,8 +15,8 @@ block.
 A large event always gets a record of its own. For a small event, the location depends on `sub`:
 
 - `sub` = 0: a block that holds the first events of 32 consecutive revisions.
-- 0 < `sub` < BLOCK_PLACE_MIN: a record of its own. The revision may have only these few events, and
-  a block would then save nothing.
+- 0 < `sub` < BLOCK_PLACE_MIN: a record of its own. When we write the event, we do not know whether
+  more events will follow in this revision. A block with very few events would save nothing.
 - `sub` >= BLOCK_PLACE_MIN: a block that holds only events of this revision.
 """
 
@@ -72,7 +72,10 @@ class EventLog:
         return merge(firsts, self._in_revision_blocks(start, end), separate)
 
     def insert(self, events: Mapping[Position, bytes]) -> None:
-        """Add the events of a large delete, in any order. Here all small events go into blocks."""
+        """Add the events of a delete that removed many keys. They may come in any order.
+
+        Unlike `append_event`, this puts every small event into a block, whatever its `sub`.
+        """
         self._write(events, lambda _, event: len(event) <= BLOCK_EVENT_BYTES_MAX)
 
     def replace(self, changes: Mapping[Position, bytes]) -> None:
@@ -146,16 +149,16 @@ def _extended(block: bytes, index: int, events: Sequence[bytes]) -> bytes:
 def jumps(
     tip: Tip, event_at: Callable[[int, int], bytes | None]
 ) -> tuple[Place | None, Place | None]:
-    """Compute the jump pointer for a key's next event. `tip` describes the key's newest event.
+    """Compute the jump pointer for a new event of a key.
 
     Each event has a *jump pointer* to an older event of the same key. These pointers let a search
     reach any older event in O(log n) steps (Myers 1983).
 
-    From the newest event, one jump leads to `near`, and a second jump leads on to `far`. If both
-    jumps skip the same number of events, the next event will point to `far`. Otherwise it will
-    point to `tip.place`, the event just before it.
+    `tip.place` is the key's previous event. Its pointer leads to `near`, whose pointer leads to
+    `far`. If these two jumps skip the same number of events, the new event points to `far`.
+    Otherwise the new event points to `tip.place`.
 
-    Returns the places that are one jump and two jumps away from the next event.
+    Returns (the target of the new event's pointer, the target's own jump pointer).
     """
     near = tip.jump
     far = tip.further

@@ -107,7 +107,7 @@ class FrontierTable:
         return self.get(document)
 
     def delete(self, document: str) -> DocumentNames:
-        """Delete a document. Its votes stay until newer votes replace them, but have no effect."""
+        """Delete a document. Any stored votes for its frontiers remain, but have no effect."""
         if (data := self._records.get(_record_key(document))) is None:
             return DocumentNames(())
         registry = self.registry()
@@ -167,11 +167,11 @@ class FrontierTable:
         self._records.set(VOTES + member, encode(updated))
         supporters = sum(cast in stored.votes for stored in self.votes().values())
         # Require at least a quorum, so that honest members have checked the image. Replicas will
-        # trust it and delete the old edits (documents.md, Deleting old edits).
+        # trust the image and delete the old edits (documents.md, Deleting old edits).
         size = len(record.members)
-        # If `forgets` is set, require every member's vote. Old edits that are missing from such an
-        # image are lost for good (dwcp/crdt/coverage.py). A single member may hold the only copy
-        # of an edit, so each member must be able to block the image.
+        # An image with `forgets` set needs every member's vote. After such an image, replicas
+        # ignore old edits that it lacks (see dwcp/crdt/coverage.py). One member may hold the only
+        # copy of such an edit, so each member must be able to veto the image.
         needed = size if new.forgets else quorum(size, record.trust)
         if is_next and supporters >= needed:
             self._agree(vote.document, vote.frontier)

@@ -15,12 +15,12 @@ from msgspec import Struct
 class KeyHead(Struct, array_like=True, gc=False):
     """The counters and alarms of the key space. Change them only through the methods below.
 
-    `revision`, `compacted`, `leases_granted` and `renewals` only increase. To undo changes, the
-    store replaces this object with an earlier copy.
+    The methods never decrease `revision`, `compacted`, `leases_granted` or `renewals`. They also
+    cannot undo a change. For that, the store replaces this whole object with an earlier copy.
 
     - `compacted` is the last compacted revision, or -1.
     - `collected` is a position in the history: (revision, number of the change in that revision).
-      The compacted events before this position have been deleted.
+      The cleanup after a compaction deletes events gradually, and has reached this position.
     - `marks` holds pairs of (time, revision at that time). compaction.py uses them to compact by
       age.
     - `size_bytes` is the size of the stored data when this object was last saved. `history_bytes`
@@ -82,9 +82,9 @@ class KeyHead(Struct, array_like=True, gc=False):
 
     def compact(self, revision: int) -> None:
         """Forbid reads below a revision."""
-        # Suppose that the previous compaction was at revision 50. It kept the events of revision
-        # 50, because a watch could still start there. Those events can now be deleted too, so
-        # `collected` must not be past the start of revision 50.
+        # Rewind the cleanup. Suppose that the previous compaction was at revision 50. Its cleanup
+        # skipped the events of revision 50, because a watch could still start there. Those events
+        # can now be deleted, so the cleanup must resume at the start of revision 50, or earlier.
         collected_revision, _ = self.collected
         self.collected = (min(collected_revision, max(0, self.compacted)), 0)
         self.compacted = revision
@@ -94,8 +94,9 @@ class KeyHead(Struct, array_like=True, gc=False):
         """Continue at a later revision after a restore, as if all history was compacted."""
         self.revision = revision
         self.compact(revision)
-        # Raise `leases_granted` too, because lease ids are derived from it. Clients may still use
-        # ids that the old cluster granted after the backup, and we must not grant those ids again.
+        # Lease ids are derived from `leases_granted`. Clients may still use ids that the old
+        # cluster granted after the backup, so the counter must skip those ids. `revision` is
+        # suitable as the new count, because a restore chooses a very large revision.
         self.leases_granted = max(self.leases_granted, revision)
 
     def collect_to(self, position: tuple[int, int]) -> None:

@@ -9,8 +9,8 @@ then be counted again. When the process starts, all keys are in one stale block.
 normally recounted in the background. If a request finds stale blocks in its range, it recounts them
 itself.
 
-The index is a cache, and not part of the replicated state. It only makes requests faster. It never
-changes a request's result, nor whether the request exceeds the store's limit on work.
+The index is a cache, and not part of the replicated state. It only makes requests faster, and never
+changes their results. The store limits the work per request, but recounting does not count as work.
 """
 
 from __future__ import annotations

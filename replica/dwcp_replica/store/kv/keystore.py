@@ -48,8 +48,8 @@ class KeyStore(Tables):
 
         Without a `client`, permissions are not checked.
 
-        `budget` limits all of the operation's work. Without a `budget`, a default limit applies,
-        and the work of deleting keys is not counted.
+        The operation fails if its work exceeds a limit. If `budget` is given, it is the limit, and
+        all work counts. Otherwise a default limit applies, and deleting keys does not count.
         """
         has_default_budget = budget is None
         if budget is None:
@@ -96,7 +96,8 @@ def _all_or_nothing(inner: _Applier) -> _Applier:
             raise
         full = store.keys.head.full
         store.undo()
-        if result is failures.NO_SPACE:  # the undo has cleared the NOSPACE alarm, so raise it again
+        # The undo also reverted the NOSPACE alarm. Raise it again if the store is nearly full.
+        if result is failures.NO_SPACE:
             store.quota.refuse(full=full)
         return result, 0
 

@@ -19,17 +19,21 @@ is between 30 and 60 s. After that, the answer is at most 30 s, whatever the tim
 *credit*. When the member runs out of credits, the rest of its vote is ignored. Members earn credits
 whenever clients renew leases. So the work that a liar can cause is proportional to the clients'
 work. An honest member needs few credits: for each renewal, it votes "halfway" once and "expired"
-once, and it repeats these votes only after an outage. Credits do not depend on time. If they did, a
-lying leader could freeze the log's timestamps, and honest members would run out of credits.
+once, and it repeats these votes only after an outage.
+
+Credits are earned per renewal, not per second. If they were earned per second, a lying leader could
+freeze the log's timestamps, and honest members would run out of credits.
 
 *Append-only keys.* Keys under an append-only prefix cannot be deleted. But a key may have been
 attached to a lease before its prefix became append-only. Such a key stays when the lease ends. The
 key still carries the lease's id, because removing the id from many keys would stall the members.
 
-*Fair share.* The number of leases is limited. An eighth of that limit is reserved, with an equal
-share for each client. Any client can use the other seven eighths. If several organizations
-(*sites*) run the cluster, the whole limit is divided equally among the sites instead. In such a
-cluster, all leases together may also fill at most a sixteenth of the storage quota.
+*Fair share.* The number of leases is limited. The limit is shared in one of two ways:
+
+- If one organization runs the cluster, an eighth of the limit is reserved, with an equal share for
+  each client. Any client can use the other seven eighths.
+- If several organizations (*sites*) run the cluster, each site gets an equal share of the whole
+  limit. The limit is also capped, so that leases fill at most a sixteenth of the storage quota.
 """
 
 from __future__ import annotations
@@ -277,8 +281,8 @@ class Leases:
     def take_renewed(self, count_max: int) -> tuple[int, ...]:
         """Return the ids of up to `count_max` leases that were recently granted or renewed.
 
-        The first calls return the ids of all existing leases, `count_max` at a time. An id is
-        returned again only after its lease has been renewed.
+        The ids come from a queue. At first, the queue holds all existing leases. After that, a
+        lease joins the queue whenever it is granted or renewed.
         """
         if self._renewed is None:
             keys = self._records.keys(LEASE, after(LEASE))

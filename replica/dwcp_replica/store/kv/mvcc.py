@@ -114,7 +114,7 @@ class Mvcc:
     """The key space in `records`. If a method returns a Failure, it changed nothing.
 
     After all changes that belong to one revision, the caller must call `end_revision`.
-    Keys change only in `_write` and `_delete_later`. Both can raise AppendOnlyError.
+    Only `_write` and `_delete_later` change keys. Both methods can raise AppendOnlyError.
     """
 
     def __init__(self, records: UndoRecords, head: KeyHead, limits: KeyLimits) -> None:
@@ -223,9 +223,9 @@ class Mvcc:
     def seek(self, times: int = 1) -> None:
         """Charge for finding the start of a range.
 
-        We always charge as if the search had read the longest key that was ever written. The real
-        cost differs between members, because a search on disk may pass over a long deleted key. But
-        all members must charge the same amount.
+        All members must charge the same amount. But the real cost differs between members, because
+        a deleted key may still be on one member's disk, where the search must read past it. So we
+        always charge as if the search had read the longest key that was ever written.
         """
         key_units = self.head.longest_key_bytes // SCANNED_KEY_BYTES_PER_UNIT
         self.meter.charge(times * (SEEK_UNITS + key_units))
@@ -288,7 +288,11 @@ class Mvcc:
     def delete(self, keys: list[bytes], gap: tuple[bytes, bytes] | None) -> None:
         """Delete keys in the current revision.
 
-        `gap` is a range of record keys that will be empty after this delete. Later scans skip it.
+        The first keys are deleted at once. In a large delete, the remaining keys are only hidden,
+        and their records are removed later (pending_deletes.py).
+
+        `gap` is a range of record keys in which all keys are being deleted. Later scans jump over
+        that range, instead of reading each hidden record.
         """
         for done, key in enumerate(keys):
             are_many = self._sub >= self.limits.at_once_keys_max
@@ -320,9 +324,9 @@ class Mvcc:
     def collect(self, events_max: int) -> None:
         """Delete at most `events_max` compacted events.
 
-        After a compaction at revision r, the events of r itself are kept, because a watch may start
-        at r. Each of those events holds the version that it replaced. We remove that old version,
-        because reads below r are no longer allowed.
+        After a compaction at revision 100, the events up to revision 99 are deleted. The events of
+        revision 100 are kept, because a watch may start there. We only strip the older versions
+        from these events (`event.previous`), because reads below 100 are no longer allowed.
         """
         compacted = self.head.compacted
         if not self.has_garbage or self.records.drop(compacted, events_max):
@@ -349,7 +353,7 @@ class Mvcc:
     def revision_that_frees(self, size_bytes: int, events_max: int) -> int:
         """Choose a revision to compact at, so that about `size_bytes` are freed.
 
-        This reads at most `events_max` events. `head.compacted` must be below the newest revision.
+        This reads at most `events_max` events. Call it only if `head.compacted < head.revision`.
         """
         scan = self._event_log.scan((max(0, self.head.compacted), 0), self.head.revision)
         events, _ = _first_events(scan, events_max, min(size_bytes, self.limits.compact_bytes_max))
@@ -489,12 +493,12 @@ class Mvcc:
         return live.now if live.tip.place <= moment else self.before(live.tip.place, moment)
 
     def before(self, place: Place, moment: Place) -> KeyVersion | None:
-        """Find a key's version at `moment`, by walking back from the key's newest event at `place`.
+        """Find a key's version at `moment`, by walking back through the key's events.
 
-        For an existing key, call `version_at` instead. For a deleted key, the newest event is the
-        deletion. So if `place <= moment`, the key was already gone, and the result is None.
+        `place` is the position of the key's newest event. The caller must ensure that the key is
+        either deleted, or has changed after `moment`.
         """
-        if place <= moment:
+        if place <= moment:  # the key was already deleted at `moment`
             return None
         event = self._event(place)
         while True:

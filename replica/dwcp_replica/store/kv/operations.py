@@ -86,8 +86,8 @@ class OperationRules(Generic[_Request, _Response]):
 
     The last two arguments are the size limit for the answer, and the client's public key.
 
-    This field is None if store.py or member_operations.py executes the operation. In that case,
-    only the fields `audit` and `since` are used.
+    This field is None if store.py or member_operations.py executes the operation. Such a row exists
+    only for its `audit` and `since` fields.
     """
     who: Callable[[AccessTable, Caller, _Request], bool] = _admins
     """Decides whether a client may send the request."""
@@ -100,21 +100,21 @@ class OperationRules(Generic[_Request, _Response]):
     answer_bytes: Callable[[Tables, _Response], int] = _versions_bytes
     """Measures a response. The default adds up the sizes of the returned keys and values."""
     returns_settings: bool = False
-    """If True, a response is measured by encoding it, instead of by calling `answer_bytes`.
+    """True if the response is measured by encoding it. `answer_bytes` is then ignored.
 
-    Encoding is slower, so it is used only for rare responses, such as settings.
+    Encoding is slow, so set this only for infrequent operations, such as reading settings.
     """
     audit: Callable[[_Request, Result], AuditFields] | None = _no_fields
     """Describes a write for the audit trail. This field is None if the operation is not audited.
 
-    The function is called only for a write that changed no key, such as a refused put or a lease
-    grant. Changes to keys reach the trail through the list `tables.keys.changed` instead. The
-    description must not contain values, payloads or passwords.
+    Each change to a key is audited automatically, through the list `tables.keys.changed`. So this
+    function is called only for a write that changed no key, such as a refused put or a lease
+    grant. The description must not contain values, payloads or passwords.
     """
     since: int = 1
     """The cluster version that introduced the operation. Older clusters refuse the operation.
 
-    Operations that are nested in a transaction are not checked against this version.
+    This check covers only top-level operations. It does not look inside a transaction.
     """
 
 
@@ -353,9 +353,9 @@ def _edit_document(
             author = decode_operation(data).author
         except msgspec.DecodeError:
             continue  # a malformed edit is harmless, because the document engine drops it
-        # Each edit must be signed with the client's current signing key. Otherwise the client could
-        # submit edits that were forged with a retired key. An honest client may still have unsent
-        # edits from before a key rotation. It sends those by document sync, not in this request.
+        # Accept only edits that were signed with the client's current key, because an older key
+        # may have been stolen. This loses no honest edits: a client sends any edits from before
+        # a key rotation directly to the members, outside the log.
         if author != client:
             return PERMISSION_DENIED
     tables.note_document(request)
@@ -367,7 +367,8 @@ def _create_document(
 ) -> frontiers.FrontierResponse | Failure:
     tables.note_document(request)
     if tables.frontiers.agreed(request.document) is None:
-        # The result does not show whether the document is new, so tell the audit trail here.
+        # Audit the creation here. `_audit_document` cannot do that, because the response looks the
+        # same for a new document and an existing one.
         key = document_key(request.document)
         tables.keys.changed.append(TrailChange(tables.revision, "document_create", key))
     owner, owners = tables.access.document_owner(client)
@@ -456,8 +457,8 @@ def _audit_alarm(request: wire.AlarmRequest, _: Result) -> AuditFields:
 
 # --- the table ------------------------------------------------------------------------------------
 
-# Do not annotate this tuple. A type that fits all rows contains `Any`, and mypy would then stop
-# comparing the functions of a row with each other.
+# Do not annotate this tuple. The annotation would have to use `OperationRules[Any, Any]`, and mypy
+# would then stop checking that the functions in a row fit together.
 _KEY_STORE_ROWS: Final = (
     # keys
     OperationRules(
@@ -555,7 +556,7 @@ _KEY_STORE_ROWS: Final = (
         audit.ArchivePrepareRequest,
         _prepare_archive,
         who=_auditors,
-        despite_corrupt=True,  # the trail still fills up during the alarm, with refused writes
+        despite_corrupt=True,  # refused writes fill the trail, so archiving must continue
         returns_settings=True,
         audit=None,  # if archiving were audited, there would always be more to archive
     ),

@@ -22,7 +22,8 @@ Sometimes we must *finish* a pending key, which means doing the work of a normal
 This happens in three cases:
 
 - The key is about to be written again.
-- The history is compacted at exactly the revision of the delete, so its events must be kept.
+- The history is compacted at exactly the revision of the delete. Such a compaction removes the old
+  values, but keeps the events of the delete.
 - Too many keys are pending.
 
 The store's quota counts current data and history separately. The size of a pending key must move
@@ -107,9 +108,9 @@ _decode_list = decoder(_List)
 class _Gaps:
     """A cache of *gaps*: intervals of record keys that contain no visible record.
 
-    A gap can hold a huge number of hidden records, but a scan is charged only for the first few.
-    Reading all the others would stall the member, and the meter would not stop the scan. This cache
-    lets the scan jump to the end of the gap. It affects neither the results nor the charged work.
+    A gap can hold a huge number of hidden records, but a scan is charged only for the first few. So
+    the meter would not stop a scan that stalls the member by reading a whole gap. This cache lets
+    the scan jump to the end of the gap. The cache affects neither the results nor the charged work.
     """
 
     def __init__(self) -> None:
@@ -121,8 +122,9 @@ class _Gaps:
         """Record whether [low, high) is a gap."""
         start = bisect_left(self._edges, low)
         end = bisect_right(self._edges, high)
-        # `start` is odd if a gap is directly below `low`. `end` is odd if a gap is directly above
-        # `high`. Each side needs an edge only if a gap meets a non-gap there.
+        # Edges alternate between opening and closing a gap. So if `start` is odd, the keys just
+        # below `low` are in a gap. If `end` is odd, `high` is in a gap. Add an edge at `low` or
+        # `high` only if there will be a gap on exactly one side of that edge.
         edges = [edge for edge, at in ((low, start), (high, end)) if at % 2 != is_gap]
         self.size_bytes += _size_bytes(edges) - _size_bytes(self._edges[start:end])
         self._edges[start:end] = edges
@@ -416,8 +418,8 @@ class KeyRecords:
         listed = ((self._position(key), key) for key in pending)
         count, size_bytes = self._finish(listed, self._limits.slice_bytes_max)
         key_bytes = KEY_BYTE_WEIGHT * sum(map(len, pending[:count]))
-        # Exempt the cost per key from the operation's budget. The operation is about to write these
-        # keys, and will be charged for each of them then.
+        # Do not count this cost against the operation's budget, or each key would count twice. The
+        # operation is about to write these keys, and will be charged for each of them then.
         with self._meter.exempt():
             self._meter.charge(count * WRITE_UNITS, written_bytes=key_bytes)
         # Charge for the old values, just as if the keys were overwritten.
@@ -665,12 +667,12 @@ def _list_name(position: Position) -> bytes:
 def _event(key: bytes, live: Live) -> bytes:
     """Encode the `Event` for the deletion of a pending key.
 
-    The last field, the hash of the history, stays empty. Only the first event of a revision has
-    that hash, and a pending key's event is never the first.
+    The last field, a hash of the history, stays empty. Only a revision's first event has that hash.
+    A pending key never has the first event, because a large delete removes its first keys normally.
     """
     jump, _ = jumps(live.tip, _no_event)
     return encode((key, True, live.now, live.tip.place, jump, b""))
 
 
 def _no_event(_revision: int, _sub: int) -> None:
-    """A dummy event lookup. `jumps` uses it only for its second result, which `_event` ignores."""
+    """An event lookup that finds nothing. The first result of `jumps` needs no real lookup."""

@@ -19,9 +19,9 @@ A full store refuses only three things: puts, new leases, and commands that make
 Deletes need no free space, because the space for a key's tombstone is reserved when the key is
 written. Internal records, such as sessions and settings, have separate small limits.
 
-If several organizations (*sites*) run the cluster, each key prefix has a quota, and each site has a
-limited write rate (site_quota.py). The store's size then never triggers the alarm, because the
-alarm would let one site stop the writes of all sites.
+Several organizations (*sites*) can run a cluster together. In such a cluster, the store's size
+never triggers the alarm, because one site could then stop the writes of all sites. Instead, each
+key prefix has its own quota, and each site has a limited write rate (site_quota.py).
 """
 
 from __future__ import annotations
@@ -112,9 +112,9 @@ class Quota:
     def _is_short_of_room(self) -> bool:
         if self.counts_history:
             return self.head.full or self.head.disks_low
-        # Low disk space normally lowers the limit for the history. The exception is a cluster with
-        # both sites and a retention. There, the sites may write enough to fill the normal limit,
-        # and all of that history must be kept.
+        # Without a retention, low disk space makes the store keep less history.
+        # With a retention, we get here only in a cluster of sites. The sites' write rates assume
+        # the full `history_bytes_max`. Lowering it would delete history that must be retained.
         return self.head.disks_low and not self._has_retention
 
     @property
@@ -165,10 +165,11 @@ class Quota:
         return not self.head.refuses_writes() and self.free_bytes >= 0
 
     def refuse(self, *, full: bool) -> None:
-        """Update the alarm after a write was undone. `full` is the alarm's state before the undo.
+        """Update the alarm after a refused write was undone.
 
-        The alarm stays active only if the store is nearly full even without that write. This keeps
-        one huge write from blocking all other writes.
+        `full` tells whether the alarm was active before the undo. If so, the alarm stays active
+        only if the store still uses more than 14/16 of the quota. So one huge write to a half-empty
+        store does not block all other writes.
         """
         self.head.set_full(full=full)
         self.update_alarm()

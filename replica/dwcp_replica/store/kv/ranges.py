@@ -7,9 +7,10 @@ The store keeps a *record* for each key (layout.py). An existing key has a *Live
 newest version, and a deleted key has a *tombstone*. The record is stored under a *record key*,
 which is the client's key with a one-byte prefix for the kind of record.
 
-Both kinds of records point to the key's *events*. There is one event for each change, and it holds
-the replaced version. To read an older revision, we scan both the Live records and the tombstones.
-If a key has changed after that revision, we look up the old version in its events.
+Both kinds of records point to the key's *events*. Each change of the key adds one event, which
+holds the key's version from before that change. To read an older revision, we scan both the Live
+records and the tombstones. If a key has changed after that revision, we look up the old version in
+the key's events.
 
 All work is charged to a meter, which stops a read that is too expensive (meter.py). All members
 must charge the same amount, so that they refuse the same reads.
@@ -233,7 +234,8 @@ class Ranges:
     def count(self, key: bytes, range_end: bytes) -> int:
         """Count the keys in [key, range_end). The meter is charged equally on all members."""
         self._keys.seek(SEEKS_PER_COUNT)
-        # The index is a cache, so its work differs between members and must not be charged.
+        # The index caches counts. Each member's cache is different, so the lookup's cost differs
+        # too. Pause the meter during the lookup, and charge for the number of keys instead.
         with self._keys.meter.paused():
             count = self._keys.index.count(*bounds(LIVE, key, range_end))
         self._keys.meter.charge(count // COUNTED_PER_UNIT)
@@ -267,17 +269,18 @@ class Ranges:
         """Count the keys at a revision.
 
         The fast way starts from the current count. It adds the keys that were deleted after
-        `revision`, and subtracts the keys that were created after `revision`. If that would take
-        too many events, we read the whole range instead.
+        `revision`, and subtracts the keys that were created after `revision`. It finds both in the
+        events. If there are too many events to read, we scan the whole range instead.
         """
         count_now = self.count(key, range_end)
         if revision == self._keys.newest_revision:
             return count_now
         low, high = bounds(LIVE, key, range_end)
         if (listed := self._keys.records.count_pending(revision, low, high)) is not None:
-            # A large delete first stores just a list of its keys (pending_deletes.py). `listed` is
-            # the number of keys in our range that were deleted in this way after `revision`.
-            # `pending=False` skips their events, so that these keys are not counted twice.
+            # A large delete stores a list of its keys at once, and removes the keys' records later
+            # (pending_deletes.py). Until then, the keys are *pending*. `listed` counts the pending
+            # keys in our range that were deleted after `revision`. We pass `pending=False`, so that
+            # `_removed_since` does not count these keys again.
             removed = self._removed_since(revision, low, high, count_now + listed, pending=False)
             if removed is not None:
                 return count_now + listed + sum(removed.values())
@@ -343,9 +346,9 @@ class Ranges:
     ) -> Counter[bytes] | None:
         """Find the keys that were deleted or created after `revision`.
 
-        The result has the count 1 for a deleted key, and -1 for a created key. It is None if more
-        than `events_max` events would have to be read. `low` and `high` are record keys. For
-        `pending`, see `Mvcc.events`.
+        The result maps a deleted key to 1, and a created key to -1. The result is None if more than
+        `events_max` events would have to be read. `low` and `high` are the range's bounds, as
+        record keys. With `pending=False`, pending keys are left out (see `_count_at`).
         """
         newest = self._keys.newest_revision
         removed = Counter[bytes]()

@@ -128,7 +128,7 @@ class _Touched:
     def add_puts(self, keys: set[bytes]) -> bool:
         """Add keys to `puts`. Returns False if the branch already writes or deletes any of them.
 
-        Like etcd, we ignore deletes whose range has no upper bound.
+        As in etcd, a delete whose range has no upper bound never conflicts with a put.
         """
         checks = len(keys) + len(self.deletes) if keys else 0
         self._meter.charge(1 + checks // OVERLAP_CHECKS_PER_UNIT)
@@ -151,8 +151,8 @@ def _touched(branch: tuple[TxnOperation, ...], meter: WorkMeter) -> _Touched | N
     It is a conflict to put a key twice, or to both put and delete it. The two branches of a nested
     transaction cannot conflict with each other, because only one of them runs.
 
-    Like etcd, we allow one exception: a nested transaction may delete a key that an earlier nested
-    transaction has put.
+    As in etcd, a nested transaction's puts are not checked against the deletes of later nested
+    transactions. So the branch [txn(put a), txn(delete a)] is allowed.
     """
     changes = _Touched(meter)
     for operation in branch:
@@ -236,8 +236,8 @@ class Transactions:
             if type(operation) is PutRequest:
                 failure = keys.check_put(operation)
             elif type(operation) is RangeRequest:
-                # As in etcd, a read in a transaction fails with COMPACTED if its revision is
-                # negative and below `compacted`. Before the first compaction, `compacted` is -1.
+                # As in etcd, a read at a negative revision fails with COMPACTED in a transaction.
+                # Only revision -1 can pass, because `compacted` is -1 until the first compaction.
                 is_negative = operation.revision < min(0, keys.head.compacted)
                 failure = failures.COMPACTED if is_negative else keys.check_range(operation)
             elif type(operation) is TxnRequest:

@@ -44,10 +44,11 @@ def needs_answer(pull: Pull, page: PulledEvents) -> bool:
     upto_revision, upto_sub = page.upto
     if page.events or page.compact_revision or 0 < pull.prompt_at <= upto_revision:
         return True
-    # The client library holds events back until it knows that their revision is complete. So if the
-    # search started or ended in the middle of a revision, we send the new position even without
-    # events. If the position has not advanced, we don't answer: the client would repeat the same
-    # pull in a busy loop.
+    # No event matched, but the client may still need the new position: the client library holds
+    # earlier events back until it knows that their revision is complete. So we answer if both of
+    # these are true:
+    # - The search started or ended in the middle of a revision.
+    # - The position has advanced. Otherwise the client would repeat the same pull in a busy loop.
     is_inside_revision = min(after_sub, upto_sub) < LAST
     return is_inside_revision and page.upto > pull.after
 

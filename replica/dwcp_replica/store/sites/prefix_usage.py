@@ -11,8 +11,8 @@ deleted keys, a few at a time: it measures each key, and subtracts the size from
 
 When a prefix gets a quota, it may already have too many keys to count at once. So the store counts
 a few more keys with each log entry, in key order. Suppose that this initial count has reached the
-key "m". A write to "a" then updates `counted_bytes`. A write to "z" does not, because "z" will be
-counted later.
+key "m". A write to "a" then updates the prefix's counter. A write to "z" does not, because "z" will
+be counted later.
 """
 
 from __future__ import annotations
@@ -38,9 +38,10 @@ from dwcp_replica.store.records import WritableRecords
 class Use(Struct, frozen=True, array_like=True):
     """The size of the keys under one prefix.
 
-    `counted_bytes` is the size of the keys that sort before `next_key`. When the initial count is
-    complete, `next_key` is None. `grown_bytes` is how much has been added by writes during the
-    count.
+    The initial count has reached `next_key`, and `counted_bytes` is the size of the keys before it.
+    `grown_bytes` is the net size that writes have added to the whole prefix since the count began.
+
+    When the count is complete, `next_key` is None, and `counted_bytes` covers all keys.
     """
 
     counted_bytes: int
@@ -125,6 +126,9 @@ class PrefixUsage:
         """Continue the initial counts, by reading about `slice_bytes` of keys.
 
         This amount is divided equally among the prefixes, so a large prefix cannot delay the rest.
+
+        `is_weighed(key)` is True for a key that is deleted and weighed, but still has its Live
+        record. Such a key is not counted, because nothing would subtract its size later.
         """
         uncounted = self.uncounted
         for prefix, start in uncounted.items():
