@@ -141,8 +141,9 @@ class Backend:
     def header(self, revision: int) -> ResponseHeader:
         """Build etcd's response header.
 
-        The header always claims that the leader has answered. etcd's clients send certain requests
-        only to the leader, and any gateway can serve those requests.
+        The header always names the leader as the member that answered. etcd's clients send certain
+        requests only to the leader. Any gateway can serve those requests, so every gateway poses as
+        the leader.
         """
         member, term = self.leader()
         return ResponseHeader(
@@ -193,15 +194,15 @@ def code_of(error: Exception, *, is_write: bool = False) -> tuple[int, str] | No
         case BadMessageError():
             return error.code, str(error)
         case errors.Busy():
-            # etcd uses RESOURCE_EXHAUSTED only for writes. On a watch stream, that code would make
-            # etcd's Go client give up all its watches.
+            # Like etcd, use RESOURCE_EXHAUSTED only for writes. If a watch stream got that code,
+            # etcd's Go client would give up all its watches instead of retrying.
             code = Code.RESOURCE_EXHAUSTED if is_write else Code.UNAVAILABLE
             return code, TOO_MANY_REQUESTS
         case errors.TimedOut() | errors.NotEnoughReplies():
             return Code.UNAVAILABLE, "etcdserver: request timed out"
         case errors.HistoryWentBack():
-            # The cluster has lost writes. UNAVAILABLE would hide that: etcd's clients would move on
-            # to another gateway, which may not have noticed the loss.
+            # The cluster has lost writes, and the caller must find out. After UNAVAILABLE, etcd's
+            # clients would silently retry on another gateway, which may not have noticed the loss.
             return Code.DATA_LOSS, str(error)
         case errors.DWCPError():
             return Code.UNAVAILABLE, str(error)

@@ -88,9 +88,9 @@ class Backends:
         store = self.own.accounts
         if store is None:
             return False
-        # The gateway caches the cluster's users and roles. A token says which version of that data
-        # it was issued for. If the token's version is newer, we must refresh the cache first: we
-        # may have missed `auth enable` or a revocation.
+        # `store` is a cache of the cluster's users and roles. A login token contains the version
+        # that this data had at the login. If the token is newer than the cache, we must refresh the
+        # cache first: we may have missed `auth enable` or a revocation.
         return not store.is_known or (caller.token != "" and store.is_behind(caller.token))
 
     def _identify(self, caller: Caller) -> Backend:
@@ -111,7 +111,7 @@ class Backends:
         return base.limited_to(rights)
 
     def count_refusals(self, refusals: Refusals) -> None:
-        """Count each call or watch that a backend refuses, and report refusals to the replicas."""
+        """Make all backends count their refusals in `refusals`, which notifies the replicas."""
         refusals.on_note = self.own.driver.tell_members
         for backend in {self.own, *self._by_client.values()}:
             backend.driver.on_busy = partial(refusals.count, "gateway-queue")

@@ -76,7 +76,8 @@ class Health:
     async def is_ready(self) -> bool:
         """True if the cluster executes requests.
 
-        A full store is still ready, because clients must be able to connect and free some space.
+        The cluster counts as ready even if its store is full, because clients must be able to
+        connect and free some space.
         """
         checked = await self.ordered.result()
         return checked.problem is None and "CORRUPT" not in checked.alarms
@@ -117,9 +118,11 @@ class Health:
 async def check_backend(backend: Backend, *, serializable: bool) -> Checked:
     """Try to read from the cluster. In an ordered check, also require a leader.
 
-    A successful read does not prove that writes work, because members without a leader may still
-    answer reads. If the members refuse the read, the check still passes: they did answer, and the
-    gateway may simply lack the permission.
+    The leader is checked separately, because members without a leader may still answer reads, but
+    cannot write.
+
+    The check passes even if the members refuse the read, for example because the gateway lacks
+    permission. A refusal still shows that the members answer.
     """
     timeout_ms = backend.limits.health_timeout_ms
     try:

@@ -56,7 +56,8 @@ def decode_json(body: bytes) -> Json:
     """Decode a JSON object. An empty body means an empty object. Raises BadMessageError."""
     if not body.strip():
         return {}
-    # Count before parsing: converting a body with many fields would stall all other callers.
+    # Estimate the number of items before parsing, by counting commas and opening brackets.
+    # Converting too many items would block the event loop.
     if len(body) > ITEMS_MAX and sum(map(body.count, (b",", b"{", b"["))) > ITEMS_MAX:
         raise BadMessageError(TOO_MANY_ITEMS)
     try:

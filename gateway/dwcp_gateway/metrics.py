@@ -115,7 +115,7 @@ class GatewayMetrics(Collector):
         return failure
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the call metrics under etcd's names. As in etcd, they include JSON calls."""
+        """Yield the call metrics under etcd's names. As in etcd, JSON calls count as gRPC calls."""
         started = CounterMetricFamily("grpc_server_started", "Calls started.", labels=_LABELS)
         received = CounterMetricFamily("grpc_server_msg_received", "Requests.", labels=_LABELS)
         sent = CounterMetricFamily("grpc_server_msg_sent", "Answers.", labels=_LABELS)

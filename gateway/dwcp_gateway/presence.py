@@ -86,8 +86,9 @@ class Presence:
         # includes the host name.
         host = socket.gethostname() if _LOCAL_URL.search(self.address) else None
         while True:
-            # The group also includes the users and their password hashes. An attacker who has only
-            # a gateway's signing key therefore cannot join the group and get callers sent to them.
+            # The group also includes the users and their password hashes. Suppose that an attacker
+            # steals a gateway's signing key and starts a fake gateway. Without the hashes, the fake
+            # cannot join our group, so we never send callers to it.
             users = None if self._file is None else self._file.accounts().users
             scheme, _, _ = self.address.partition(":")
             traits = (scheme, needs_certificate, host, users)
@@ -150,7 +151,9 @@ class Presence:
         scheme, _, _ = self.address.partition(":")
         url = f"{scheme}://{dialed}"
         if self.advertises_dialed and _HOST_AND_PORT.fullmatch(dialed) and url != self.address:
-            return [url]  # the caller is in another network, and cannot use the other addresses
+            # The caller has reached us at an address other than our own, such as a load balancer's.
+            # So it is probably in another network, where the gateways' own URLs do not work.
+            return [url]
         recent = {url for url, tick in self._seen.items() if self._tick - tick < self.listed_ticks}
         return [self.address, *sorted(self._others | recent)] if self.address else []
 

@@ -116,7 +116,7 @@ def _run_workers(options: Options, mount: Mount, on_ready: Callable[[str], None]
     workers = [fork.Process(target=work, args=(number,)) for number in range(options.workers)]
     for worker in workers:
         worker.start()
-    # Ending one worker is enough: the wait below then returns, and the others are ended too.
+    # On a signal, terminate only the first worker. `wait` then returns, and we terminate the rest.
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: workers[0].terminate())
     ended = multiprocessing.connection.wait([worker.sentinel for worker in workers])

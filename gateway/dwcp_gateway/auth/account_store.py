@@ -99,9 +99,10 @@ class AccountStore:
 
     def _secret(self) -> bytes:
         key = self._driver.key
-        # The secret for login tokens is derived from our client's key. If that key was rotated,
-        # accept no tokens until we have the new key. Otherwise a thief could forge a token with the
-        # old key. Our client would queue the thief's calls, and later send them with the new key.
+        # The secret for login tokens is derived from our client's key. `is_rotated` means that the
+        # cluster has replaced that key, and we don't have the new key yet. Accept no tokens during
+        # that time, because a thief of the old key could forge a token. The thief's calls would
+        # wait in our client's queue, and would succeed when the new key arrives.
         if key.is_rotated:
             raise errors.TimedOut(key.problem())
         return self._secret_of(key.signer)
@@ -273,9 +274,10 @@ class AccountStore:
             signed, _, _ = caller.token.removeprefix("Bearer ").rpartition(".")
             return self.tokens.holder(signed, may_be_expired=may_be_expired)
         user = accounts.users.get(caller.common_name)
-        # Without a token, the caller is identified by its TLS certificate. That is not allowed for
-        # users that another gateway has seeded, because that gateway may trust a different CA. We
-        # recognize seeded users by their `client` field, which only a user file sets.
+        # Without a token, we identify the caller by the name in its TLS certificate. A user from
+        # another gateway's user file cannot log in this way, because our gateway may trust a
+        # different CA. If we have no user file, we recognize such a user by its `client` field:
+        # only a user file sets that field.
         if user is not None and (self._file is not None or not user.client):
             return caller.common_name
         # `*` admits everybody only in a user file. In the cluster, it is an ordinary user name.
@@ -347,8 +349,9 @@ class AccountStore:
         start_index = self._driver.record.start_index
         asked = self._request(serializable=False)
         header, response = await self._driver.ask(asked, AccountsResponse, self._timeout_ms)
-        # Before the cluster had sites, the accounts could be changed. So an answer is final only
-        # if it comes from the current configuration, which begins at `start_index` in the log.
+        # The cluster may once have had an administrator, who could change the accounts. An answer
+        # from that time is not final. So require an answer from the current configuration, which
+        # has sites and begins at `start_index` in the log.
         if self._accept(response) and header.index >= start_index:
             self._is_final = True
             self._valid_until_s = math.inf

@@ -128,9 +128,9 @@ class Accounts(Struct, frozen=True):
         return self._with_user(name, replace(user, roles=_without(user.roles, role)))
 
     def seed(self, users: Mapping[str, User]) -> Accounts:
-        """Replace the users that came from a user file. All other users stay as they are."""
-        # If two names clash, keep the user that was created via the API. Otherwise a file could
-        # replace `root`, and lock the administrator out.
+        """Replace all users from the previous user file with `users`. Keep all other users."""
+        # If a user from the file and a user from the API have the same name, keep the API's user.
+        # Otherwise a file could replace `root`, and lock the administrator out.
         seeded = {**users} | {name: user for name, user in self.users.items() if not user.client}
         return self if seeded == self.users else self._changed(users=seeded)
 
@@ -167,12 +167,12 @@ class Accounts(Struct, frozen=True):
         return self._changed(users=users, roles=roles)
 
     def grant(self, role: str, permission: Grant) -> Accounts:
-        """Add a permission. It replaces any permission for the same interval."""
+        """Add a permission to a role. It replaces the role's permission for the same key range."""
         held = {(grant.key, grant.range_end): grant for grant in (*self.role(role), permission)}
         return self._with_role(role, tuple(sorted(held.values(), key=lambda grant: grant.key)))
 
     def revoke(self, role: str, key: bytes, range_end: bytes) -> Accounts:
-        """Remove the permission for exactly this interval."""
+        """Remove the role's permission for exactly this key range."""
         permissions = self.role(role)
         left = tuple(
             grant for grant in permissions if (grant.key, grant.range_end) != (key, range_end)
@@ -184,7 +184,7 @@ class Accounts(Struct, frozen=True):
     # --- authentication --------------------------------------------------------------------------
 
     def enable(self) -> Accounts:
-        """Enable authentication. This requires a `root` user, who can turn it off again."""
+        """Enable authentication. The user `root` must exist, so that somebody can disable it."""
         if ROOT not in self.users:
             refuse("root user does not exist")
         if ROOT not in self.users[ROOT].roles:

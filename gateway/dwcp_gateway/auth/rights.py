@@ -5,8 +5,8 @@ There are two checks:
 - The first check is for the method that is called. `NEEDS` says who may call each method. A method
   that is not listed there is refused.
 - The second check runs each time the call sends an operation to the cluster or delivers a watch
-  event. It uses the caller's current rights, so a revocation also affects open streams. Operations
-  without a specific rule are allowed only for root.
+  event. It uses the caller's current rights, so a revocation also affects open streams. If no rule
+  covers a type of operation, only the root user may send it.
 
 The gateway sends operations through a DWCP *client*, which has rights of its own in the cluster.
 The replicas check the client's rights separately.
@@ -124,9 +124,9 @@ class Rights:
 
     caller = Caller()
     owner: Owner | None = None
-    """The caller's user name or address. Operations of different owners take turns."""
+    """The caller's user name or address, used to share the client fairly among callers."""
     client_name = ""
-    """The client that sends this caller's operations, if the gateway's user file names one."""
+    """The name of the client that is assigned to this caller, if any (see `AccountRights`)."""
 
     def user(self) -> str | None:
         """The caller's name, or None if callers needn't authenticate."""
@@ -156,7 +156,10 @@ class Rights:
                 deny()
 
     def permits_now(self, _operation: Operation) -> bool:
-        """Like `permit`, but never waits. False means undecided: call `permit` in that case."""
+        """Check without waiting. Return True to allow, raise to deny, or return False if unsure.
+
+        After False, call `permit`, which waits for the missing information.
+        """
         self.user()
         return True
 
@@ -213,8 +216,8 @@ class AccountRights(Rights):
         """See Rights."""
         accounts = self._store.current()
         if accounts.enabled and self._has_outdated_token:
-            # This error makes etcd's clients log in again and resume their streams. They would not
-            # do that after errors.Refused.
+            # Rotating the key of the gateway's client invalidates all tokens. NotExecuted makes
+            # etcd's clients log in again and resume their streams, whereas Refused would not.
             raise errors.NotExecuted("the gateway's key was rotated: log in again")
         if accounts is not self._accounts:
             user = self._store.user_of(self.caller, may_be_expired=True)
@@ -237,7 +240,7 @@ class AccountRights(Rights):
         return None if self._has_outdated_token else self._store.version()
 
     async def is_root(self) -> bool:
-        """See Rights. A caller is also root if its assigned client is an administrator."""
+        """See Rights. A user from the user file is root if its client has admin rights."""
         if not self.client_name:
             return self._limited_user() is None
         self.user()

@@ -2,8 +2,8 @@
 
 Tokens are signed instead of stored, so all gateways with the same signing key accept them. A token
 becomes invalid when the signing key or the user's password changes. It also expires after `TOKEN_S`
-seconds without use. As in etcd, processes do not tell each other when a token is used. So a token
-can expire on one gateway while it is still in use on another.
+seconds without use. Each gateway tracks that use on its own, as etcd's members do. So a token can
+expire on one gateway while it is still in use on another.
 
 Expiry is measured in *agreed time*, a clock that the cluster's members maintain together. Wall
 clocks are unsuitable, because they can jump and can differ between gateways.
@@ -39,16 +39,16 @@ EXTENDED_MAX: Final = 16_384
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
 TOO_MANY_LOGINS: Final = "too many logins are waiting: try again, or use client certificates"
 WAITING_MAX: Final = 64
-"""The maximum number of queued password checks from one IP address.
+"""The maximum number of queued password checks from one IP address, while the gateway is busy.
 
 A check is expensive, and anyone can trigger it by trying to log in.
 """
 WAITING_SHARED: Final = 1024
-"""`WAITING_MAX` is enforced only while at least this many checks are queued in total.
+"""The gateway counts as busy while at least this many checks are queued, from all addresses.
 
-Many logins from one address can be legitimate. Clients behind a proxy share an address, and when
-their gateway fails, they all log in to another gateway at once. If we refused such a login, etcd's
-Go client would give up its watches.
+Below this number, we do not enforce `WAITING_MAX`, because many logins from one address can be
+legitimate. Clients behind a proxy share an address, and when their gateway fails, they all log in
+to another gateway at once. If we refused such a login, etcd's Go client would give up its watches.
 """
 ADDRESSES_MAX: Final = 256
 THREADS: Final = 2

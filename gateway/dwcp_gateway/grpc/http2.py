@@ -87,7 +87,7 @@ UNSENT_BYTES_MAX: Final = 1024 * 1024
 PING_GAP_S: Final = 0.5
 """After answering a ping, we wait this long before we answer the next. See `_PingAnswers`."""
 NO_TRAILERS: Final = b"\0"
-"""Pass this as `tail` to end a stream without trailers. It is not a valid header block."""
+"""Pass this to `Stream.answer` in place of the trailers, to end a stream without any."""
 _BUFFER_BYTES: Final = 4 * FRAME_BYTES_MAX
 """About how much unsent data TLS, the event loop and the kernel may each hold."""
 _STREAM_BYTES: Final = 1024
@@ -226,8 +226,8 @@ class _PingAnswers:
     """Answers a connection's pings, with a pause of `PING_GAP_S` after each answer.
 
     The pause saves packets. Go's gRPC client estimates bandwidth by sending a ping after each gRPC
-    response, which can double the number of packets. But the client sends no new ping while its
-    last ping is unanswered.
+    response, which can double the number of packets. The client sends no new ping while its last
+    ping is unanswered, so delaying our answers makes it ping less often.
     """
 
     def __init__(self) -> None:
@@ -241,7 +241,7 @@ class _PingAnswers:
 
         `send` is an argument, because storing it would form a reference cycle with the connection.
         """
-        # A second ping ends the pause, so answers cannot pile up.
+        # If an earlier answer is still waiting, send both now, so that answers cannot pile up.
         wait_s = 0.0 if self._unsent else self._due_s - self._loop.time()
         self._unsent += frame(PING, ACK, 0, payload)
         if wait_s <= 0:
@@ -591,8 +591,8 @@ class Http2Connection(asyncio.Protocol):
             elif self.requests_bytes + held_bytes > self.limits.requests_bytes_max:
                 self.reset(number, ENHANCE_YOUR_CALM)
             else:
-                # The decoder has checked that the length fits into 20 digits. But a client can add
-                # so many leading zeros that `int` would raise. So parse only the last 20 digits.
+                # `int` refuses a string with thousands of digits, so parse only the last 20. The
+                # decoder has checked that any digits before those are leading zeros.
                 length = int(headers.get(b"content-length", b"-1")[-20:])
                 opened = Stream(self, number, headers, held_bytes, length, ended)
                 self._streams[number] = opened
@@ -743,7 +743,8 @@ class Http2Connection(asyncio.Protocol):
         self._out.clear()
         if data and not self.transport.is_closing():
             self.transport.write(data)
-            # A client that never reads could keep sending pings, whose answers would pile up here.
+            # Stop reading from a client that does not read. Otherwise it could keep sending pings,
+            # and our answers would pile up in the write buffer.
             if self.full and self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
                 self.transport.pause_reading()
             self._report()

@@ -38,9 +38,9 @@ FRAME: Final = struct.Struct(">HBBBL")
 _CONFIGURATION: Final = ngh2.Configuration(
     max_inbound_header_list_size=HEADERS_BYTES_MAX,
     max_inbound_header_count=FIELDS_MAX,
-    # Turn off nghttp2's flood protection. `HeaderDecoder` (below) resets a stream for each block,
-    # which nghttp2 would take for an attack. The gateway has its own protection: it limits each
-    # connection's processor time.
+    # Turn off nghttp2's flood protection. `HeaderDecoder` (below) opens and resets a dummy stream
+    # for each header block, and nghttp2 would take so many resets for an attack. The gateway has
+    # its own protection: it limits each connection's processor time.
     stream_reset_rate_limit=(2**32, 0),
     glitch_rate_limit=(2**32, 0),
 )
@@ -118,8 +118,8 @@ class HeaderDecoder:
         session.data_to_send()  # nghttp2 reports a fatal error only after it has sent its GOAWAY
         if any(type(event) is ngh2.ConnectionClosed for event in session.events()):
             raise Http2Error(ngh2.ErrorCode.COMPRESSION_ERROR, "the headers cannot be decoded")
-        # We can switch to `hpack` only at the first block. Later blocks depend on the compression
-        # table, and `hpack` has not seen the blocks that built that table.
+        # nghttp2 has refused the block. If this is the connection's first block, switch to `hpack`.
+        # We cannot switch later: `hpack` must see every block to build the compression table.
         if number == 1 and not self._is_client:
             self._lenient = hpack.Decoder(_REPAIRED_BYTES_MAX)
             return self.decode(block, is_trailers=is_trailers)

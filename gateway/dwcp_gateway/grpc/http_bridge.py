@@ -4,8 +4,8 @@ aiohttp handles these requests, but it speaks only HTTP/1. So the bridge makes e
 look like an HTTP/1.0 connection that carries one request. HTTP/1.0 answers are easy to convert
 back: the body is not chunked, and it ends when aiohttp closes the connection.
 
-The gateway's *listener* accepts connections, and limits their memory and processor time. The
-argument `port` is not a number: it is the listener's object for the real HTTP/2 connection.
+The gateway's *listener* accepts connections, and limits their memory and processor time. In this
+module, `port` is the object with which the listener tracks the real HTTP/2 connection.
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ class HttpBridge(asyncio.Transport):
         stream.work = self._task
 
     async def _serve(self, http1: Http1) -> None:
-        """Feed the request to aiohttp, with its body in chunks, until this task is cancelled."""
+        """Feed the request to aiohttp, until this task is cancelled.
+
+        The request's body uses chunked encoding, which aiohttp accepts even in HTTP/1.0.
+        """
         stream = self._stream
         has_ended = False
         await self._port.turn()
@@ -55,7 +58,7 @@ class HttpBridge(asyncio.Transport):
             protocol.data_received(_request_head(stream.headers))
             while True:
                 if data := stream.take(len(stream.body)):
-                    stream.reserve(len(data))  # the handler may keep the data until the end
+                    stream.reserve(len(data))  # aiohttp may keep the data until the request ends
                     protocol.data_received(b"%x\r\n%b\r\n" % (len(data), data))
                 if stream.ended and not has_ended:
                     has_ended = True
@@ -68,7 +71,7 @@ class HttpBridge(asyncio.Transport):
             protocol.connection_lost(None)
 
     def write(self, data: Any) -> None:
-        """Send a part of the answer. aiohttp writes all headers at once."""
+        """Send a part of the answer. aiohttp passes all of the headers in its first call."""
         block = b""
         data = bytes(data)
         if not self._stream.begun:

@@ -10,6 +10,8 @@ error, a text. (See "gRPC over HTTP2" of the gRPC project.) A call takes one of 
 - A streaming call also runs in a task. The task feeds requests to the handler, and sends the
   handler's answers.
 
+A *backend* sends operations to the cluster, with the rights of one caller.
+
 The *listener* (dwcp_runtime.listener) accepts connections, and limits their processor time and
 memory. In this module, `port` is the listener's object for one connection. After a caller has
 authenticated, we call `port.trust()` to raise that connection's limits.
@@ -76,9 +78,10 @@ _LARGE_BYTES: Final = 48 * 1024
 
 `send_list` sends large messages in parts. `_send` drops large messages on a closing connection.
 
-etcd's Snapshot call streams the whole store, and its chunks must stay below this size. Its task can
-be cancelled only while it waits for buffer space. If `_send` dropped the chunks, the buffer would
-never fill, and the task would run on after the caller has gone.
+etcd's Snapshot call streams the whole store in chunks. These chunks must stay below this size, so
+that `_send` never drops them. The Snapshot task can be cancelled only while it waits for a full
+buffer to drain. Dropped chunks would never fill the buffer, so the task would keep running after
+its caller has disconnected.
 """
 _TASK_S: Final = 0.0001
 """The estimated processor time for a call's task, or for one message of a stream."""
@@ -317,7 +320,7 @@ class _Call:
     def done(self) -> bool:
         """Return False, to tell the client library that this call still wants its result.
 
-        The library never asks a cancelled call, because `cancel` removes the call from the library.
+        False is always correct: after `cancel`, the library no longer uses this object.
         """
         return False
 
@@ -419,8 +422,8 @@ def _bytes_max(method: Method) -> int:
 async def _requests(stream: Stream, method: Method, call: _Call) -> AsyncGenerator[Message, None]:
     """Yield the client's messages until it ends the stream.
 
-    A handler keeps each message until the next message arrives. So a message's memory stays
-    reserved until then.
+    The handler still holds a message while it waits for the next one. So a message counts toward
+    the connection's memory limit until the next message arrives.
     """
     port = _port(stream)
     data = b""
@@ -469,9 +472,9 @@ async def _send(stream: Stream, message: bytes, trailers: bytes) -> None:
     Empty `trailers` mean that more answers will follow. In that case, wait for buffer space.
     """
     connection = stream.connection
-    # One event can wake the tasks of thousands of streams. Their answers may use so much memory
-    # that the listener closes the connection. The remaining tasks still run before they are
-    # cancelled, so keep them from queuing more data.
+    # Drop a large answer if the connection is closing. Suppose that one write wakes thousands of
+    # watch streams. The first answers exceed the memory limit, so the listener closes the
+    # connection. The other streams' tasks are already scheduled, and would queue even more data.
     if len(message) > _LARGE_BYTES and connection.transport.is_closing():
         return
     if not _uses_gzip(stream):
@@ -498,9 +501,10 @@ def _caller(stream: Stream) -> Caller:
     headers = stream.headers
     token = headers.get(b"token") or headers.get(b"authorization", b"")
     assert isinstance(stream.connection, _RpcConnection), "it was accepted here"
-    # `:authority` is the address that the caller has dialed. The gateway may report this address
-    # in its member list. Callers behind a proxy share a connection, and one caller must not control
-    # the address that another caller sees. So reuse the cached `Caller` only for the same address.
+    # `:authority` is the address that the caller has dialed. If the caller asks for etcd's member
+    # list, the gateway may answer with this address. Several callers can share a connection through
+    # a proxy, and each must get its own address back. So we reuse the connection's cached `Caller`
+    # only if the address is the same.
     dialed = headers.get(b":authority", b"").decode("utf-8", "replace")
     peer = stream.connection.without_token
     if peer is None or peer.dialed != dialed:

@@ -269,9 +269,9 @@ def _requires_leader(request: web.Request) -> bool:
 
 
 def _is_cross_origin(request: web.Request) -> bool:
-    """True for a request from a web page, unless we are sure that this gateway served the page.
+    """True if the request comes from a web page that may belong to another website.
 
-    We are sure only if the page's origin matches the request's host, and that host is an IP address
+    We trust a page only if its origin matches the request's host, and that host is an IP address
     or localhost. A matching DNS name proves nothing: an attacker can serve a page under their own
     DNS name, and then point that name at this gateway (DNS rebinding).
     """

@@ -83,7 +83,7 @@ class Call(Stream):
         if code == Code.OK:
             return
         text = unquote(self.headers.get(b"grpc-message", b"no status was sent").decode())
-        # Unlike other refusals, this error is temporary, so the caller may retry.
+        # "Too many requests" is temporary. Raise `Busy` for it, so that the caller may retry.
         if text == TOO_MANY_REQUESTS:
             raise errors.Busy(text)
         if code in (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE):
@@ -109,8 +109,8 @@ class ClientConnection(Http2Connection):
         system.keep_alive(transport)
         self._is_connected = True
         self.transport.write(PREFACE)
-        # Flush now, because a later flush could hit a closed transport. If the connection attempt
-        # is cancelled, uvloop closes the transport without telling us.
+        # The base class has queued our settings. Send them now, while the transport is surely open.
+        # If the connection attempt is cancelled, uvloop closes the transport without telling us.
         self._flush()
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -263,8 +263,8 @@ class Follower:
             async for answer in answers:
                 if answer.canceled:
                     raise errors.Compacted(answer.compact_revision)
-                # Skip the "created" response. Its header has the leader's newest revision, although
-                # the events up to that revision are still to come.
+                # Skip the response that confirms the new watch. It has the leader's newest revision
+                # but no events, so `_follow` would wrongly conclude that we have caught up.
                 if not answer.created:
                     yield answer
         raise errors.Indeterminate(f"{self._leader.name} ended the watch")
@@ -338,8 +338,8 @@ async def copy_once(
             await asyncio.wait((following, reaching), return_when=asyncio.FIRST_COMPLETED)
             if following.done():
                 following.result()  # raises the task's error
-            # If no key has changed since an earlier run, the wait above ends at once. New leases
-            # may then still be missing.
+            # Copy the leases explicitly. If an earlier run has already copied all keys, the wait
+            # above ends at once, before `follower.run` has had time to copy any new leases.
             await follower.leases.copy_new()
             with comparing:
                 source, target = await asyncio.gather(

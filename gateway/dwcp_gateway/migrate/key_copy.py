@@ -27,7 +27,7 @@ from dwcp_gateway.proto.kv_pb2 import KeyValue
 OPERATIONS_MAX: Final = 120
 """The maximum number of operations in one of our transactions. etcd and DWCP allow 128."""
 TRANSACTION_BYTES: Final = 1024 * 1024
-"""The size limit for one transaction. A larger operation is sent alone."""
+"""The size limit for one transaction. An operation above this size gets its own transaction."""
 _LENGTHS: Final = struct.Struct(">LLq")
 
 

@@ -7,9 +7,9 @@ A copy must never expire before its original, because the follower would delete 
 exist in the leader. So this module renews each copy as needed, until the original has ended.
 
 When clients switch to the follower, each copy has at least as much time left as its original.
-Usually the copy has a few seconds more. If the original was about to expire when it was copied, the
-difference is larger, because a copy starts with the full TTL. Clients must tolerate this anyway:
-etcd itself resets leases to their full TTL after an election.
+A copy usually has a few seconds more. It can have almost a whole TTL more, because every copy
+starts with the full TTL, even if the original is about to expire. etcd's clients must tolerate such
+extra time anyway, because etcd itself resets leases to their full TTL after an election.
 """
 
 from __future__ import annotations
@@ -106,8 +106,8 @@ class LeaseCopier:
         """Renew a copy if the original was renewed. Revoke it if the original has ended."""
         copy = self._copies[lease_id]
         if copy.gone_at:
-            # The leader has deleted the lease's keys. Wait until those deletions have been copied.
-            # If we revoked the copy earlier, the follower would delete the keys out of order.
+            # Revoking the copy deletes its keys in the follower. So wait until the leader's own
+            # deletions of those keys have been copied. Otherwise the keys would vanish too early.
             if self._reached(copy.gone_at):
                 del self._copies[lease_id]
                 await self._revoke(lease_id)

@@ -6,10 +6,12 @@ executes all writes, and the *follower* gets a copy of each write through a watc
     etcd leads  -- cut_over -->  DWCP leads  -- finish -->  etcd is no longer updated
                 <-- roll_back --
 
-While etcd leads, clients don't depend on DWCP. While DWCP leads, the proxy acknowledges a write
-only after it has been copied to etcd. So a roll-back loses nothing, even if DWCP has failed. If
-etcd fails instead, the proxy stops waiting for the copies. It then refuses a roll-back until etcd
-has caught up.
+While etcd leads, clients don't depend on DWCP. While DWCP leads, there are two cases:
+
+- etcd works. The proxy acknowledges a write only after the write has been copied to etcd. So a
+  roll-back loses nothing, even if DWCP has failed.
+- etcd has failed. The proxy acknowledges writes without waiting for the copies. It refuses a
+  roll-back until etcd has caught up.
 
 To swap the roles, the proxy pauses writes until both stores are equal. Then it stores the new roles
 in etcd. From that moment the swap is committed, because a restarted proxy reads the roles from
@@ -55,7 +57,7 @@ FOLLOW_S: Final = 5.0
 RETRY_S: Final = 0.1
 RESTART_S: Final = 5.0
 UNSEEN_REVISIONS: Final = 100_000
-"""How many revisions a roll-back skips if DWCP has failed.
+"""How far the revision number jumps ahead in a roll-back after DWCP has failed.
 
 Suppose that a client's watch saw revision 105 in DWCP, but only revision 100 had been copied to
 etcd. If the proxy continued at 101 after the roll-back, the client would see the revision decrease.
@@ -332,9 +334,9 @@ class Proxy:
         await self._stop_following()
         recorded = 0
         record = LeaderRecord()
-        # The record must contain the revision of its own write, in `floor`. We guess etcd's current
-        # revision plus 1. If another write reaches etcd first, such as a delayed copy from DWCP,
-        # the guess is wrong and we try again.
+        # `record.floor` must equal the revision at which etcd stores the record. We learn that
+        # revision only after the write, so we guess: etcd's current revision plus 1. If another
+        # write reaches etcd first, the guess is wrong, and we write the record again.
         while recorded != record.floor or not recorded:
             header = await _until_answered(header_of, self._etcd)
             record = LeaderRecord("etcd", offset, header.revision + 1)
@@ -451,9 +453,9 @@ class Proxy:
 async def _compact(store: EtcdApi, revision: int) -> pb.ResponseHeader:
     """Compact the store that is about to become the leader, and return its newest header.
 
-    Each store numbers its revisions independently, and clients know only the old leader's numbers.
-    If a client asked the new leader for such a revision, it could get the wrong data. After the
-    compaction, the request fails instead (see revisions.py).
+    Each store numbers its revisions independently. Suppose that after the swap, a client reads at a
+    revision that it got from the old leader. The new leader's history could hold different data
+    under that number. Compaction deletes that history, so the read fails instead (revisions.py).
     """
     request = pb.CompactionRequest(revision=revision)
     try:

@@ -39,7 +39,7 @@ class MovedReads:
         self.different = 0
         self._share = 0
         self._next: asyncio.Task[int] | None = None
-        """Our next request for etcd's revision. It waits for the previous request, `_last`."""
+        """Our next request for etcd's revision. It is sent when the request `_last` has ended."""
         self._last: asyncio.Task[int] | None = None
 
     def chooses(self, request: pb.RangeRequest) -> bool:
@@ -103,8 +103,8 @@ class MovedReads:
     async def _ask(self, leader: EtcdApi, before: asyncio.Task[int] | None) -> int:
         if before is not None:
             await asyncio.wait([before])
-        # From now on, new reads must not share this request. Its answer could miss a write that
-        # completed before those reads began.
+        # We are about to send this request, so reads that begin later need a new request. If they
+        # shared this one, they could miss a write that completes just after etcd has answered.
         self._last = self._next
         self._next = None
         header = await header_of(leader)

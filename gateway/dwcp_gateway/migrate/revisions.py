@@ -5,7 +5,8 @@ independently, but clients must never see the revision decrease. Also, a revisio
 leader must never be mistaken for a revision of the new leader. So two numbers are recorded at the
 switch:
 
-- `offset` is the last revision that clients have seen. It is added to the new leader's revisions.
+- `offset` is the last revision that clients saw before the switch. We add `offset` to each revision
+  that the new leader reports.
 - `floor` is the new leader's own revision at the switch. The migration compacts the new leader's
   history up to this revision.
 
@@ -95,9 +96,10 @@ class Revisions:
         for name in ("max_mod_revision", "max_create_revision"):
             asked = getattr(request, name)
             if 0 < asked <= self.offset:
-                # The maximum is from before the switch, so no key would match. Fail instead of
-                # returning an empty answer. A client that waits for a lock uses this filter to find
-                # the waiters ahead of it. If it found none, it would think that it holds the lock.
+                # The maximum is from before the switch. Every key now looks newer, so the answer
+                # would be empty. Fail instead, because an empty answer would break locks. A client
+                # that waits for a lock uses this filter to list the earlier waiters. If that list
+                # is empty, the client believes that it holds the lock.
                 raise errors.Refused(Code.OUT_OF_RANGE, COMPACTED)
             setattr(request, name, max(asked - self.offset, 0))
 

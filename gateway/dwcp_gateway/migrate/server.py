@@ -63,7 +63,11 @@ class _Clients(Backends):
         return Checked()
 
     async def choose(self, method: str, caller: Caller) -> Any:  # noqa: ARG002 all methods are alike
-        """Return `caller` unchanged, for `_call` and `_stream`. The proxy needs no `Backend`."""
+        """Return `caller` unchanged.
+
+        The servers pass this result to their handlers. The gateway's handlers expect a `Backend`,
+        but the proxy's handlers (`_call` and `_stream`) need only the caller.
+        """
         return caller
 
 
@@ -108,6 +112,7 @@ class MigrationStatus(msgspec.Struct, frozen=True):
     """The status of a migration.
 
     - `leader`: the store that executes writes, either `etcd` or `DWCP`
+    - `finished`: true if the migration is over, and writes are no longer copied to etcd
     - `following`: true if the other store has all keys, and gets changes as they happen
     - `lag`: the number of revisions that the other store doesn't have yet
     - `progress`: the progress of the initial copy of all keys

@@ -37,7 +37,8 @@ PAGE_KEYS: Final = 1000
 PROGRESS_NOTIFY_MS: Final = 2000
 """How often an idle watch on DWCP reports the current revision.
 
-The migration needs these reports, because a compaction can raise the revision without any event.
+The migration follows DWCP's revision through a watch. Events alone are not enough for that,
+because DWCP can raise its revision during a compaction, without any event.
 """
 PAGE_BYTES: Final = 4 * 1024 * 1024
 
@@ -215,7 +216,7 @@ async def first(store: EtcdApi, method: str, request: Message, token: str | None
 
 
 async def header_of(store: EtcdApi) -> pb.ResponseHeader:
-    """Get a fresh response header. No acknowledged write is newer than the header's revision."""
+    """Get a response header with the store's current revision, by a linearizable read."""
     answer = await store.call("KV.Range", pb.RangeRequest(key=FIRST_KEY, count_only=True))
     header: pb.ResponseHeader = answer.header
     return header

@@ -35,7 +35,7 @@ _Answers = ResponseQueue[pb.WatchResponse | Exception | None]
 async def watch(
     roles: Roles, requests: AsyncIterator[pb.WatchRequest], token: str
 ) -> AsyncGenerator[pb.WatchResponse, None]:
-    """Watch.Watch: runs until the client disconnects."""
+    """Serve etcd's gRPC method Watch.Watch, until the client disconnects."""
     relay = _Relay(roles, token)
     reading = asyncio.create_task(relay.read(requests))
     try:
@@ -63,7 +63,10 @@ class _Relay:
         self._watches: dict[int, pb.WatchCreateRequest] = {}
         self._unanswered: deque[pb.WatchCreateRequest] = deque()
         self._created_again = 0
-        """The number of re-created watches whose confirmation must be hidden from the client."""
+        """How many watches `move` has re-created that the new leader has not confirmed yet.
+
+        We hide these confirmations, because the client already got them from the old leader.
+        """
         self._progress_asked = False
         self._requests: asyncio.Queue[pb.WatchRequest] = asyncio.Queue()
         self._answers: _Answers = ResponseQueue(BYTES_WAITING_MAX)
@@ -122,13 +125,13 @@ class _Relay:
         self._answers = ResponseQueue(BYTES_WAITING_MAX)
         first = roles.revisions.floor + 1
         if complete and self._token:
-            # The new leader doesn't know the token, so the stream ends below. First tell the client
-            # the revision from which it can resume after it has logged in again.
+            # The new leader doesn't know the token, so we will end the stream with an error. First
+            # tell the client the revision from which it can resume after it has logged in again.
             header = pb.ResponseHeader(revision=roles.revisions.offset + roles.revisions.floor)
             yield pb.WatchResponse(header=header, watch_id=EVERY_WATCH)
         elif complete:
-            # Each watch must keep its id. In a request, however, id 0 means "choose an id for me".
-            # So create watch 0 first: the first id that a store chooses is 0.
+            # Each watch must keep its id. We cannot request id 0, because 0 means "choose an id for
+            # me". But the first id that a store chooses is 0, so we create watch 0 first.
             for number, create in sorted(self._watches.items()):
                 again = pb.WatchCreateRequest()
                 again.CopyFrom(create)

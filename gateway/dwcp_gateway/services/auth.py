@@ -40,12 +40,14 @@ async def _change(backend: Backend, change: Change) -> int:
 
     def checked(newest: Accounts) -> Accounts:
         # The caller's permission was checked when the request arrived, but the accounts may have
-        # changed since. Check again, so that a user who has just lost root cannot take it back.
+        # changed since. Check again, so that a user who has just lost the root role cannot use this
+        # request to regain it.
         user = backend.rights.user()
         if user is None or newest.is_root(user):
             return change(newest)
-        # A user from a user file has no roles, so the root check does not apply. We check only that
-        # the user still acts as the same client. The replicas then enforce that client's rights.
+        # The caller is not root. That is allowed only for a user from a user file, who must still
+        # act as the same client as when the request arrived. The replicas then decide whether that
+        # client may change the accounts.
         client = backend.rights.client_name
         if not client or newest.client_of(user) != client:
             deny()

@@ -28,7 +28,7 @@ _META: Final = 0x04
 _FREE_LIST: Final = 0x10
 
 _BUCKET: Final = 0x01
-"""This flag marks a leaf element that points to a bucket."""
+"""This flag marks a key-value pair whose value points to a bucket."""
 _HEADER: Final = struct.Struct("<QHHI")
 _LEAF_ELEMENT: Final = struct.Struct("<IIII")
 _BRANCH_ELEMENT: Final = struct.Struct("<IIQ")

@@ -112,7 +112,7 @@ async def proclaim(
 ) -> election.ProclaimResponse:
     """Election.Proclaim: updates the leader's value."""
     _check_leader(request)
-    # A put without a lease would make the leader's key permanent.
+    # If the request names no lease, create one. Otherwise the leader's key would never expire.
     lease = request.leader.lease or await _new_lease(backend)
     put = PutRequest(request.leader.key, request.value, lease)
     header, done = await _if_leader(backend, request.leader, put)

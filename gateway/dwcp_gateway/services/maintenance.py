@@ -125,7 +125,7 @@ async def snapshot(
 ) -> AsyncGenerator[pb.SnapshotResponse, None]:
     """Maintenance.Snapshot: all keys of one revision, in a file that etcd can restore."""
     async for _ in requests:
-        # Check again, because the caller may have lost the root role since it opened the stream.
+        # The rights were checked when the stream opened, but the caller may have lost them since.
         await backend.rights.permit_method("Maintenance.Snapshot")
         with await snapshot_file(backend) as file:
             left = file.seek(0, 2) - CHECKSUM_BYTES
@@ -173,8 +173,8 @@ async def members(backend: Backend, request: pb.MemberListRequest) -> pb.MemberL
     every endpoint would see each gateway several times.
     """
     if request.linearizable:
-        # `introduce` asks each member for its current list of gateways. Members send that list
-        # before they answer our next request. So we send a status request to wait for the lists.
+        # `introduce` asks each member for its list of gateways, but does not wait for the answers.
+        # Members answer in order, so the lists arrive before the replies to the status request.
         backend.presence.introduce()
         await backend.ask(StatusRequest(), StatusResponse)
     answer = pb.MemberListResponse(header=backend.header(0))  # without a revision, as in etcd

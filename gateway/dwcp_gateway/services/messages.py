@@ -96,9 +96,9 @@ def delete_of(request: pb.DeleteRangeRequest) -> DeleteRangeRequest:
 def txn_of(request: pb.TxnRequest, left: list[int] | None = None) -> TxnRequest:
     """Convert a transaction. Raises BadMessageError.
 
-    `left[0]` is the number of comparisons and operations that are still allowed. It is kept in a
-    list, so that nested transactions can decrease the same counter. Without this limit, one request
-    could contain a million operations, and converting them would stall all other callers.
+    A request may contain at most ITEMS_MAX comparisons and operations. Otherwise it could contain a
+    million, and converting them would stall all other callers. `left[0]` counts how many are still
+    allowed. The counter is in a list, so that the calls for nested transactions can share it.
     """
     compare = request.compare
     success = request.success
@@ -222,9 +222,11 @@ def _fill_delete(
 def _fill_txn(answer: pb.TxnResponse, result: TxnResponse, revision: int, reached: int) -> int:
     """Add an answer for each operation of a transaction, and return the updated `reached`.
 
-    `reached` is the revision to report for the next operation. As in etcd, it starts at the
-    revision before the transaction, and changes to `revision` at the first write. The header of a
-    nested transaction stays empty.
+    `revision` is the store's revision after the transaction. As in etcd, the first write and all
+    later operations report `revision`. Earlier operations report the revision from before the
+    transaction. `reached` holds whichever of the two applies at this point.
+
+    The header of a nested transaction stays empty.
     """
     answer.succeeded = result.succeeded
     for response in result.responses:

@@ -115,7 +115,9 @@ STREAMS: Final[dict[str, tuple[Stream, str]]] = {
 class Direct:
     """The conversions for a method that maps to exactly one operation of the cluster.
 
-    If the result equals `empty`, the answer has only a header, and `answer_of` can be skipped.
+    `operation_of` turns etcd's request into the operation. `answer_of` turns the operation's result
+    into etcd's answer. If the result equals `empty`, the answer has only a header, so the caller
+    can skip `answer_of`.
     """
 
     operation_of: Callable[[Any], Operation]
@@ -141,7 +143,10 @@ WRITES: Final = {
     "Election.Proclaim",
     "Election.Resign",
 }
-"""The methods that change keys or leases, except Lock and Campaign, which can wait indefinitely."""
+"""The methods that change keys or leases and finish promptly.
+
+Lock and Campaign are not listed, because they can wait indefinitely.
+"""
 PATHS: Final = {
     f"/v3/{path}": name
     for name, (_, paths) in (*UNARY.items(), *STREAMS.items())
@@ -151,7 +156,7 @@ PATHS: Final = {
 _KINDS: Final = ("unary", "server_stream", "bidi_stream")
 """The kinds of methods, indexed by `server_streaming + client_streaming`.
 
-A sum of 1 always means that the server streams: in no etcd method does only the client stream.
+A sum of 1 always means "server_stream", because etcd has no method where only the client streams.
 """
 
 

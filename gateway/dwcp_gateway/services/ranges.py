@@ -4,9 +4,9 @@ A large range is read in pages, all at the same revision. The first page is smal
 the only page. It is read with the consistency that the caller asked for, and its revision is used
 for all later pages.
 
-Later pages are large. The data at a given revision never changes, so we only need to hear it from
-one honest member. Up to f members may lie, so f+1 matching answers are enough (see
-`dwcp._session.reads`).
+Later pages are large. They need no proof that they are up to date, because the data at a given
+revision never changes. Up to f members may lie, so we accept a later page as soon as f+1 members
+agree on it (see `dwcp._session.reads`).
 """
 
 from __future__ import annotations

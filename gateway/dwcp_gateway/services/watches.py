@@ -10,8 +10,8 @@ A caller can also send a *progress request*. The answer is a *progress report* w
 means that every watch on the stream has received all its events up to R. R is never lower than a
 revision that this gateway returned before the request.
 
-The library shares subscriptions among streams. So a subscription may deliver a progress report that
-only another stream has asked for. The gateway does not pass such a report on to the caller.
+Several streams can share a subscription. If one stream asks the subscription for a progress report,
+all these streams receive it. Each stream drops the reports that it has not asked for.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ FRAGMENT_BYTES: Final = REQUEST_BYTES_MAX
 """As in etcd, a response of at least this size is split up if the caller has set `fragment`."""
 _EVENT_FRAMING_BYTES: Final = 5
 PROGRESS_TRIES: Final = 50
-"""If a watch still lags after this many tries, we ignore the progress request, as etcd does."""
+"""How often we try to answer a progress request. If a watch still lags, we give up, like etcd."""
 COMPACTED_IDS_MAX: Final = 128
 EVERY_WATCH: Final = -1
 """The watch id of a progress notification for all watches of a stream."""
@@ -173,7 +173,7 @@ class WatchCall:
     async def close(self) -> None:
         """End all watches."""
         self._closing = True
-        await asyncio.sleep(0)  # a task that is cancelled before it starts would leak its watch
+        await asyncio.sleep(0)  # let new tasks start, or they would never close their subscriptions
         for task in self._tasks:
             task.cancel()
         if self._tasks:
@@ -217,7 +217,7 @@ class WatchCall:
                     self._progress = self.start(self._answer_progress_requests())
 
     async def _put(self, item: _Queued) -> None:
-        """Wait for room, and queue an item. `_deliver_now` queues nothing during the wait."""
+        """Wait for room, and queue an item. `_putting` keeps `_deliver_now` from overtaking it."""
         self._putting += 1
         try:
             await self._responses.put(item)
@@ -276,7 +276,7 @@ class WatchCall:
         """End a watch to free memory for another caller. This works even if the queue is full."""
         if entry.task is None or self._closing:
             return
-        # Let the task start before it is cancelled. Otherwise it would leak its watch.
+        # Let the task start before it is cancelled, or it would never close its subscription.
         asyncio.get_running_loop().call_soon(entry.task.cancel)
         self._evicted.append(entry.number)
         if len(self._evicted) == 1:
@@ -333,7 +333,7 @@ class WatchCall:
         if not self._is_taken(number):
             return
         if (entry := self._watches.get(number)) is not None and entry.task is not None:
-            await asyncio.sleep(0)  # a task that is cancelled before it starts would leak its watch
+            await asyncio.sleep(0)  # let the task start, or it would never close its subscription
             entry.task.cancel()
             await asyncio.wait([entry.task])
         if number in self._compacted:
@@ -353,7 +353,8 @@ class WatchCall:
                 if is_wanted and sum(map(size_bytes_of, update.events)) >= LARGE_BYTES:
                     await sent.wait()
         except errors.Refused as refused:
-            # The gateway's metrics count only REVISION_TOO_LARGE. The members count other refusals.
+            # REVISION_TOO_LARGE comes from our own client library, so count it in our metrics. The
+            # cluster's members count their refusals themselves.
             if refused.reason == REVISION_TOO_LARGE:
                 self._backend.watch_quota.on_refusal("too-large", self._caller)
             if isinstance(refused, errors.Compacted):
@@ -388,8 +389,8 @@ class WatchCall:
 
     def _is_wanted(self, entry: _Entry, update: WatchResponse) -> bool:
         """Decide whether the caller gets this update. If so, record the update as sent."""
-        # If a watch's start revision is in the future, its progress reports can name a revision
-        # that does not exist yet. Drop those reports.
+        # Suppose that the store is at revision 50, and a watch starts at 100. Its subscription may
+        # report progress up to 99. Drop such a report, because that revision does not exist yet.
         if update.revision > self._backend.newest:
             if update.revision < entry.start_revision:
                 return False
