@@ -10,8 +10,8 @@ version that it is showing. In the CRDT, each character is an *element* with its
 remember the elements of recent versions, and translate the position into an element. So the edit
 lands in the right place, even if other users have changed the text in the meantime.
 
-To read or write the document NAME, a user needs that right for the key `documents/NAME` in the
-cluster's key-value store.
+A user may read the document NAME if the user may read the key `documents/NAME` in the cluster's
+key-value store. The same holds for writing.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ async def document_names(backend: Backend, prefix: str, after: str) -> Names:
                 prefix, after=after, timeout_ms=backend.timeout_ms
             )
             names += [name for name in page.names if await _may_read(backend, name)]
-            # `after` is never sent to the browser: it may be a name that the user must not see.
+            # Don't send `page.after` to the browser: it may be a name that the user must not see.
             more = page.more
             after = page.after
     return Names(tuple(names[:NAMES_MAX]), len(names) > NAMES_MAX)
@@ -217,8 +217,8 @@ class OpenDocuments:
     async def open(self, backend: Backend, name: str, *, write: bool = False) -> OpenDocument:
         """Open a document, and sync it with the members. Raises errors.DWCPError.
 
-        The members check the client's rights. The user also needs the right to read or write the
-        key documents/NAME.
+        Both the user and the shared client need access to the key `documents/NAME`. The cluster's
+        members check only the client's rights, so we check the user's rights here.
         """
         if not 0 < len(name) <= NAME_MAX:
             raise errors.Refused(Code.INVALID_ARGUMENT, f"a name has 1 to {NAME_MAX} characters")
@@ -326,8 +326,8 @@ class OpenDocument:
         """The first version since the document's elements were last renumbered."""
         self._texts: OrderedDict[int, dict[Path, _Seen]] = OrderedDict()
         self._applied: deque[str] = deque(maxlen=VERSIONS_MAX)
-        """The ids of the latest edits, to detect duplicates. If an older edit is resent, it is
-        refused anyway, because we no longer remember its version."""
+        """The ids of the last VERSIONS_MAX edits, to detect duplicates. Older ids are not needed:
+        an older edit refers to a version that we have forgotten, so it is refused anyway."""
 
     async def versions(self, reader: Backend) -> AsyncIterator[bytes]:
         """Yield the current version and each later one as JSON, while the reader has access."""

@@ -5,7 +5,7 @@ rights. The console's server (the gateway) blocks such requests with four rules:
 
 - without TLS, the Host header must name this gateway. Otherwise an attacker could point a domain at
   127.0.0.1 (DNS rebinding), and the browser would treat the console as part of the attacker's site;
-- if the browser sends Origin or Sec-Fetch-Site, these headers must show that the page is ours;
+- the headers Origin and Sec-Fetch-Site, if present, must show that our own page sent the request;
 - requests that change data must carry a header that other sites' pages can't set;
 - the session cookie is SameSite=Strict, and no script can read it.
 
@@ -76,7 +76,7 @@ def refusal(request: web.Request, names: Collection[str]) -> str | None:
             "address, or start the gateway with `--advertise` and this name"
         )
     if request.headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none"):
-        # a link from another site may open the page, and nothing else
+        # The request comes from another site. Allow it only if it follows a link to our page.
         opens = request.headers.get("Sec-Fetch-Mode") == "navigate" and request.method == "GET"
         if not opens or "/api/" in request.path:
             return "requests of other web sites are refused"

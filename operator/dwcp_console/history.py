@@ -85,9 +85,9 @@ class ChartHistory:
         figures = dict[tuple[str, str], float]()
         if agreed.store is not None:
             figures["", "sizeBytes"] = agreed.store.size_bytes
-        # The write rate is the growth of the store's revision. Skip it unless a quorum answers.
-        # With fewer answers, a liar could make the revision seem to stall and then jump, and the
-        # chart would show a false peak.
+        # The write rate is the growth of the store's revision per second. Record the rate only if a
+        # quorum of members has answered. With fewer answers, a lying member could make the revision
+        # seem to stall and then jump, and the chart would show a false peak.
         answers = sum(member.report is not None for member in current.members)
         if agreed.revision is None or answers < current.quorum:
             self._revision = None
@@ -102,7 +102,7 @@ class ChartHistory:
     def _ring_for(self, span_s: int) -> _Ring:
         """Choose the ring with the highest resolution that covers the span.
 
-        A ring that is not full yet is also good enough, because it still has the whole history.
+        A ring for a shorter span will also do if it is not full, because it has dropped no samples.
         """
         for ring in self._rings:
             if ring.span_s >= span_s or len(ring.samples) < SAMPLES_MAX:

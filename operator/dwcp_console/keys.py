@@ -44,7 +44,7 @@ from dwcp_gateway.backend import Backend
 PAGE_MAX: Final = 50
 HISTORY_MAX: Final = 100
 CHANGES_MAX: Final = 100
-"""The maximum number of changes in one watch update. Earlier changes are left out."""
+"""The maximum number of changes in one watch update. If there are more, the last ones are sent."""
 LEASES_MAX: Final = 200
 LEASE_KEYS_MAX: Final = 5
 
@@ -88,8 +88,8 @@ class Listing(Struct, frozen=True, rename="camel"):
 class KeyDetails(Struct, frozen=True, rename="camel"):
     """A key's whole value and its changes, newest first. `value` is None for a missing key.
 
-    `more` is true if `history` leaves out older changes. `compacted` is a revision: a compaction
-    has deleted the changes before it. If nothing was deleted, `compacted` is 0.
+    `more` is true if `history` leaves out older changes. The changes before the revision
+    `compacted` have been deleted by a compaction. If nothing was deleted, `compacted` is 0.
     """
 
     key: bytes
@@ -106,7 +106,7 @@ class KeyDetails(Struct, frozen=True, rename="camel"):
 class Edit(Struct, frozen=True, rename="camel"):
     """A request to write a key. If `value` is None, the key is deleted.
 
-    `seen` is the key's revision at the time the user opened it.
+    `seen` is the key's revision at the time the user opened it, or 0 for a new key.
     """
 
     key: Annotated[bytes, Meta(min_length=1)]

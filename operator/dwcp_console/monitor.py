@@ -33,7 +33,10 @@ ASK_S_MAX: Final = 1.0
 """The timeout of a poll. It is long enough for a member on another continent, and short enough to
 detect a stopped member within 2 s."""
 PATIENCE_S: Final = 0.15
-"""How long an update waits for a member. A late answer is used in the next update."""
+"""How long to wait for a slow member before updating the pages without its answer.
+
+The poll keeps running, and a late answer is used in the next update.
+"""
 
 Status = Callable[[], Awaitable[Mapping[str, Any]]]
 """Returns the status that the operator wrote for the cluster, or an empty mapping."""

@@ -33,7 +33,7 @@ unknown: its first poll has not ended yet
 TEXT_CHARS_MAX: Final = 300
 VERSION_CHARS_MAX: Final = 32
 MEASURED_MAX: Final = 3_600_000_000
-"""A reported duration above this number is ignored as a lie, whatever the duration's unit."""
+"""A reported duration above this number is ignored as a lie. In microseconds, it is one hour."""
 _SUSPICIONS: Final = {
     "unheard": "the other members have never heard from it",
     "silent": "the other members hear nothing from it",
@@ -100,9 +100,10 @@ class LinkRow(Struct, frozen=True, rename="camel"):
 
 
 class AgreedValues(Struct, frozen=True, rename="camel"):
-    """The values on which f+1 members agree. A field is None if there is no such agreement.
+    """Values that describe the whole cluster.
 
-    `commit_ms` is the exception: only the leader measures it.
+    `commit_ms` comes from the leader alone, because no other member measures it. Every other field
+    is set only if f+1 members agree on its value.
     """
 
     epoch: int | None = None
@@ -201,8 +202,8 @@ def _is_plausible(measured: float | None) -> bool:
 
 def _suspected(record: EpochRecord, reports: Sequence[StatusView]) -> dict[str, str]:
     """Find the members whose votes do not reach their peers. Returns the reason for each name."""
-    # An honest member that is cut off complains about everybody. So here, f is the number of
-    # members that may lie or be cut off. Believe a complaint only if f+1 members make it.
+    # Believe a complaint only if f+1 members make it. Here f counts the members that may be cut off
+    # as well as the liars, because an honest member that is cut off complains about everybody.
     f = faulty_max(len(record.members), record.trust)
     claims = (
         claim

@@ -68,7 +68,7 @@ class ConsoleHost(Protocol):
         """The clusters to choose from."""
 
     async def monitor(self, request: web.Request) -> Monitor:
-        """The cluster's monitor, for the overview and the evidence."""
+        """The `Monitor` that polls the members for their status and for proofs of lies."""
 
     async def maintenance(self, request: web.Request) -> Maintenance:
         """The cluster's last backup, and its certificates."""

@@ -54,7 +54,7 @@ class Timeline:
         self._events += (*self._of_cluster(current, at_ms), *self._of_members(current, at_ms))
         while len(self._events) > EVENTS_MAX:
             # Group the events by kind and members, and drop the oldest event of the largest group.
-            # A flapping member then pushes out only its own events.
+            # A member that keeps going up and down then pushes out only its own events.
             sources = [(event.kind, event.members) for event in self._events]
             [(busiest, _)] = Counter(sources).most_common(1)
             del self._events[sources.index(busiest)]
@@ -87,8 +87,8 @@ class Timeline:
     def _of_epoch(self, before: EpochRecord, record: EpochRecord) -> Iterator[TimelineEvent]:
         first = before.epoch + 1
         last = record.epoch - 1
-        # The records between `before` and `record` may be missing. A record is left out only if
-        # its epoch kept the same members and clients.
+        # The list of records can skip epochs that changed neither the members nor the clients. Show
+        # one event for all the skipped epochs between `before` and `record`.
         if first <= last:
             which = f"Epoch {first}" if first == last else f"Epochs {first} to {last}"
             yield TimelineEvent(self._began_ms.get(first), "epoch", f"{which} had the same members")

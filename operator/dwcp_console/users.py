@@ -67,7 +67,8 @@ async def session_of(backend: Backend) -> UserSession:
     admin = own.admin
     audit = own.audit
     user = backend.rights.user()
-    # A user from a user file has exactly the rights of a client, so the page shows that client.
+    # A user from a user file has exactly the rights of the client that the file maps it to. So show
+    # only that client, without a user name.
     name = None if backend.rights.client_name else user
     if name is not None and backend.accounts is not None:
         accounts = backend.accounts.current()

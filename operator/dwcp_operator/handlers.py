@@ -62,7 +62,10 @@ async def reconcile_backup(namespace: str, name: str, memo: kopf.Memo, **_: Any)
 
 @for_each(kopf.index, *RESOURCES, *OWNED)
 async def owned(body: kopf.Body, memo: kopf.Memo, **_: Any) -> dict[Name, str]:
-    """Build a kopf index that maps each DWCPCluster or DWCPBackup to its objects' versions."""
+    """Record an object's version in a kopf index. The key is the object's owner.
+
+    The *owner* is the DWCPCluster or DWCPBackup to which the object belongs.
+    """
     await memo.first_lists.wait()
     owner = ownership.owner_of(body)
     return {} if owner is None else {owner: ownership.version_of(body)}
@@ -74,8 +77,8 @@ async def wake(
 ) -> None:
     """Wake the loop of the object's owner, if the owner's entry in the index has changed."""
     memo.is_deleted = event["type"] == "DELETED"  # each object has its own copy of the memo
-    # A label names the object's owner, and this change may have removed that label. So wake the
-    # previous owner too.
+    # We find the owner through one of the object's labels. That label may just have been changed or
+    # removed, so wake the previous owner too.
     previous_owner = memo.get("owner")
     memo.owner = ownership.owner_of(event["object"])
     for owner in {previous_owner, memo.owner} - {None}:

@@ -161,7 +161,8 @@ class Platform(SecretStore, Protocol):
 
         `members` comes from the newest epoch record, and is None if there is no record yet. `urls`
         has the members' URLs from the verified records, including members at other sites. `used`
-        has the names of all present and former members. It is None if records are missing.
+        has the names of all present and former members. `used` is None if the operator may not have
+        all records yet.
         """
 
     def member(self, name: str) -> MemberObserved:
@@ -201,11 +202,12 @@ class Platform(SecretStore, Protocol):
     async def note_move(self, name: str, place: Place | None) -> None:
         """Record that the operator moves this member off a crowded node.
 
-        `place` is where the member starts next. It is None if a new member replaces this one.
+        A member moves in one of two ways. Either it restarts at `place`, or `place` is None and a
+        new member replaces it.
         """
 
     def resting_zones(self) -> frozenset[str | None]:
-        """The zones whose members must not be moved for now, because the last move did not help."""
+        """The zones where moves are paused, because the last move did not spread the members."""
 
     async def stop_member(self, name: str) -> bool:
         """Stop the member and keep its volume. Returns False if there was nothing to stop."""

@@ -42,8 +42,8 @@ def load_genesis(data_dir: Path) -> SignedGenesis:
 def load_admin_key(data_dir: Path, record: EpochRecord | None = None) -> Ed25519Signer:
     """Load the admin key. Raises NoClusterError.
 
-    During a key rotation, the directory has both the old and the new key. The new key is returned
-    only if it is already the admin key in `record`.
+    During a key rotation, the directory has both the old and the new key. If `record` already names
+    the new key, this returns the new key. Otherwise it returns the old key.
 
     A cluster that spans several independent sites has no admin key. For such a cluster, this
     returns the local site's signing key.

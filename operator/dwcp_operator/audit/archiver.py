@@ -59,12 +59,14 @@ class Archiver:
             archive = prepared.archive
             committed_parts = archive.parts - 1 if prepared.part else archive.parts
             if committed_parts < stored_parts:
-                # The members have forgotten our archive, and begun a new one with the same id.
+                # The members count fewer parts than we have stored. So they have forgotten our
+                # archive, and begun a new one with the same id.
                 raise self._forgotten()
             stored_parts = archive.parts
             if prepared.part:
                 await to_thread(self._location.write_part, archive.trees[-1], prepared.part)
-            # Commit even without new rows, so that the current members sign the receipt.
+            # Commit even without new rows. The members may have changed since the last run, and we
+            # want a receipt that the current members have signed.
             commit = audit.ArchiveCommitRequest(archive_id, archive.hash())
             header, _ = await driver.ask(commit, audit.ArchiveCommitted, receipt=True)
             await to_thread(self._location.write_receipt, genesis, header.receipt)

@@ -82,10 +82,10 @@ class History:
     """The rows cover all changes up to this revision, except for those in `gaps`."""
     is_offline: bool = False
     gaps: dict[Log, Span] = field(default_factory=dict)
-    """The spans of time and revisions in which rows are missing. Only wanted spans are listed.
+    """The spans of time and revisions in which rows are missing, if they overlap with `wanted`.
 
-    The trail has a separate `Log` for each client and kind of row. The gaps of one log are merged
-    into one span.
+    The trail has a separate `Log` for each client and kind of row. If a log has several gaps, we
+    keep one span that covers them all.
     """
     progress: str = "asking the members"
     """A progress message for the user. Another thread may read it."""

@@ -88,14 +88,14 @@ class Location:
         try:
             data = self._read(name)
         except ArchiveError as error:
-            # Blame the part, not the encryption key: the same key has already opened the id file.
+            # Blame the part. Our encryption key is right, because it has already decrypted ID_FILE.
             raise RefutedError(str(error)) from None
         if data is None or part_hash(data) != tree.hash:
             fault = "is missing" if data is None else "is not the part that the members vouch for"
             raise RefutedError(f"{self._storage.url(name)} {fault}")
         try:
             return _decode_part(data)
-        except msgspec.DecodeError:  # dishonest former members may have signed garbage
+        except msgspec.DecodeError:  # the hash matches, but liars may have signed a hash of garbage
             raise RefutedError(f"{self._storage.url(name)} cannot be decoded") from None
 
     def parts(
@@ -106,8 +106,9 @@ class Location:
             if not is_wanted(tree.span):
                 continue
             part = self.part(tree)
-            # Check that the tree is balanced. Otherwise a forged tree could cause a very deep
-            # recursion and unlimited work.
+            # Check that the tree is balanced. For example, a tree of 7 parts with root number 7
+            # must have two subtrees of 3 parts, with root numbers 3 and 6. Without this check, a
+            # forged tree could cause a very deep recursion and unlimited work.
             half = tree.parts // 2
             shape = [(tree.number - 1 - half, half), (tree.number - 1, half)] if half else []
             if [(child.number, child.parts) for child in part.children] != shape:

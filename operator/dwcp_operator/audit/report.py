@@ -113,9 +113,9 @@ def rows(history: History) -> Iterator[Fields]:
     wanted = history.wanted
     restores = history.archive.restores if history.archive else ()
     first_revision = restores[-1].first_revision if restores else 0
-    # Auditors need to know when each key prefix became append-only. Rows show only differences
-    # between records, so prefixes that were append-only from the start would get no row. We
-    # therefore prepend a copy of the first record that has no append-only prefixes.
+    # Auditors need a row for each key prefix that becomes append-only (its keys cannot be changed).
+    # Rows come from differences between records, so the first record's prefixes would get no row.
+    # We therefore compare the first record with a copy that has no append-only prefixes.
     no_rule = replace(records[0].settings, append_only=()).encoded()
     steps = deque(pairwise((replace(records[0], encoded_settings=no_rule), *records)))
     revision = 0
@@ -138,8 +138,8 @@ def rows(history: History) -> Iterator[Fields]:
                 yield _fields(request, change) | more
 
     for request, change in history.rows():
-        # If the cluster was restored from a backup, earlier rows have the old cluster's epoch
-        # numbers. Do not match those rows with this cluster's records.
+        # If the cluster was restored from a backup, the rows before `first_revision` have the old
+        # cluster's epoch numbers. Do not match those rows with this cluster's records.
         if change.revision >= first_revision:
             while steps:
                 _, upcoming = steps[0]
@@ -196,7 +196,8 @@ def _differences(old: EpochRecord, new: EpochRecord) -> dict[str, list[str]]:
     policy = []
     if after and not (before and before.policy == after.policy):
         # If several organizations (*sites*) run the cluster, the *policy* is their shared
-        # configuration. Do not compare the policy's settings, because settings get their own row.
+        # configuration. The policy includes the settings, but changed settings get their own row.
+        # So copy the new settings into `base`, to hide them from this comparison.
         base = before.policy if before else replace(after.policy, sites=(), prefixes=())
         base = replace(base, encoded_settings=after.policy.encoded_settings)
         policy = [f"version {after.policy.version}", *differences(base, after.policy)]

@@ -214,7 +214,8 @@ class Attempt:
         """Return only the marks that are confirmed by enough other members.
 
         A *mark* is a hash of the results of the user's state machine. Marks are not signed, so the
-        sender could forge them. A site needs no confirmation, because it trusts its own members.
+        member that sent them could have forged them. In a cluster with sites, no confirmation is
+        needed: the marks come from one of our own site's members, which we trust.
         """
         record = self._record
         needed = 0 if record.has_sites else liars(len(record.members), record.trust)
@@ -316,16 +317,16 @@ class Attempt:
     def _fetch(self, chain: Chain | None) -> Verified:
         """Download the next incremental backup for `chain`, or a full backup if `chain` is None."""
         verified = self._fetch_once(chain)
-        # If a document was compacted during the downloads, the members' copies may not fit
-        # together. In that case, try once more.
+        # Members sometimes *compact* a document, which replaces its old edits with a snapshot. If
+        # that happens between our downloads, the backup may lack the document. Then try once more.
         lacks_documents = any(loss.reason == LOST_DOCUMENTS for loss in verified.losses)
         return self._fetch_once(chain) if lacks_documents else verified
 
     def _fetch_once(self, chain: Chain | None) -> Verified:
         """Download all members' documents, then ask one member after another for a valid state.
 
-        The documents' edits and compactions are verified against the state. So the state must be
-        newer than the documents, and is downloaded last.
+        We need the key-value state to verify the documents. For that, the state must be newer than
+        the documents, so we download the state last.
         """
         if chain is not None:  # we need the newest epoch records to verify the stored chain
             asyncio.run(self._follow())
@@ -373,11 +374,12 @@ class Attempt:
         if self._is_padded(replay.importer.used_bytes - used_bytes):
             raise BackupError(f"{sender.name}: it is much larger than its content")
         verified = self._add_documents(replay, files)
-        # Check that the members who signed the backup are still in the cluster. Do not check the
-        # same for the clients who signed document edits. Otherwise a lying member could block all
-        # backups by sending an edit from a former client.
+        # Check that the members who signed the backup are still in the cluster, because a former
+        # member's key may have leaked. The backup also has clients' signatures on document edits.
+        # Those clients are allowed to have left. Otherwise a lying member could block all backups
+        # by sending an edit from a former client.
         finding = replay.importer.signers.judge_members(self._trusted)
-        # A site skips this check, because the state comes from its own trusted member.
+        # With sites, we ignore the finding, because the state comes from our own trusted member.
         if is_full and not self._record.has_sites and not finding.is_proven:
             raise BackupError(f"{sender.name}: {finding}")
         return verified
@@ -427,15 +429,16 @@ class Attempt:
         async with http_session() as http:
             folder = self.file.parent
             sources = self._sources(record)
-            # First ask the other sites which document versions they have. That gives those versions
-            # time to reach our own members, from which we download next.
+            # Ask the other sites which document versions they have, so that we can tell whether
+            # the backup lacks any. Ask before we download from our own members, so that those
+            # versions have time to reach our members.
             others = [member for member in record.members if member not in sources]
             down = down_max(len(record.members), record.trust)
             self._other_sites = await self._downloader(http).witnesses(others, folder, down)
-            # If there are other sites, ask for the members' statuses before downloading documents.
-            # We must not wait for another site between the downloads of documents and state. A
-            # malicious site could stall us there until a document is compacted. Our copy of that
-            # document would then not match the state, and could not be verified.
+            # `members_of` waits for the members' statuses. If there are other sites, call it before
+            # downloading the documents. Otherwise a malicious site could answer slowly, and so
+            # delay us between the download of the documents and the download of the state. If a
+            # document were compacted during that delay, we could not verify our older copy.
             early = await download.members_of(http, records, self._trust) if others else None
             asked = replace(record, members=tuple(sources.values()))
             try:
@@ -462,8 +465,8 @@ class Attempt:
         own = [member for member, key in keys.items() if Ed25519Verifier.check(key, *signed)]
         if not own:
             raise BadCluster(f"this site has no member in the cluster. {_USE_VOLUMES}")
-        # `inside_url` works only on the site's own host. A permit file means that we run somewhere
-        # else, so use the members' normal URLs.
+        # `inside_url` gives a local address, which works only on the members' own host. If we were
+        # given a permit file, we run elsewhere (in a backup Pod), and need the normal URLs.
         if self._permit_file is not None:
             return {member: member for member in own}
         return {member: replace(member, client=inside_url(member.client)) for member in own}

@@ -4,7 +4,7 @@ We access buckets with the library obstore. It uses the first credentials that i
 keys, then a ServiceAccount's token, then the identity of the machine. That suits the command line,
 but is unsafe in a backup Pod. If the Pod had no credentials of its own, obstore would fall back to
 the node's cloud identity. Any user who can create a DWCPBackup resource could then act with that
-identity, or have its token sent to the wrong endpoint.
+identity, or steal its token by naming their own server as the bucket's endpoint.
 
 So the operator sets an environment variable that tells the Pod which source of credentials to use.
 The Pod checks that this source is fully configured before it sends any request.
@@ -86,7 +86,7 @@ def _check_identity(cloud: Cloud) -> None:
 
 
 def _metadata_server_name() -> str | None:
-    # Use an IP address, because a Pod template could point a host name at another server.
+    # Use an IP address. A user's Pod template could make a host name resolve to a fake server.
     address = os.environ.get("GCE_METADATA_IP", "169.254.169.254")
     ends_s = time.monotonic() + METADATA_WAIT_S
     while time.monotonic() < ends_s:

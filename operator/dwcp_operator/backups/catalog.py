@@ -100,8 +100,8 @@ class Catalog:
             catalog = cls(open_storage(source), key)
             chains = catalog.chains()
         if not chains:
-            # The user may have meant an etcd snapshot in a directory or a bucket. We have not read
-            # any content there, so guess from the file extension.
+            # The user may have meant an etcd snapshot. `_is_etcd_snapshot` can only check a single
+            # local file, so for a directory or a bucket, guess from the extension ".db".
             may_be_etcds = path.suffix == ".db" or any(path.glob("*.db"))
             advice = f". {ETCD_SNAPSHOT_ADVICE}" if may_be_etcds else ""
             raise BackupError(f"there is no backup at {source}{advice}")
@@ -157,18 +157,19 @@ class Catalog:
     ) -> list[str]:
         """List the files that should be deleted.
 
-        We keep the newest `keep` chains, and all chains that cover the last `days` days.
-        `incremental` is the planned number of incremental backups in a chain.
+        We keep the newest `keep` chains. We also keep the chains that are needed to restore any
+        moment of the last `days` days. `incremental` is the planned number of incremental backups
+        in a chain.
 
-        Within each chain, the newest file comes first. So if the deletion is interrupted, the rest
-        of the chain is still usable.
+        The result lists each chain's files from newest to oldest. So if the deletion is
+        interrupted, the rest of the chain is still usable.
         """
         chains = self.chains(cluster)
         # A chain without its full backup cannot be restored, so it does not count towards `keep`.
         whole = [chain for chain in chains if 0 in chain.files]
         starts = [chain.began_s(cluster) for chain in whole]
         oldest_s = min(starts[-keep:], default=0)
-        # To restore the state of `days` days ago, we need the last chain that began before then.
+        # If `days` is 7, keep the newest chain that is at least 7 days old, and all later chains.
         if days:
             # `next_name` may have put a future time into the name, to keep the names in order. In
             # that case, use the time at which the file was written.
@@ -179,9 +180,9 @@ class Catalog:
             ]
             oldest_s = min(oldest_s, max(before, default=0))
         old = [chain for chain in chains if chain.began_s(cluster) < oldest_s]
-        # If incremental backups keep failing, a new chain may start every minute. These short
-        # chains would soon push out all older backups. So if a recent chain has ended early, also
-        # keep the longest chain of each day, for up to `keep` days.
+        # When an incremental backup fails, a new chain may start. If that happened every minute,
+        # the short chains would soon push out all older backups. So if a recent chain is shorter
+        # than planned, also keep the longest chain of each day, for up to `keep` days.
         if any(max(chain.files) < incremental for chain in whole[-keep:-1]):
             spared = _longest_of_each_day(whole, cluster)[-keep:]
             old = [chain for chain in old if chain not in spared]
@@ -200,11 +201,13 @@ def _is_etcd_snapshot(path: Path) -> bool:
 
 
 def _ages_s(times: list[float], now_s: float) -> list[float]:
-    """Estimate each chain's minimum age, so that a wrong clock cannot make all chains expire.
+    """Estimate each chain's age cautiously, so that a wrong clock cannot make all chains expire.
 
-    A chain's age is the sum of the intervals from its start to the next chain's start, and so on.
-    If the clock has jumped forward, one of these intervals is too long. To be safe, we leave out
-    the newest interval, and replace any unusually long interval by the median interval.
+    `times` are the chains' start times. If the clock jumped forward by a year, `now_s - time` would
+    make every chain look a year old. So we add up the gaps between consecutive chains instead. A
+    jump shows up as one unusually long gap, which we replace by the median gap.
+
+    The newest gap is never counted. If it is the only gap, the median cannot reveal a jump in it.
     """
     gaps = [max(0.0, later - earlier) for earlier, later in pairwise(times)]
     usual_s = median_low(gaps or [0.0])

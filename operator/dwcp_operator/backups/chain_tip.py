@@ -46,7 +46,10 @@ class ChainTip(Struct, frozen=True, array_like=True):
     record_hash: bytes
     log: LogEnd
     versions: dict[bytes, Versions]
-    """Maps each member's public key to the document versions already backed up from that member."""
+    """The document versions that the chain already contains.
+
+    A backup fetches documents from several members. This dict has one item per member's public key.
+    """
     tested_number: int
     tested_s: float
 
@@ -119,8 +122,8 @@ class TipFile:
             body = data[_DIGEST_BYTES:]
             if data.startswith(digest_of([body])):
                 tip = msgspec.msgpack.decode(body, type=ChainTip)
-                # Validate the name, because it determines where the next backup is written. A
-                # forged tip could contain any path.
+                # `tip.stem` determines where the next backup is written, and a forged tip could put
+                # any path there. `began_s` returns 0 unless the stem has the form SERIES-TIME.
                 return tip if Chain(tip.stem, {}).began_s(self._series) else None
         return None
 
@@ -131,6 +134,9 @@ class TipFile:
         self._catalog.storage.write(self._name, pieces)
 
     def discard(self) -> None:
-        """Delete the tip, and ignore errors. A leftover tip is used only until a test is due."""
+        """Delete the tip, so that the next backup tests the whole chain.
+
+        Errors are ignored. If the tip stays, the chain is still tested at the regular interval.
+        """
         with suppress(OSError):
             self._catalog.storage.delete(self._name)

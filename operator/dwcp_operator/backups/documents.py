@@ -73,8 +73,8 @@ def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> Document
     store = DocumentStore(replay.importer.documents.rules)
     follow_log(store, replay.importer.frontiers)
     images = _Images(store, replay)
-    # Try verified images first. Loading an unverified image is the last resort, because a malicious
-    # image could consume unlimited time and memory.
+    # Try the safe ways to get an image first. `compute` comes last because it loads unverified
+    # images, and a malicious image could consume unlimited time and memory.
     steps = images.take_agreed, images.compute_from_proven, images.take_attested, images.compute
     # Merge twice, because an operation may depend on operations from a later source.
     merge = partial(_merge, store)
@@ -144,9 +144,9 @@ def _receive(document: Document, holding: Holding) -> None:
     for operation in holding.operations:
         if document.receive(operation).reason in FORGED:
             if not any(holding.versions):
-                # A holding without versions was copied from an earlier backup (see `split`). The
-                # document may have been deleted and recreated since then, which makes its old edits
-                # invalid. So the refusal does not prove that the member lied.
+                # The holding has no versions, so `split` made it from an earlier backup, and the
+                # member never sent it. Its edits may just be outdated: if a document is deleted and
+                # recreated, its old edits become invalid. So do not treat the member as a liar.
                 return
             raise BackupFaultError("an edit is forged")
 
@@ -166,11 +166,11 @@ def _next_image(holding: Holding, frontier: Frontier, rules: Rules) -> bytes | N
 def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[BackupPart]:
     """Merge the documents in `files`, and return them as parts for a new backup.
 
-    `replay` is the state that is already backed up. Data that it contains is left out.
+    `replay` holds the content of the earlier backups. The new parts do not repeat that content.
 
     `other_sites` has the files from other organizations that share the cluster. From those files we
-    take the witnesses, but no edits. The extra edits could make the backup exceed the storage
-    quota, and a restore would then fail.
+    take only the witnesses. If we also took their edits, the backup could exceed the storage quota,
+    and a restore would then fail.
     """
     documents = replay.importer.documents
     store = union([(key, partial(read_holdings, file)) for key, file in files], replay)
@@ -188,8 +188,8 @@ def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[
             is_signed = witness.key == key and documents.is_witness(witness)
             if is_signed and inventory_of(versions.items()) == witness.inventory:
                 witnessed[witness] = versions
-    # List every witnessed document, even if it has been deleted in the meantime. The witness's
-    # signature can only be verified against the complete list.
+    # Include every document that a witness names, even a document that has since been deleted. The
+    # witness's signature covers all those names, and cannot be verified if one is missing.
     holdings = {name: Holding(name, (), None, ()) for names in witnessed.values() for name in names}
     holdings |= {holding.name: holding for holding in holdings_of(store)}
     follow_log(documents.store, replay.importer.frontiers)
@@ -204,7 +204,8 @@ def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[
 def split(documents: DocumentImporter, folder: Path) -> Iterator[tuple[bytes, Path]]:
     """Split a backup's documents into one file per witness. Raises OSError.
 
-    Each file looks like a download from that member, so it can be passed to `joined_parts`.
+    Each file looks like a download from the member that signed the witness, so the file can be
+    passed to `joined_parts`.
     """
     holdings = {holding.name: holding for holding in holdings_of(documents.store)}
     for key, (witness, versions) in documents.witnessed.items():

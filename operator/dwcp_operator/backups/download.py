@@ -82,8 +82,8 @@ class Downloader:
         size_bytes = quota_bytes
         if after is not None:
             query = f"?after={after}"
-            # The log may be larger than the store's quota, so use a higher limit. If the log
-            # exceeds even this limit, the caller takes a full backup instead.
+            # The log may be larger than this store's quota, so base the limit on the largest
+            # possible quota. If the log is still too large, the caller takes a full backup instead.
             size_bytes = QUOTA_BYTES_MAX
         await self._save(member, query, path, 2 * size_bytes + self.extra_bytes_max)
 
@@ -95,7 +95,7 @@ class Downloader:
         We do not stop when a quorum has answered. Suppose that only a slow member and a liar store
         an edit. If the liar hides the edit, we can get it only from the slow member.
 
-        `known` lists the document versions that we already have. The members do not send those.
+        `known` lists the document versions that we already have, so that the members can skip them.
         """
         down = down_max(len(record.members), record.trust)
         files, problems = await self._save_all(
@@ -114,8 +114,8 @@ class Downloader:
         unavailable. If too few members answer, the finished backup carries a warning.
         """
         whole = msgspec.msgpack.decode(self.permit, type=Permit)
-        # The permit has two signatures. `witness_sig` is enough to ask for versions. Erase `sig`:
-        # it grants full access, so other sites could use it to download our members' data.
+        # The permit has two signatures: `sig` grants full access, and `witness_sig` only allows
+        # asking for versions. Erase `sig`, so that other sites cannot download our members' data.
         shown = msgspec.msgpack.encode(msgspec.structs.replace(whole, sig=bytes(64)))
         files, _ = await replace(self, permit=shown)._save_all(members, down, "witness", folder, {})
         return files
@@ -130,8 +130,8 @@ class Downloader:
     ) -> tuple[dict[bytes, Path], list[str]]:
         """Download from all members in parallel. Return the files and the error messages.
 
-        The last `down` members get a deadline. For example, if the other members have finished
-        after 10 s, we wait for another 3 * 10 s + `stragglers_s`.
+        Once all but `down` members have sent their files, the rest get a deadline. They get three
+        times the time spent so far, plus `stragglers_s`.
         """
         began_s = time.monotonic()
         bytes_max = WITNESS_BYTES_MAX if what == "witness" else DOCUMENTS_BYTES_MAX

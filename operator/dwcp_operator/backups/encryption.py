@@ -82,8 +82,9 @@ def decrypt(pieces: Iterable[bytes], key: bytes | None) -> Iterator[bytes]:
         raise BackupError("it was encrypted with another key")
     state = sodium.crypto_secretstream_xchacha20poly1305_state()
     sodium.crypto_secretstream_xchacha20poly1305_init_pull(state, head[16:], key)
-    # We need not check for the `_FINAL` tag to detect a truncated file. Such a file ends with a
-    # partial or empty chunk (see `_chunks`), and decrypting that chunk fails.
+    # We detect a truncated file without checking for the `_FINAL` tag. If the file was cut inside a
+    # chunk, decrypting that chunk fails. If the file was cut between two chunks, `_chunks` yields
+    # an empty last chunk, and decrypting an empty chunk fails too.
     for chunk in chunks:
         try:
             plain, _tag = sodium.crypto_secretstream_xchacha20poly1305_pull(state, chunk)

@@ -6,8 +6,8 @@ data. Up to f members may lie, and these rules prevent them from corrupting the 
 
 - The new log entries must link by hash to the last stored entry. A quorum certificate must prove
   that they are *final*, which means that they can never be undone.
-- *Marks* describe the results of the user's state machine, and are not signed. The caller keeps a
-  mark only if f+1 members have sent it.
+- Users can plug in their own state machine. A *mark* is a hash of that machine's results. Marks are
+  not signed, so the caller keeps a mark only if f+1 members have sent it.
 - An *image* is the compacted form of a shared document. Each member acts as a *witness*: it signs
   a list of its document versions. A new image is accepted only if f+1 witnesses list it.
 - Each edit of a document must be signed by a current client. We cannot check here whether the edit
@@ -191,8 +191,9 @@ class NewDocuments:
         image = next(iter(images), None)
         if image is not None:
             digest = image_digest(image)
-            # Count only witnesses that also agree on `incarnation` and `compactions`. A restore
-            # ignores a witness that got these fields wrong, and could then lack f+1 witnesses.
+            # f+1 witnesses must list this image with the same `incarnation` and `compactions`.
+            # Equal digests are not enough, because a restore also checks these two fields. The
+            # restore would count fewer than f+1 witnesses, and reject the image.
             claims = Counter(
                 (held.incarnation, held.compactions)
                 for held in versions

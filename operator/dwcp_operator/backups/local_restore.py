@@ -64,11 +64,12 @@ def prepare_restore(
         spec = spec_of(record)
         spec = spec.model_copy(update={"append_only": verified.origin.append_only or None})
         if sources.at is not None and (machine := verified.origin.machine):
-            # For a point-in-time restore, use the version of the user's state machine that ran at
-            # that time. The user may be restoring to undo a data migration by a later version.
-            # Starting with the later version would repeat that migration.
+            # The cluster runs a state machine that the user has written. For a point-in-time
+            # restore, use the machine's version from that time. Suppose that version 2 damaged the
+            # data in a migration. Restoring with version 2 would run that migration again.
             spec = spec.model_copy(update={"machine": MachineSpec(**asdict(machine))})
-        # Do not copy the manifest's annotations. They are requests to the old cluster.
+        # Take only the name, the namespace and the spec from the user's manifest. Its annotations
+        # are requests to the old cluster, such as a restart.
         if wanted is not None:
             cluster = wanted.metadata.name
             namespace = wanted.metadata.namespace
@@ -79,8 +80,8 @@ def prepare_restore(
         if wanted is None:
             sources.warn(missing_settings(record))
         elif spec.bootstrap is not None:
-            # `commit` overwrites spec.bootstrap. Remember the user's value, so that applying the
-            # same file again does not look like a change.
+            # `commit` overwrites spec.bootstrap, so save the user's original spec in an annotation.
+            # If the user applies the same manifest again, it then does not look like a change.
             metadata["annotations"] = {APPLIED_ANNOTATION: json.dumps(spec.manifest())}
         tree = {"metadata": metadata, "spec": spec.manifest()}
         commit(draft, verified, sources.trusted, tree, new_dir / "manifest.yaml")
@@ -106,7 +107,10 @@ def commit(
     manifest: Path,
     loss: str = "",
 ) -> None:
-    """Rename the draft to `BACKUP_FILE`, add its path to `tree`, and write `tree` to `manifest`."""
+    """Rename the draft to `BACKUP_FILE`, and write a manifest that points to that file.
+
+    `tree` holds the manifest's metadata and spec. `manifest` is the path to write to.
+    """
     machine = _machine_of(verified, trusted)
     ignore_data_directory(draft.parent.parent)
     file = draft.replace(draft.parent.with_name(BACKUP_FILE)).absolute()

@@ -151,16 +151,16 @@ def _copy_owner_key(data_dir: Path, new_dir: Path, owner_key: str) -> None:
 
 def _manifest(data_dir: Path, *, has_sites: bool) -> dict[str, Any]:
     tree: dict[str, Any] = yaml.safe_load((data_dir / "manifest.yaml").read_text())
-    # Drop DWCP's annotations. They are requests to the old cluster, for example to replace a
-    # member. But keep APPLIED_ANNOTATION, which stores the last applied manifest. With it,
-    # `dwcp up -f` can tell which clients were added from the command line instead of by a manifest.
-    # Without it, those clients would be revoked.
+    # Most of DWCP's annotations are requests to the old cluster, for example to replace a member,
+    # so drop them. Keep only APPLIED_ANNOTATION, which stores the last applied manifest.
+    # `dwcp up -f` needs that manifest to recognize the clients that were added from the command
+    # line, and would otherwise revoke those clients.
     annotations = tree["metadata"].get("annotations", {}).items()
     tree["metadata"]["annotations"] = {
         k: v for k, v in annotations if "dwcp.dev/" not in k or k == APPLIED_ANNOTATION
     }
     tree["spec"].pop("policy", None)
-    if has_sites:  # the user starts over from this manifest, so forget the last applied one
+    if has_sites:  # the user will apply a new manifest, so the last applied one is obsolete
         tree["metadata"]["annotations"].pop(APPLIED_ANNOTATION, None)
     else:  # cancel any unfinished conversion to several sites
         tree["spec"].pop("site", None)

@@ -5,10 +5,12 @@ A *chain* is a full backup plus the incremental backups that build on it. Each f
 taken, verified or restored. It checks signatures against the *records*, which are the cluster's
 signed configurations. The first record is the *genesis*.
 
-To restore a point in time, we execute log entries until we find an entry with a later time. If
-there is no such entry, we fail, because the chain may end too early. The remaining entries in the
-file are not executed, but we keep their headers as proof. The members have signed the file's last
-entry, and the headers form a hash chain from that entry back to the executed entries.
+To restore a point in time, we execute log entries and stop before the first entry with a later
+time. If there is no such entry, we fail, because the chain may end before the requested time.
+
+After stopping, we keep only the headers of the file's remaining entries. These headers prove that
+the executed entries are genuine: the members have signed the file's last entry, and each header
+contains the hash of the previous entry.
 
 Most document edits bypass the log and have no timestamp. So the documents come from the last backup
 before the requested time. An edit made after that backup is restored only if it is in the log.
@@ -66,7 +68,7 @@ class Verified:
     """Describes a backup that has passed its trial restore.
 
     - `wall_ms`: the leader's clock in the last entry.
-    - `documents_ms`: when the members read the documents.
+    - `documents_ms`: when the members copied the documents for this backup.
     - `losses`: what may be missing.
     - `finding`: whether the backup is proven genuine, based on the user's trusted records.
     """
@@ -156,8 +158,8 @@ class Verified:
     def check_contains(self, own: Verified, known: RecordChain | None = None) -> None:
         """Raise BackupError if this backup lacks any write or edit that is in `own`.
 
-        `own` is a backup of this site's volumes. `known` has the site's records, which may be newer
-        than the records on the volumes.
+        `own` is a backup made from this site's volumes. `known` holds the records that the site
+        knows. They are used if they are newer than the records in `own`.
         """
         held = own.importer.documents
         chain = known if known and known.current.epoch > own.origin.epoch else held.chain
@@ -208,7 +210,8 @@ class Replay:
         starts_cluster: bool = False,
         revision: int | None = None,
     ) -> None:
-        records = LmdbRecords.temporary()  # temporary, because the restored state is not encrypted
+        # The restored state is not encrypted, so keep it in a file that cannot outlive the process.
+        records = LmdbRecords.temporary()
         weakref.finalize(self, records.close)
 
         def jump(last: int) -> int:
@@ -226,9 +229,9 @@ class Replay:
         self.end = BackupEnd(None)
         self._reached = False
         self.is_cut = False
-        """True if the last entries or some state machine commands were skipped.
+        """True if a part of the log was not executed. No incremental backup can be added then.
 
-        No incremental backup can be added in that case.
+        That part is either the end of the log, or some commands of a custom state machine.
         """
 
     @property
@@ -331,7 +334,7 @@ class Replay:
         has_documents = any(witness.inventory != ZERO_HASH for witness in part.witnesses)
         if has_documents or self.importer.frontiers:
             raise BackupError("it begins after that time")
-        return False  # the list is empty, so it is also correct for `at_ms`
+        return False  # no documents exist, so none can have an edit after `at_ms`
 
     def _begin_after(self, batch: Batch) -> None:
         self._check_start(batch.wall_ms)
@@ -350,8 +353,9 @@ class Replay:
             if self.is_cut:
                 raise BackupError("entries are missing")
             before, after = cut.split([(entry, batch_of(entry)) for entry in entries])
-            # `cut` may have held back entries from earlier parts. Give each of those entries its
-            # own part, so that no part exceeds the size limit.
+            # `cut` holds entries back while it is unsure of their time, so `before` may begin with
+            # entries from earlier parts. Give each of those entries its own part, so that no part
+            # exceeds the size limit.
             held = max(0, len(before) - len(entries))
             yield from (BackupEntries((entry,)) for entry in before[:held])
             yield BackupEntries(tuple(before[held:]))

@@ -16,7 +16,7 @@ from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_runtime.wire.volume import MIB, VOLUME_PER_QUOTA
 
 NOT_IN_A_BACKUP: Final = ("gateway", "replaceAfter", "storage", "tls", "tracing")
-"""The spec fields that an epoch record lacks, in addition to the Kubernetes-only fields."""
+"""The spec fields that an epoch record lacks. It also lacks all settings for Kubernetes."""
 _OWNED_BY_SITES: Final = ("clients", "logRetention")
 _DEFAULT_VOLUME_MIB: Final = 1024
 
@@ -28,8 +28,8 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
     log_mib = math.ceil(settings.log_retention_bytes / MIB)
     volume_mib = max(_DEFAULT_VOLUME_MIB, VOLUME_PER_QUOTA * quota_mib) + log_mib
     fields: dict[str, Any] = {
-        # Raise the member count to the minimum that the spec allows. A cluster can be smaller than
-        # that if it was shared by several organizations (sites).
+        # A cluster that several organizations (sites) have shared can have fewer members than a
+        # spec allows. In that case, use the smallest allowed size.
         "replicas": max(len(record.members), SIZES[record.trust][0]),
         "trust": record.trust,
         # Keep the order, because commands and the gateway act as the first client by default.

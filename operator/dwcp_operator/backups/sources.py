@@ -7,9 +7,10 @@ A source can be:
 - the volume of a stopped member
 - the URL of a backup server (server.py)
 
-Each source is converted to an ordinary backup, and verified by replay.py. The combined backup
-takes its log from the source with the longest log. Edits of shared documents bypass the log, and
-are merged from all sources. So a malicious source cannot remove another source's data.
+Each source is converted to an ordinary backup, and verified by replay.py. A backup holds a log,
+and also shared documents, whose edits are not in the log. The combined backup gets the longest log
+of any source, and the document edits of all sources. So a malicious source cannot remove another
+source's data.
 """
 
 from __future__ import annotations
@@ -40,8 +41,9 @@ from dwcp_runtime.wire.backup import framed
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """Reads sources of one cluster, and checks them against `trusted`.
+    """Reads and verifies the sources of one cluster.
 
+    - `trusted`: the cluster's known configurations, against which each source is checked
     - `key`: the encryption key of stored backups
     - `at`: the point in time to restore
     - `revision`: the new cluster's first revision. It is given if several organizations restore a
@@ -86,9 +88,9 @@ class Sources:
             parts = (*documents.joined_parts(files, replay), replay.end)
             replay.take("the joined documents", map(framed, parts))
             joined = replay.finish()
-            # Report any edits that could not be merged. Suppose that a source has replaced a
-            # document's old edits with a snapshot, but the longest log has no entry for that
-            # snapshot. The snapshot then cannot be verified, and its edits may be lost.
+            # Report any edits that could not be merged. For example, a source may have replaced a
+            # document's old edits with a snapshot. We accept a snapshot only if a log entry
+            # confirms it. If the combined log lacks that entry, the old edits may be lost.
             held = (holding for _, file in files for holding in documents.read_holdings(file))
             if problem := replay.importer.documents.lacking(held):
                 loss = Loss("unmerged-backup", 1, f"the result {problem}")

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from obstore.store import ClientConfig, ObjectStore
 
 SILENCE_MAX: Final = timedelta(seconds=120)
-"""The timeout for a silent bucket. It must be long enough to upload one part of a file."""
+"""How long we wait for a bucket's answer. The time must suffice to upload one part of a file."""
 DAY_S: Final = 86_400
 
 
@@ -168,7 +168,7 @@ Storage = DirectoryStorage | Bucket
 
 
 def is_bucket(location: str) -> bool:
-    """True for any URL, so that a mistyped scheme is not mistaken for a directory."""
+    """True for any URL. A typo such as `s4://x` is then an error, and not a directory's name."""
     return "://" in location
 
 

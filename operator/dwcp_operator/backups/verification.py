@@ -88,8 +88,8 @@ def is_excused(finding: Finding, newest: RestorableChain, data_dir: Path) -> boo
     """True if a backup is unproven, but the cluster's configuration changed after it was taken.
 
     Suppose that the members are replaced just after a good backup. That backup becomes unproven,
-    and the next one is not due yet. A scheduled check should not fail for this reason. The caller
-    excuses only recent backups.
+    and stays the newest backup until the next one is due. A scheduled check should not fail in the
+    meantime. The caller has already checked that `newest` is recent.
     """
     if finding.is_proven or not finding.needs_consent:
         return False

@@ -42,7 +42,10 @@ class _TimeLimitExceeded(BaseException):
 
 
 class _StuckError(Exception):
-    """An entry cannot be executed. With `has_machine`, the user's state machine may be at fault."""
+    """A log entry cannot be executed.
+
+    `has_machine` is True if a user-defined state machine was in use, and so may be the cause.
+    """
 
     def __init__(self, index: int, reason: str, *, has_machine: bool) -> None:
         super().__init__(f"entry {index} {reason}")
@@ -80,8 +83,8 @@ class Volumes:
         best = keep_newest(self._read_all(genesis, trusted, draft), draft, file)
         draft.unlink(missing_ok=True)
         stuck = self._stuck
-        # `stuck` names an entry that could not be executed. If that entry comes after the end of
-        # `best`, the backup would lack it. Fail, so that no entries are dropped silently.
+        # A volume is *stuck* if one of its entries could not be executed. Fail if the best backup
+        # ends before that entry. Otherwise the user would lose entries without knowing it.
         if stuck is not None and stuck.index > (0 if best is None else best.origin.index):
             raise BackupError(f"{stuck}. {self._way_around(stuck)}")
         if best is None:
@@ -95,8 +98,8 @@ class Volumes:
                 "add other members' "
                 f"volumes, or {self._how_to_end} {best.origin.index}"
             )
-        # `best` includes the entry at which another volume got stuck, so only warn. If we failed,
-        # one malicious volume could prevent the backup.
+        # If a volume got stuck, we now know that the best backup got past that entry. So only warn.
+        # If we raised an error, one malicious volume could prevent the backup.
         if stuck is not None:
             self.warn(f"a volume is not used, because its {stuck}")
             checkpoint = best.importer.checkpoint
@@ -138,9 +141,10 @@ class Volumes:
             try:
                 with replacing(draft) as out:
                     verified = self._read(volume, genesis, trusted, out)
-                # With `skip_commands_from`, the same log can give different revisions. The replay
-                # then cannot compute when the store was full and refused writes. It takes that
-                # information from the volume, and volumes may disagree.
+                # Two volumes with the same log normally reach the same revision. With
+                # `skip_commands_from`, they may not. The skipped commands took up space, so the
+                # replay cannot compute which writes were refused because the store was full. It has
+                # to believe what each volume recorded about that, and a volume may lie.
                 revision = revisions.setdefault(verified.origin.index, verified.revision)
                 if revision != verified.revision:
                     self.warn(
@@ -189,8 +193,8 @@ class Volumes:
         voters = replay.importer.signers.state
         if voters and not self._states and not trusted.judge("the state", voters).is_proven:
             self._read_states(documents.chain.genesis)  # this is costly: it copies each volume
-        # Normally, each member signs the list of its documents. These members are stopped, so we
-        # sign for them with the signing keys on their volumes.
+        # A backup needs *witnesses*: statements in which members sign their list of documents and
+        # their state digest. The members are stopped, so we sign with the keys on their volumes.
         genesis = documents.rules.genesis
         now_ms = int(time.time() * 1000)
         signed = (
@@ -206,7 +210,7 @@ class Volumes:
     def _read_states(self, genesis: EpochRecord) -> None:
         """Read the state digest from each volume's checkpoint.
 
-        When we sign for a member, we must vouch only for the state on that member's own volume.
+        Each member's witness (see `_documents`) must name the state on that member's own volume.
         """
         for key, volume in self._volumes.items():
             # `_read_all` reports a volume that cannot be read.

@@ -144,17 +144,18 @@ class AdminKey:
 
     def _is_own_client(self, client: ClientIdentity, old: EpochRecord) -> bool:
         """True if the client is the same as in `old`, or if we may have ordered the change."""
-        # The client's key must be in `old`, or be a key that we have stored. The rights are checked
-        # separately, because they come from `wanted_clients`. We cannot trust that method for keys:
-        # it may copy an attacker's key from the current record.
+        # First check the client's key. It must be in `old`, or be one of our stored keys.
+        # Comparing with `Genesis.wanted_clients` would be unsafe here: that method can copy a key
+        # from the current record, even if an attacker has put the key there.
         had_key = any((known.name, known.key) == (client.name, client.key) for known in old.clients)
         if not had_key and ClientIdentity(client.name, client.key) not in self._own:
             return False
         if client in old.clients or (client.name, client.rights) in self._own:
             return True
-        # We don't remember ordering these rights. But a restart clears `_own`, so the previous
-        # operator process may have ordered them. Such an order expires after `VALID_MS`. Until
-        # then, accept the rights, unless `old` is newer than the first epoch that we saw.
+        # We don't remember ordering these rights. But the operator may have ordered them just
+        # before it restarted, and a restart clears `_own`. Such an order applies only to the epoch
+        # in which it was signed, and expires after `VALID_MS`. So accept the rights if the epoch
+        # `old` began before this process started, and if `VALID_MS` has not passed since the start.
         assert self._first_seen is not None, "set with the first status"
         first_epoch, since_s = self._first_seen
         has_expired = time.monotonic() - since_s > VALID_MS / 1000
@@ -166,9 +167,9 @@ class AdminKey:
         is_new = all(
             record.member_named(name) is None for record in records if record.epoch <= epoch
         )
-        # `_own` gets the names of joining replicas from the status. A name can be missing if it
-        # left the status before the order was executed. So also look for the replica's volume,
-        # which shows that the operator created the replica.
+        # `_own` learns the names of joining replicas from the cluster's status. But the status may
+        # no longer list a replica when the members execute our order to add it. So we also accept
+        # the replica's volume as proof that the operator created the replica.
         has_volume = self._platform.member(name).volume is Volume.PRESENT
         return is_new and (name in self._own or has_volume)
 

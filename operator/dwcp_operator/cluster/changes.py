@@ -11,8 +11,8 @@ Two rules keep concurrent changes from undoing each other:
 - A change is done only when the status shows its effect. It is not enough that the operator has
   finished its work, because another user may have overridden the change.
 
-A *site* is one of several operators that share a cluster. The *mode* selects the consensus
-protocol.
+Several organizations can share a cluster. Each runs one part of it, called a *site*. The cluster's
+*mode* selects the consensus protocol.
 """
 
 from __future__ import annotations
@@ -109,7 +109,10 @@ class Resource:
         return f"{shown['reason']}: {shown['message']}" if shown["status"] == "False" else None
 
     def has_settled_since(self, before: Resource) -> bool:
-        """Like `is_settled`, but does not wait for members that were already down in `before`."""
+        """Like `is_settled`, but also True if the only members down were already down in `before`.
+
+        Such members may keep the cluster from settling, and a command should not wait for them.
+        """
         has_only_old_failures = bool(self.down) and self.down <= before.down
         return self.is_settled or has_only_old_failures
 
@@ -379,8 +382,8 @@ def backup_store(backup: Tree) -> Tree:
 def common_backup_store(cluster: str, in_namespace: Iterable[Tree]) -> Tree:
     """The storage and key that all DWCPBackups of this cluster use. Raises ChangeError."""
     backups = [backup for backup in in_namespace if backup["spec"]["cluster"] == cluster]
-    # Skip DWCPBackups that archive the audit trail. Auditors can read the storage of these
-    # archives, so a full backup in that storage would reveal the cluster's data to them.
+    # Skip DWCPBackups that archive only the audit trail (who changed which key). Auditors can read
+    # the storage of these archives, and must not find a full backup of the data there.
     backups = [backup for backup in backups if "auditClient" not in backup["spec"]]
     if not backups:
         advice = "name a PersistentVolumeClaim with --claim, or create a DWCPBackup for a bucket"

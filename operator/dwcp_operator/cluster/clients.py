@@ -2,8 +2,8 @@
 
 All members must switch to new clients and settings at the same log entry. So the operator sends
 each change as an *order*, signed with the cluster's admin key. The order begins a new *epoch*, and
-the epoch's signed *record* lists the clients. Clients take no part in the change, so they cannot
-delay it.
+the epoch's signed *record* lists the clients. The operator does not wait for any client, so a
+client cannot delay its own removal.
 
 A revoked key is never used again. If a client is removed and later added again, it gets a new key.
 A client is added in these steps:
@@ -73,7 +73,7 @@ class Clients:
         try:
             changed = await self._genesis.publish()
         except ActionError as error:
-            # Raise the error only at the end. `order` must still run, as it may revoke a client.
+            # Raise the error only at the end, so that it cannot stop `order` from revoking clients.
             failure = error
         # If several operators share the cluster, site.py changes the clients instead.
         if votes and self._genesis.is_admin:
@@ -99,8 +99,8 @@ class Clients:
                 await self._keyring.replace_client(name)
             elif self._keyring.is_rotating(name):
                 if self._genesis.is_admin:
-                    # Raise if the admin key is missing, before we overwrite the client's old key.
-                    # We need the admin key to sign the order that registers the new key.
+                    # This call raises if the admin key is missing. Without the admin key, we could
+                    # not register a new client key, so we must not overwrite the old client key.
                     self._genesis.admin_key()
                 await self._keyring.replace_client(name)
 
@@ -165,7 +165,7 @@ class Clients:
         await self._platform.report(EventReason.CLIENTS_ORDERED, note)
 
     async def _remove_former(self) -> None:
-        """Remove the keys of revoked clients, once for each client."""
+        """Delete the stored keys of former clients. `_removed` lists the clients that are done."""
         former = {
             name for record in self._chain.records for name in self._genesis.own_clients(record)
         }

@@ -62,7 +62,7 @@ class Executor:
         self.admin_key = AdminKey(platform, genesis, observer)
         self.failures: dict[str, str] = {}
         self.files_changed = False
-        """True if the last round changed the clients' files, which must then be read again."""
+        """True if the last round changed the clients' files. The caller must then reload them."""
 
     async def round(self, seen: Situation, target: Rollout) -> None:
         """Run the planned steps, along with the routine work of every round.
@@ -77,8 +77,8 @@ class Executor:
         votes = len(seen.good) >= seen.quorum and not seen.desired.hibernate
         may_change_keys = seen.inconsistency is None
         if may_change_keys:
-            # Members execute only one order per epoch. Rotating the admin key is the most urgent
-            # change, so it goes first.
+            # Only one order can end an epoch, so the orders of this round compete with each other.
+            # Rotating the admin key is the most urgent change, so that order goes first.
             await self._try("admin key", self.admin_key.round(votes=votes))
         for what, action in self._platform.upkeep(seen):
             await self._try(what, action)
@@ -153,7 +153,7 @@ class Executor:
         return self._genesis.published and member not in self._platform.state.joining
 
     async def _start(self, member: str, seen: Situation, target: Rollout) -> None:
-        """Start a member. If the new Pod template is refused, use the last stable template."""
+        """Start a member. If Kubernetes refuses the new Pod template, use the last stable one."""
         change = wanted_change(seen.desired, seen.observed)
         start = partial(
             self._platform.start_member,
@@ -277,7 +277,7 @@ class MemberChanges:
             raise MemberError(f"{member} has no address or no token yet")
         if self._genesis.is_admin:
             invitation = changes.invitation(signed, self._chain, self._genesis.admin_key())
-        else:  # a site has no admin key, so only the MAC below authenticates the invitation
+        else:  # a shared cluster has no admin key, so only the MAC below authenticates us
             invitation = Invitation(signed, PackedRecords.of(self._chain.certified))
         body = msgspec.msgpack.encode(invitation)
         # A new replica knows no admin key yet. Without the MAC, anybody who reaches its port could

@@ -93,10 +93,10 @@ class Genesis:
             self.signed = signed
             self.chain = chain
             self.published = False
-        # The genesis still counts as published if somebody has deleted the published copy. We can
-        # tell from `status.adminKey`, which is set only after publishing. Without this check, the
-        # cluster would seem to have no clients yet, and an update would restart all members at
-        # once.
+        # Once published, the genesis must count as published, even if somebody deletes the clients'
+        # copy. Otherwise the operator would assume that nobody uses the cluster yet, and could
+        # restart all members at once. So also look at `status.adminKey`, which is set only after
+        # publishing.
         is_ours = status is not None and status.genesis_hash == signed.record.hash().hex()
         was_published = is_ours and status is not None and status.admin_key is not None
         self.published = self.published or was_published or stored.published is not None
@@ -212,8 +212,9 @@ class Genesis:
         used = {member.name for past in self.chain.records for member in past.members}
         if known is not None:
             used.update(known.names)
-        # Members can withhold newer records. With an outdated record, the planner would start or
-        # remove the wrong replicas. So `is_current=False` blocks changes until we have caught up.
+        # If the status shows a later epoch, our record is outdated: members may be withholding the
+        # newer records. The planner could then start or remove the wrong replicas, so
+        # `is_current=False` blocks changes until we have caught up.
         if status is not None and known is not None and known.epoch > record.epoch:
             return ObservedMembership(known.epoch, known.names, frozenset(used), is_current=False)
         if self._epoch != record.epoch:
@@ -241,8 +242,8 @@ class Genesis:
         Raises StoreError if they belong to a different genesis.
         """
         assert self.signed is not None, "signatures come after the record"
-        # Signatures of a different genesis can be valid in themselves. Copying them into our
-        # genesis would make it fail verification.
+        # The caller has verified the signatures only against the returned genesis. If ours is a
+        # different genesis, they are not valid for ours.
         if returned.record.hash() != self.signed.record.hash():
             raise StoreError("a member returned a genesis that differs from the stored one")
         pairs = zip(self.signed.member_sigs, returned.member_sigs, strict=True)
@@ -299,9 +300,9 @@ class Genesis:
         another admin key.
         """
         problem = self._foreign(signed.record)
-        # Require our own admin key in the first or the newest record. A lying member can forge a
-        # valid genesis, but only with a different admin key. To put our key into a record, the liar
-        # would need a signature made with our key.
+        # A lying member could make up a genesis and sign it with an admin key of its own. So the
+        # first or the newest record must name our admin key. The liar cannot forge such a record,
+        # because a key becomes the admin key only with a signature by that key.
         admins = (signed.record.admin, chain.current.admin)
         if problem is None and not any(map(self._keyring.admin().find, admins)):
             problem = "another admin key signed it"

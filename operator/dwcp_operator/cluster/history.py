@@ -30,9 +30,9 @@ from dwcp_operator.plan.observation import Observed
 from dwcp_operator.platform import Platform
 
 IDLE_FACTOR: Final = 30
-"""While no data changes, the interval between saves is multiplied by this factor.
+"""While no client writes, the interval between saves is multiplied by this factor.
 
-The position advances even then, because the operator's test requests add log entries.
+Even an idle cluster has new positions to save: the operator's test requests add log entries.
 """
 
 
@@ -85,9 +85,9 @@ class HistoryKeeper:
         if known.went_back:
             message = loss_message(known, [member.name for member in observed.members])
             return replace(observed, lost_history=message, protected=known.protected)
-        # If the previous check found a loss, the members have now regained the lost entries.
-        # Discard the epoch records that we fetched during the loss. They came from rolled-back
-        # members, and may contradict the regained entries.
+        # This check found no loss. If the previous check did, the members have regained the lost
+        # entries. Then discard the epoch records that we fetched during the loss. Those records
+        # came from rolled-back members, and may contradict the regained entries.
         if before.went_back:
             self._genesis.forget_unpublished_records()
             return replace(observed, membership=self._genesis.membership())

@@ -4,8 +4,11 @@ They are stored in Kubernetes Secrets, or in files for a local cluster. There ar
 
 - The admin key signs changes to the cluster's configuration.
 - Each client has a key with which it signs its requests.
-- If several operators share a cluster, each has a site key.
+- If several operators share a cluster, each operator runs one *site* and has a site key.
 - A token lets a new replica prove that it was started by the operator.
+
+A client's key is stored twice: once for the operator, and once as a *published* copy that the
+client reads.
 
 The public keys are listed in the *genesis*, the cluster's first signed configuration. So a lost key
 cannot simply be generated again: the cluster would not accept the new key.
@@ -35,8 +38,8 @@ TOKEN_BYTES: Final = 32
 class AdminKeys:
     """The stored admin key, and its successor during a rotation.
 
-    Users request a rotation by giving an annotation a new value. `request` is the last value for
-    which a key was created.
+    A user requests a rotation by changing an annotation on the cluster's resource. `request` is the
+    value that the annotation had when the newest key was created.
     """
 
     key: Ed25519Signer
@@ -93,7 +96,8 @@ class Keyring:
         was_founded = published or state.is_adopted or (state.status and state.status.membership)
         if was_founded:
             # The cluster already exists, and would not accept a newly generated key. So the user
-            # must restore the keys of the admin, the first client, and clients that are in use.
+            # must restore a lost key if it belongs to the admin, to the first client in the spec,
+            # or to a client with a published copy.
             for secret in missing:
                 if secret.name == ADMIN or secret.name.owner in (clients[0], *published):
                     raise StoreError(
@@ -140,7 +144,8 @@ class Keyring:
     async def promote_admin(self) -> None:
         """Replace the admin key with its successor.
 
-        The two keys are in separate files. After a crash, both files may hold the successor.
+        A local cluster first overwrites the admin key's file, and then deletes the successor's
+        file. A crash between these steps leaves the successor in both files.
         """
         secret = self._platform.secret(ADMIN)
         files = dict(secret.files)
@@ -174,7 +179,7 @@ class Keyring:
         await self._platform.put_secret(name, {name.file: new_key()}, request)
 
     async def restore_client(self, client: str, public_key: bytes) -> None:
-        """Restore a lost key from the client's own copy, if the copy matches `public_key`."""
+        """Restore a lost key from the published copy, if the copy matches `public_key`."""
         name = SecretId("client", client)
         copy = self._copy(client)
         # Without this check, anybody with write access to the copy could choose the client's key.
@@ -184,6 +189,6 @@ class Keyring:
             await self._platform.report(EventReason.SECRET_RESTORED, note)
 
     async def remove_client(self, client: str) -> None:
-        """Erase the key of a revoked client, including the client's own copy."""
+        """Erase the key of a revoked client, including the published copy."""
         await self._platform.delete_secret(SecretId("published", client))
         await self._platform.delete_secret(SecretId("client", client))

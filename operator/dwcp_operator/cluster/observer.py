@@ -52,7 +52,10 @@ from dwcp_runtime.expiry import time_text
 from dwcp_runtime.waiting import wait_at_most
 
 LATE_PATIENCE_S: Final = 0.05
-"""The short wait for a member that was late last time, so that it can't slow every round."""
+"""How long a round waits for a member that was late last time.
+
+The wait is short, so that one slow member cannot delay every round.
+"""
 
 _Remote = tuple[Report | None, tuple[CertifiedRecord, ...]]
 
@@ -75,7 +78,7 @@ class Observer:
 
     def __init__(self, platform: Platform, genesis: Genesis, http: aiohttp.ClientSession) -> None:
         self.answer_s_max = 5.0
-        """The maximum age of a usable answer. After this time, the member may be dead."""
+        """The maximum age of a usable answer. An older one does not show that a member is alive."""
         self.patience_s = 1.5
         """How long a round waits for a member. A later answer is used in the next round."""
         self._platform = platform
@@ -134,8 +137,8 @@ class Observer:
     async def observe(self) -> Observed:
         """Observe the cluster.
 
-        The members' answers may supply signatures that our copy of the genesis lacks. So the
-        members are asked first, and the result describes the updated copy.
+        Our copy of the genesis may lack signatures, and asking the members can fill them in. So we
+        ask the members before we put the genesis into the result.
         """
         # Forget the old problems. This round will find each one again if it still exists.
         self.problems.clear()
@@ -164,8 +167,8 @@ class Observer:
             self.problems["backup"] = backup.problem
         dns_problem = self._dns.problem(members, time.monotonic())
         if dns_problem is not None:
-            # Reset the learners' timeouts, so that the planner does not replace them. Without DNS,
-            # new learners would fail too.
+            # The planner replaces a learner that stays silent for too long. Reset those timers,
+            # because without DNS a replacement would fail too.
             self._silent.clear()
         observed = Observed(
             dns_problem=dns_problem,
@@ -339,8 +342,9 @@ class Observer:
         name = member.name
         if name in self._asking and time.monotonic() - self._asked_s[name] > self.answer_s_max:
             self._asking.pop(name).cancel()
-            # The previous round's request is too old to use. With rounds this far apart, an answer
-            # is useful only in its own round. So wait the full `patience_s` for this member again.
+            # A late member gets only a short wait, because the next round can pick up its answer.
+            # But this round came too late for that: the request had expired. So wait the full
+            # `patience_s` this time, or we might never get a usable answer.
             self._late.discard(name)
         if name not in self._asking:
             self._asked_s[name] = time.monotonic()
@@ -394,9 +398,9 @@ class Observer:
         if member_genesis is not None:
             seen = GenesisSeen(member_genesis.record.hash(), is_complete(member_genesis))
         if seen is not None and signed is None:
-            # The member has a genesis, so we must have lost our copy. We may also have lost the
-            # secret token for the identity check below, so skip that check. The member's genesis
-            # can be verified by its signatures alone.
+            # The member has a genesis and we have none, so we must have lost our copy. Skip the
+            # identity check below, because it needs a secret token that we may have lost too. The
+            # member's genesis can be verified by its signatures alone.
             return _Shown(genesis=seen)
         token = self._keyring.token(name)
         shown = await probe.identity(token, known_key)
@@ -406,8 +410,9 @@ class Observer:
     async def genesis_of(self, name: str) -> SignedGenesis | None:
         """Fetch a member's genesis. If the operator has no genesis, also check the member's volume.
 
-        A member serves its genesis only after all members have signed it. Before that, we can find
-        the genesis only on the volume. If we missed it, the operator would create a second genesis.
+        A member serves its genesis only after all members have signed it. A partly signed genesis
+        can be found only on the volume. The operator must look there, or it would wrongly create a
+        second genesis.
 
         Raises MemberError.
         """

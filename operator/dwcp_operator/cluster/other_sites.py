@@ -10,12 +10,11 @@ one signed version of the configuration. The first record is the *genesis*.
 
 In each round, each of the other sites is in one of three states:
 
-    state     when                                       what we do
-    SIGNING   we ask for a new policy, for which the     poll often, and check the ports of the
-              site must sign a list of its members       members in that list
-    SETTLED   we ask for no new policy, and the site's   poll rarely, because nothing is urgent
-              notice matches our newest record
-    WATCHED   otherwise                                  poll often
+- SIGNING: we ask for a new policy that needs a signed list of the site's members. We poll the site
+  often, and check the ports of the members in its list.
+- SETTLED: we ask for no new policy, and the site's notice matches our newest record. We poll the
+  site rarely, because nothing is urgent.
+- WATCHED: any other case. We poll the site often.
 
 The state does not have to be stored. It is computed from the manifest, the newest record and the
 site's last notice.
@@ -148,8 +147,8 @@ class OtherSites:
         if state is _SiteState.SIGNING or listed is None:
             return [self._probe(last_url)] if last_url else []
         probes = [remote_probe(self._http, entry.member, self._recent) for entry in listed.members]
-        # If possible, ask only the member that answered the previous poll. Asking all members
-        # wastes connections: we cancel the slower requests, which closes their connections.
+        # If possible, ask only the member that answered the previous poll. If we ask all members,
+        # we cancel the other requests after the first answer, and lose their open connections.
         answered_last = [probe for probe in probes if probe.url == last_url]
         return answered_last or probes
 

@@ -21,7 +21,10 @@ V = TypeVar("V")
 
 PATIENCE_S: Final = 0.2
 FIRST_PATIENCE_S: Final = 3.0
-"""The first `ask` waits this long for answers, because `dwcp status` never asks a second time."""
+"""How long the first call of `ask` waits for answers. Later calls wait `PATIENCE_S`.
+
+The first wait is longer, because one-off commands such as `dwcp status` make only one call.
+"""
 REST_S: Final = 5.0
 """How often a question is repeated if its answer is not urgent."""
 

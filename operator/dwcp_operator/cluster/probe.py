@@ -7,8 +7,8 @@ A replica is authenticated in one of two ways:
 - A new replica is not in any record yet. It sends its public key and proves that it has the private
   key. It also adds a MAC, computed with a one-time token that it got from the operator.
 
-A *site* is one of several operators that share a cluster. Each site stores a signed *notice* on its
-replicas, where the other sites can read it.
+A *site* is one of several operators that share a cluster. A *notice* is a site's signed message to
+the other sites. The site stores the notice on its own replicas, and the other sites read it there.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Probe(MemberClient):
     async def identity(self, token: bytes | None, known_key: bytes | None) -> Identity:
         """Fetch a new replica's identity, and authenticate it with `token` or `known_key`.
 
-        Raises MemberError.
+        `known_key` is the replica's public key, if we already know it. Raises MemberError.
         """
         shown = await self.fetch("/dwcp/v1/identity", _decode_identity, bytes_max=BRIEF_BYTES_MAX)
         if shown.name != self.name:
@@ -97,8 +97,8 @@ class Probe(MemberClient):
         # another member.
         if not Ed25519Verifier.check(shown.identity, shown.claim(), shown.proof):
             raise MemberError(f"the proof of {self.name} does not verify")
-        # Anybody can create a key. Without the token, any server at this address could become
-        # a member.
+        # Anybody can create a key pair, so an unknown key also needs the token's MAC. Otherwise any
+        # server at this address could become a member.
         if shown.identity != known_key and not _is_mac_valid(token, shown):
             raise MemberError(f"{self.name} does not know the token that its volume was given")
         return shown
@@ -108,8 +108,8 @@ class Probe(MemberClient):
 
         If the member refuses, this raises MemberError with the member's explanation.
         """
-        # A new member does not know yet whose signature to trust. Without the MAC, an attacker
-        # could send it a forged genesis.
+        # A new member does not know any trusted keys yet, only its token. So we add a MAC made with
+        # that token, to prove that this genesis comes from the operator.
         mac = hmac.digest(token or b"", b"genesis" + signed.record.hash(), hashlib.sha256)
         body = msgspec.msgpack.encode(signed)
         headers = {"DWCP-Token-MAC": mac.hex()}

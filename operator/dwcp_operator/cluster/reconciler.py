@@ -323,8 +323,8 @@ class Reconciler:
         can_write = seen.begun and len(seen.good) >= seen.quorum and may_change
         if documents is not None and can_write and self._genesis.is_admin:
             self._agreed.want(documents.settings())
-            # A restarted operator checks the settings again. That check must not make a ready
-            # cluster look unready.
+            # Report pending settings only if the cluster was not ready before. After an operator
+            # restart, even unchanged settings count as pending until they are checked again.
             was_ready = "Ready" in held_conditions(before, state.cluster.metadata.generation)
             if self._agreed.is_pending(documents.settings()) and not was_ready:
                 wait = WaitFor(WaitReason.SETTINGS, ("spec.documents",))
@@ -354,8 +354,9 @@ class Reconciler:
         """
         standing = self._genesis.standing
         if standing is not None and self._platform.state.refusals:
-            # If the policy in the spec is refused, the platform drops it, and `wanted` is None. Use
-            # the agreed policy then. Otherwise the status would say that the user removed it.
+            # `wanted` is the policy in the spec. It is None if the platform has refused that
+            # policy, and the status would then wrongly say that the user has removed the policy.
+            # So fall back to the policy that the sites have agreed on.
             standing = replace(standing, wanted=standing.wanted or standing.agreed)
         of_site = site_concerns(standing, was_listed=self._site.was_listed) if standing else ()
         others = (*self._platform.concerns(seen), *self._executor.clients.concerns())
@@ -441,7 +442,9 @@ class Reconciler:
         self._check.start_if_due(
             self._request_timeout_ms, (activity, cuts, hidden), is_urgent=ill > seen.down_max
         )
-        if full:  # wait briefly, because a busy operator may not run the next round soon
+        # Wait briefly for the first test's result, so that this round's status can include it. A
+        # busy operator may not run the next round soon.
+        if full:
             await self._check.wait_for_first(BUSY_S)
         request = self._check.result or seen.observed.request
         return replace(seen, observed=replace(seen.observed, request=request))
@@ -509,9 +512,9 @@ class Reconciler:
         if self._is_drainable:
             return BUSY_S
         if self._failed_rounds:
-            # In a shared cluster, keep the backoff short. The sites take turns to restart members,
-            # and we would miss our turn. Also, what we know about the other sites' members would
-            # become too old to use.
+            # In a shared cluster, back off for at most IDLE_S. The sites take turns to restart
+            # members. During a longer pause, we could miss our turn, and our reports from the other
+            # sites' members would expire.
             delay_s_max = RESYNC_S if self._genesis.standing is None else IDLE_S
             return min(AFTER_FAILURE.wait_s(self._failed_rounds - 1), delay_s_max)
         if self._unconfirmed or self._observer.silence.is_near_limit:
@@ -529,7 +532,7 @@ class Reconciler:
         if before is None or before.membership != after.membership:
             self._reads.mark_stale()  # read the objects of the new members
         elif seen.desired.settings and before.upgrade != after.upgrade:
-            # The members may now be ready for a new version of the user's state machine.
+            # An upgrade has progressed, so a pending change of the settings may be possible now.
             self._reads.mark_stale()
         self._unconfirmed = self._quorum_loss.is_unconfirmed(before, after, seen.quorum)
         too_few_answer = len(verified_reports(seen.observed)) < seen.quorum
@@ -543,7 +546,7 @@ class Reconciler:
             self._quorum_since = None
         elif self._quorum_since is None:
             self._quorum_since = time.monotonic()
-            self._reads.mark_stale()  # with a quorum, the clients can be brought up to date
+            self._reads.mark_stale()  # a full round can now apply pending changes to `spec.clients`
         if after.summary.startswith(WORKING) and (trouble or self._failed_rounds > 1):
             # Don't show a single failed round. Its usual cause is a conflict with another writer.
             after = after.model_copy(
@@ -616,8 +619,8 @@ class Reconciler:
             status = status.model_copy(update={"policy": policy})
         expiring = certificate_concerns(certificates, time.time())
         lost = self._losses(seen)
-        # Check that the members can switch to the spec's state machine. A cluster with a policy
-        # needs no such check, because the status of its sites already reports a mismatch.
+        # The spec may name a custom state machine. Report it if the members cannot switch to that
+        # machine. In a shared cluster, the status of the sites already reports this problem.
         misfit = None if seen.desired.has_policy else machine_problem(state.cluster, status)
         refusals = filter(None, (*state.refusals, misfit))
         refused = [Concern(EventReason.SPEC_REFUSED, "Spec refused", r) for r in refusals]
@@ -644,7 +647,7 @@ class Reconciler:
         if known is None or chain is None or not known.is_current:
             return remembered
         if seen.inconsistency is not None and remembered is not None:
-            return remembered  # this also keeps the replicas that are joining
+            return remembered  # keep the old section, including its list of joining replicas
         change = wanted_change(seen.desired, seen.observed)
         status = MembershipStatus(
             epoch=known.epoch,

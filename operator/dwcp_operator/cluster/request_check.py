@@ -8,8 +8,9 @@ A check is too costly to run every few seconds. It also tells us little while ot
 successfully, or while nobody tries to write. So regular checks are rare. An extra check runs when
 the clients' writes stop, or when requests begin to queue up.
 
-Requests can also succeed while the members' status reports suggest that there is no quorum. Some
-members may be lying, or may be unreachable only for the operator. `QuorumProof` detects this case.
+The opposite can happen too: requests succeed, although the members' status reports show no quorum.
+Some members may be lying, or the operator may be unable to get their reports. `QuorumProof` detects
+this case.
 
 If several operators share a cluster, each is called a *site* and runs its own checks.
 """
@@ -35,9 +36,9 @@ This request goes through the log like a write, but needs no write permission.
 """
 RETRY: Final = Backoff(500, 5000)
 QUIET_S: Final = 0.9
-"""How long the observed state must stay unchanged before it triggers a check.
+"""After a change in the cluster, an extra check waits until nothing has changed for this long.
 
-This is just under one reconcile interval.
+This is just under the time between two rounds of the reconciler.
 """
 FEW_SITES_MAX: Final = 6
 FEW_SITES_PAUSE_S: Final = 30.0
@@ -55,7 +56,7 @@ Without it, a cluster with only occasional writes would be checked after every w
 
 
 def site_pause_s(site_count: int) -> float:
-    """Return the minimum time between a site's regular checks, or 0 if there are no sites."""
+    """Return the minimum time between a site's regular checks, or 0 for an unshared cluster."""
     # Each site runs its own checks. With many sites, the pause grows with their number, so that the
     # cluster's total rate of checks stays constant. Checks are costly in a large cluster, because
     # every member sends its vote to every other member.
@@ -104,16 +105,16 @@ class RequestCheck:
         now_s = time.monotonic()
         if activity != self._activity:
             self._activity = activity
-            # Skip the extra check if `activity` has returned to the value that it had at our last
-            # check. Another site's check can cause such a brief change while its request is queued.
-            # If we reacted, the sites would trigger each other's checks forever.
+            # Skip the extra check if `activity` is back at the value from our last check. Suppose
+            # that another site runs a check. Its request queues up briefly, so `activity` changes
+            # and then changes back. If we reacted, the sites would trigger each other forever.
             self._activity_s = None if activity == self._checked_activity else now_s
         if self._task is not None:
             if not self._task.done():
                 return
             task = self._task
             self._task = None
-            task.result()  # a bug must not look like a passed check
+            task.result()  # raises if the check has crashed, so that the bug is noticed
         pause_s = min(self._pause_s, RETRY.wait_s(0)) if is_urgent else self._pause_s
         has_stopped = self._activity_s is not None and now_s >= self._activity_s + QUIET_S
         is_due = now_s >= self._ended_s + pause_s

@@ -117,7 +117,7 @@ class SiteAgent:
         )
 
     def follow(self) -> None:
-        """Verify and add the records that came with the last notices."""
+        """Verify the records that the other sites have sent, and add them to our record chain."""
         if self.notices is not None and self._genesis.chain is not None:
             for heard in self.notices.heard.values():
                 self._genesis.chain.extend(heard.records)
@@ -181,8 +181,8 @@ class SiteAgent:
             self._unreported_s = time.monotonic()
         waits: list[WaitFor] = []
         if standing.listed and standing.is_founded:
-            # Keep the listed members if we must sign a new policy first, or if our next members are
-            # not known yet. The site's clients can still change.
+            # In two cases, only the clients in our list may change, and the members stay the same:
+            # a pending policy needs our signature, or our next members are not known yet.
             if standing.must_sign or not members:
                 members = standing.listed.members
                 is_learning = False
@@ -216,8 +216,8 @@ class SiteAgent:
         target = rollout(self._platform.state.cluster, self._platform.state.status)
         if standing.genesis is None:
             up = (m.identity and m.revision == target.template.revision for m in observed.members)
-            # Wait until our members have started with the user's state machine. Otherwise a
-            # mistyped machine name could end up in the genesis.
+            # The policy may name a user-defined state machine. Consent only after our members have
+            # started with that machine. Otherwise a mistyped name could end up in the genesis.
             if policy.settings.machine and not all(up):
                 return replace(notice, obstacle=LACKS_CODE)
             proposal = notices.proposal()
@@ -257,8 +257,8 @@ class SiteAgent:
         listed = standing.listed.members if standing.listed else ()
         known = {entry.member.name: entry for entry in listed}
         if standing.is_admin and standing.pending and standing.record:
-            # The cluster is getting its first policy. Its record does not contain the members'
-            # proofs of their keys yet, so ask the members for those proofs.
+            # The cluster is getting its first policy. There is no earlier list from which we could
+            # copy the members' proofs, so ask the members for those proofs.
             for member in standing.record.members:
                 if member.name in names and (probe := self._observer.probe(member.name)):
                     with suppress(MemberError):

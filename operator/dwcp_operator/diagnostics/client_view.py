@@ -58,7 +58,8 @@ from dwcp_operator.status.sites import site_status
 CHECK_EVERY_S: Final = 10.0
 """How long we reuse the result of a successful test request.
 
-We avoid frequent tests, because each test opens a session and adds log entries.
+A test request shows whether the cluster can commit. We avoid frequent tests, because each test
+opens a session and adds log entries.
 """
 _UNKNOWN_CONDITIONS: Final = ("Progressing", "ZonesSpread", "NodesSpread")
 _UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "clients")
@@ -159,7 +160,7 @@ class ClientView:
                 await client.execute(PROBE)
         except errors.DWCPError as error:
             # A request also fails if this client's signing key was revoked or rotated. Such a
-            # failure says nothing about the cluster's health.
+            # failure says nothing about the cluster's health, so report the request as not sent.
             is_refused = isinstance(error, errors.BadCluster | errors.Refused)
             is_ours = is_refused or not record.has_client(client.public_key)
             return RequestResult(str(error), was_sent=not is_ours)

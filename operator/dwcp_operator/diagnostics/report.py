@@ -123,7 +123,8 @@ def merge_logs(logs: Mapping[str, str]) -> str:
     def entries(name: str, text: str) -> Iterator[tuple[str, str]]:
         stamp = ""
         for line in text.splitlines():
-            if written := re.search(r'"ts": ?"([^"]*)"', line):  # a traceback has no time
+            # A line without a timestamp, as in a traceback, gets the previous line's timestamp.
+            if written := re.search(r'"ts": ?"([^"]*)"', line):
                 stamp = written[1]
             yield stamp, f"{name} {line}\n"
 

@@ -104,8 +104,8 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
         age_s = abs(time.time() - (data_dir / "status.json").stat().st_mtime)
     except (OSError, ValueError, KeyError):
         return None
-    # Other commands refuse a directory with an unsupported format version. Ignore its status file,
-    # which could make the cluster look healthy.
+    # Ignore the status file if the directory's format version is unsupported. Otherwise we could
+    # show a healthy cluster, while other commands refuse to work with the directory.
     if state_format != STATE_FORMAT:
         return None
     is_current = age_s <= LOCAL_AGE_S_MAX and psutil.pid_exists(supervisor["pid"])

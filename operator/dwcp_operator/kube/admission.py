@@ -130,8 +130,9 @@ class PodPolicy:
 
     def _require_job_account(self) -> None:
         """Refuse a job that would use a bucket with the rights of the default ServiceAccount."""
-        # A cloud provider may have granted access to the bucket to any ServiceAccount with the
-        # default account's name. A user must not get that access just by creating a cluster.
+        # The default account is named after the cluster, and cloud providers grant access to
+        # buckets by account name. Without this check, a user could reach somebody else's bucket by
+        # choosing a matching name for the cluster.
         template = self._spec.job_pod_template or PodOverrides()
         if "serviceAccountName" not in (template.spec or {}):
             raise RefusedError(
@@ -189,13 +190,14 @@ class PodPolicy:
         labels = await self._labels(CLAIM, name)
         if labels is None:
             raise RefusedError(f"{place} {name} does not exist: create it")
-        # Checking the name is not enough: a copy of a member's volume can have any name.
+        # Recognize a member's volume by its label, because a copy of the volume can have any name.
         if CLUSTER_ID_LABEL in labels:
             raise RefusedError(f"{place} {name} {rules.OWN_CLAIM}")
 
     async def _account(self, name: str, place: str) -> None:
         """Refuse a ServiceAccount that its owner has not marked with `ACCOUNT_LABEL`."""
-        # The operator cannot find out which rights an account has, in Kubernetes or in a cloud.
+        # The operator cannot find out which rights an account has, in Kubernetes or in a cloud. So
+        # the account's owner must decide whether templates may use the account.
         labels = await self._labels(ACCOUNT, name) or {}
         if labels.get(ACCOUNT_LABEL) != "true":
             raise RefusedError(
@@ -221,7 +223,7 @@ class PodPolicy:
     async def _labels(self, kind: Kind, name: str) -> Mapping[str, str] | None:
         """An object's labels, or None if it does not exist."""
         if not re.fullmatch(rules.OBJECT_PATTERN, name):
-            return None  # such a name could form the URL of a different object
+            return None  # a name such as "../x" would form the URL of a different object
         existing = await self._api.get(kind, self._subject.namespace, name)
         if existing is None:
             return None

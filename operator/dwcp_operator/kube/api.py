@@ -132,7 +132,7 @@ class KubeApi:
 
     def __init__(self, configuration: Configuration) -> None:
         # Turn `trust_env` off, and look up the proxy only once. Otherwise aiohttp would look for a
-        # proxy and a .netrc password before every request. That is a fifth of a request's cost.
+        # proxy and a .netrc password every time, which makes up a fifth of a request's cost.
         configuration.client_session_kwargs = {"trust_env": False}
         configuration.proxy = configuration.proxy or proxy_for(configuration.host)
         self._client = ApiClient(configuration)
@@ -309,8 +309,8 @@ class KubeApi:
     async def evict(self, pod: Mapping[str, Any]) -> None:
         """Evict exactly the Pod that was read, and not a newer Pod with the same name.
 
-        Fails with status 429 if the PodDisruptionBudget allows no eviction now. Node drains use the
-        same budget.
+        Fails with status 429 if the PodDisruptionBudget allows no eviction now, for example because
+        a node drain has just evicted another Pod.
         """
         metadata = pod["metadata"]
         preconditions = {"uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"]}

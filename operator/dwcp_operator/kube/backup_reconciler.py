@@ -130,8 +130,8 @@ class BackupReconciler:
         if pods and time.monotonic() >= self._renew_at_s:
             self._renew_at_s = time.monotonic() + RENEW_S
             for pod in pods:
-                # We can ignore these errors. The permit then expires and this attempt fails. The
-                # next attempt reports the cause.
+                # If renewing keeps failing, the permit expires and this attempt fails. We report
+                # the cause when we start the next attempt, so we can ignore these errors here.
                 with suppress(StoreError, UnreadableError, KeyError, msgspec.DecodeError):
                     await self._renew(build.BackupJob(wanted, self._uid, pod["metadata"]["name"]))
         for pod in pods:
@@ -156,8 +156,8 @@ class BackupReconciler:
                 overdue_s = since_s  # no backup will come
             deadline_s = overdue_s + build.DEADLINE_S
             self._metrics.show_backup(self._metrics.backup_deadline, labels, deadline_s)
-        # Export when the archive was last found to lack rows (a gap). Do this even while archiving
-        # is suspended, because audit rows can still be lost.
+        # A *gap* is a range of audit rows that the archive lacks. Export the time at which the
+        # newest gap was found. Do this even while archiving is suspended.
         if spec.audit_client is not None:
             archive = _archive_of(last)
             found_s = _unix_s(archive.gap_found_at) if archive.gap_found_at else 0
@@ -175,7 +175,8 @@ class BackupReconciler:
         key = await self._key(subject_of(cluster), cluster["status"])
         genesis = bytes.fromhex(cluster["status"]["genesisHash"])
         is_signed = Ed25519Verifier.check(key.public_key, old.signing_bytes(genesis), old.sig)
-        # Renew only a valid permit. Otherwise anybody could get one by forging a Pod and a Secret.
+        # Renew only if the old permit is valid. Otherwise an attacker could forge a Pod and a
+        # Secret, and we would write a real permit into that Secret.
         if is_signed and old.expires_ms > time.time() * 1000:
             precondition = {"uid": secret["metadata"]["uid"]}
             new = _permit(attempt, key, cluster["status"])
@@ -199,7 +200,7 @@ class BackupReconciler:
         outcome = _outcome(ended) if failure is None else {"error": failure}
         taken = _taken(outcome, before.last) if ended.get("exitCode") == 0 else None
         if taken is not None:
-            # The Pod reports a revision only if it has tested the backup with a trial restore.
+            # A backup has a revision only if the Pod has tested that backup with a trial restore.
             is_tested = taken.archive is None and taken.revision is not None
             tested = taken if is_tested else before.tested
             after = before.model_copy(
@@ -225,8 +226,8 @@ class BackupReconciler:
     async def _show_progress(self, raw: Object, pod: Object) -> None:
         """Update the status while an attempt is in progress.
 
-        The status keeps showing the previous attempt's result. But if the new Pod cannot run, the
-        status shows that problem instead.
+        If the Pod cannot start, and waiting will not help, show that problem. Otherwise keep the
+        previous attempt's result. If there is no previous result, show "Running".
         """
         before = _status_of(raw)
         cause = await cause_of(self._writer.api, pod)
@@ -558,7 +559,8 @@ def _permit(attempt: build.BackupJob, admin: Ed25519Signer, status: Object) -> O
 
 def _with_advice(raw: Object, cause: Cause) -> str:
     """Explain why an attempt's Pod does not run."""
-    # No node can attach two disks that are in different zones.
+    # With both fields set, the Pod mounts two volumes: the member's volume and `spec.claim`. If the
+    # volumes are in different zones, no node can run the Pod.
     has_two_claims = raw["spec"].get("fromVolume") and raw["spec"].get("claim")
     if has_two_claims and cause.reason is CauseReason.UNSCHEDULABLE:
         return (

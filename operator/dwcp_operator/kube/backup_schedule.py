@@ -71,7 +71,8 @@ class Schedule:
     def overdue_s(self, succeeded_s: float) -> float:
         """When the next backup counts as overdue, if the last one succeeded at `succeeded_s`.
 
-        The grace period is half of the time between two runs, but at most 12 hours.
+        A backup is overdue after its scheduled time plus a grace period. The grace period is half
+        of the time between two runs, but at most 12 hours.
         """
         due_s = self.next_s(succeeded_s)
         pause_s = self.next_s(due_s) - due_s
@@ -84,8 +85,9 @@ def _for_cronsim(text: str) -> str:
     if len(fields) != 5:
         raise ValueError("it needs five fields")
     minute, hour, day, month, weekday = fields
-    # If neither the day nor the weekday is a wildcard, only one of the two has to match. cronsim
-    # counts `*/2` as a wildcard, but a CronJob does not. So we rewrite the day `*/2` as `1-31/2`.
+    # In cron, if both `day` and `weekday` are restricted, a date needs to match only
+    # one of them. A CronJob counts `*/2` as restricted, but cronsim does not. So we rewrite `*/2`
+    # as a range such as `1-31/2`, which both count as restricted.
     day = _STAR_WITH_STEP.sub("1-31", day)
     weekday = _STAR_WITH_STEP.sub("0-6", weekday)
     return f"{minute} {hour} {day} {month} {weekday}"

@@ -188,8 +188,9 @@ def _of_exit(container: Object) -> Iterator[Cause]:
     name = container.get("name")
     state = container.get("state", {})
     ended = state.get("terminated") or container.get("lastState", {}).get("terminated")
-    # EXIT_MACHINE means that the member rejected the user's custom state machine. Report this even
-    # if the member is running again: it may replay its log for a while, and then exit again.
+    # EXIT_MACHINE means that a member of the cluster cannot run the user's custom state machine.
+    # Report this exit even if the container is running again. The restarted member may replay its
+    # log for a while, and then exit for the same reason.
     if ended and (name, ended.get("exitCode")) == (CONTAINER, EXIT_MACHINE):
         yield machine_cause(ended.get("message") or "")
     if not ended or container.get("started"):

@@ -4,8 +4,8 @@ Gateways serve the etcd API over TLS. If the user provides no certificate, gatew
 with this module, and stores it in a Secret.
 
 A gateway's certificate is renewed 30 days before it expires. The authority's own certificate is
-renewed a year before it expires. The authority keeps its key and name, so clients that trust its
-old certificate continue to work.
+renewed a year before it expires. That renewal keeps the authority's key and name, so clients that
+trust the authority's old certificate continue to work.
 
 Every certificate is valid from a fixed date in the past. If we used the current time and the
 operator's clock were ahead, clients would reject a new certificate as not yet valid.

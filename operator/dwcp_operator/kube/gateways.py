@@ -144,8 +144,8 @@ class Gateways:
                 yield self._certificates(snapshot, asked)
             yield self._service(snapshot, asked)
             # Delay the Deployment while a change to one of the gateways' clients is pending.
-            # Suppose that one edit of the spec restricts a client's rights, and assigns the client
-            # to the gateways. Without the delay, the gateways would briefly have the old rights.
+            # Suppose that one edit of the spec makes client A read-only, and tells the gateways to
+            # sign as A. Without the delay, the gateways could write until A's change takes effect.
             is_early = any(name in pending_clients for name in build.clients(subject, asked))
             if not is_early or subject.cluster.spec.hibernate:
                 yield self._deployment(snapshot, asked)
@@ -246,7 +246,7 @@ class Gateways:
         self._ca = new  # set last, so that we never sign with an authority that was not saved
 
     async def _certificates(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
-        """Create or renew the gateways' server certificate and their users' client certificate."""
+        """Create or renew two TLS certificates: one for the gateways, and one for their callers."""
         ca = self._ca
         if ca is None:
             return
@@ -269,8 +269,8 @@ class Gateways:
 
 def _key_annotations(snapshot: KubeSnapshot, asked: Gateway) -> dict[str, str]:
     """Annotations with the public keys of the gateways' clients. Empty if any key is missing."""
-    # `secret_in` ignores a Secret that belongs to another cluster. This matters because a Secret's
-    # name is built from the names of cluster and client, and two clusters can get the same result.
+    # A Secret with the expected name may belong to another cluster, because different pairs of
+    # cluster name and client name can give the same Secret name. `secret_in` ignores such a Secret.
     clients = build.clients(snapshot.subject, asked)
     mounted = {client: secret_in(snapshot, SecretId("published", client)) for client in clients}
     if not all(secret.valid_key() for secret in mounted.values()):

@@ -114,7 +114,9 @@ def is_being_issued(snapshot: KubeSnapshot, certificate: str) -> bool:
     tls = spec.tls if is_members or spec.gateway is None else spec.gateway.tls
     if tls is None or tls.issuer is None:
         return False
-    if asked is None:  # the Certificate is still to come if the operator has not processed the spec
+    if asked is None:
+        # There is no Certificate. If the operator has not processed the current spec yet, it is
+        # about to create one.
         return snapshot.status is None or snapshot.status.observed_generation < snapshot.generation
     return age_s(asked) < ISSUING_S_MAX
 

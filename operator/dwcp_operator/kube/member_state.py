@@ -63,8 +63,9 @@ class Ages:
     Timestamps come from the clocks of other machines, and any wall clock can jump. So we compare a
     timestamp with our wall clock only when we first see it, and use the monotonic clock afterwards.
 
-    An earlier reading can correct that comparison. Suppose that a timestamp looks 60 s old, but the
-    field still had a different value 5 s ago. We then take 5 s as the age.
+    That comparison can overestimate the age. Suppose that a timestamp looks 60 s old, but the field
+    had a different value when we read it 5 s ago. The timestamp must have been set since then, so
+    we take 5 s as its age.
     """
 
     def __init__(self) -> None:
@@ -111,7 +112,7 @@ def is_terminating(resource: Mapping[str, Any] | None) -> bool:
 
 
 def container_status(pod: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    """Find a container's status by name, as the Pod may have sidecars. Empty if there is none."""
+    """Return the status of the Pod's container with this name, or an empty dict."""
     statuses: list[Mapping[str, Any]] = pod.get("status", {}).get("containerStatuses") or []
     return next((status for status in statuses if status["name"] == name), {})
 
@@ -157,21 +158,21 @@ def is_discarded(snapshot: KubeSnapshot, name: str, node: NodeState | None = Non
     )
     if is_founded and (subject.used is None or name in subject.used):
         return False
-    # Replace the claim only if the spec has changed, or if the node is gone or cordoned. Otherwise
-    # a new claim would probably fail in the same way.
+    # Replace the claim only if the cluster's spec has changed since the claim was created, or if
+    # the node is gone or cordoned. Otherwise a new claim would be no better than this one.
     is_due = generation != str(snapshot.generation) or node in (NodeState.GONE, NodeState.CORDONED)
     is_outdated = is_due and _is_wrong(snapshot, name, claim)
     return is_outdated or name not in subject.everyone or is_terminating(claim)
 
 
 def _is_wrong(snapshot: KubeSnapshot, name: str, claim: Mapping[str, Any]) -> bool:
-    """True if the claim differs from spec.storage, or may be why the Pod cannot start."""
+    """True if the claim differs from spec.storage, or may be keeping the Pod from starting."""
     cause = snapshot.causes.get(name)
     wanted = snapshot.subject.cluster.spec.storage
     is_unbound = cause is not None and cause.reason is CauseReason.UNBOUND
     if is_unbound and wanted.storage_class_name is None:
-        # The user may just have removed a wrong storage class from the spec. The claim has no
-        # volume yet, so replacing it loses nothing.
+        # The spec names no storage class, but the claim may still have a wrong class from an
+        # earlier spec. The claim has no volume yet, so replacing it loses nothing.
         return True
     return (
         wanted.storage_class_name not in (None, claim["spec"].get("storageClassName"))
@@ -265,7 +266,7 @@ def _with_claim(
         volume_bytes=requested_bytes,
         growing=is_growing,
         storage_class=claim.get("spec", {}).get("storageClassName"),
-        # Restart only once. A Pod that was created during the wait needs no further restart.
+        # Restart only a Pod that is older than the pending resize, so that we restart only once.
         needs_restart=waits and GROWS_ONLINE_MS <= waited_ms < pod_age_ms,
     )
 

@@ -5,9 +5,10 @@ autoscaler may pack them together again to save nodes. Without a limit, the oper
 autoscaler would keep restarting members forever.
 
 We measure how crowded a zone is by counting the pairs of members in it. A pair on the same node
-counts twice. A move should lower this count. If the count does not stay lower, the move has failed
-or was undone. The operator then waits longer before each new attempt, and finally gives up on that
-zone. It forgets the attempts if the spec changes, or if an improvement lasts six hours.
+counts twice. A move should lower this count. If the count does not fall, or rises again later, the
+attempt has failed. The operator waits longer after each failed attempt, and finally gives up on
+that zone. The attempts are forgotten if the spec changes, or if the count stays lower for six
+hours.
 
 We track moves per zone, because nodes and members get new names when they are replaced. To survive
 a restart of the operator, this state is stored in an annotation on one of the cluster's ConfigMaps.

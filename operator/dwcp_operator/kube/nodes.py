@@ -89,7 +89,8 @@ def _is_tolerated(taint: Object, tolerations: list[Object]) -> bool:
 
 
 def _tolerates(toleration: Object, taint: Object) -> bool:
-    # An empty key or effect matches every taint.
+    # A toleration without a key matches any key. Likewise, one without an effect matches any
+    # effect.
     if any(toleration.get(field) not in (None, "", taint[field]) for field in ("key", "effect")):
         return False
     accepts_any_value = toleration.get("operator") == "Exists"

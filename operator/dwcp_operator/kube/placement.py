@@ -5,8 +5,8 @@ member. A place consists of a zone and a list of nodes to avoid. But only the Ku
 knows whether the Pod fits there, so we find out by trying:
 
 1. `pinned` restricts the member's first Pod to the place, with node affinity.
-2. If the Pod cannot start in time, `update` marks the place as *refused*. The place's nodes
-   are left out of `usable` for a while.
+2. If the Pod cannot start in time, `update` marks the place as *refused*. For a while, the place's
+   nodes are left out of `usable`, the list from which the planner chooses.
 3. `located` then reports the member as not running, so the operator replaces the Pod.
 
 Refusals are kept only in memory. After a restart, the operator tries each place once more.
@@ -43,11 +43,11 @@ PLACE: Final = "dwcp.dev/place"
 ROOM_WAIT_S: Final = 15
 """How long a pinned Pod may wait for a node.
 
-This is long enough for the cluster autoscaler to notice the pending Pod. If the autoscaler's new
-node arrives too late for this Pod, we move a member to that node later.
+This is long enough for the cluster autoscaler to notice the pending Pod and order a new node. If
+that node arrives too late for this Pod, we move a member there later.
 
-The Karpenter autoscaler ignores a pinned Pod that lists nodes to avoid. Karpenter adds a node only
-after this wait, when we have replaced the pinned Pod with an unpinned one.
+Karpenter, another autoscaler, ignores Pods that list nodes to avoid. It adds a node only after this
+wait has ended and we have replaced the pinned Pod with an unpinned one.
 """
 START_WAIT_S: Final = 300
 """How long we wait for a pinned Pod to start, if it has been assigned to a node."""
@@ -154,7 +154,7 @@ class Places:
 
     def _suitable(self, snapshot: KubeSnapshot) -> list[Node]:
         if is_local(snapshot.subject):
-            return []  # with `externalTrafficPolicy: Local`, all members must share one node
+            return []  # nothing to choose: `externalTrafficPolicy: Local` puts members on one node
         spec = _template(snapshot)
         known = self._nodes
         nodes = [Node(name, self._zone(n.labels)) for name, n in known.items() if n.suits(spec)]
@@ -217,9 +217,11 @@ class Places:
         if place and was_refused:
             member = replace(member, running=False)
         if place and not name and member.name in snapshot.subject.joining:
-            member = replace(member, cause=None)  # it is normal that the first place has no room
+            # Report no problem. We are only trying this place, and it may well have no room.
+            member = replace(member, cause=None)
         if place and member.is_unschedulable and member.name in (snapshot.subject.present or ()):
-            # The cluster needs this member's vote. Replace the Pod with an unpinned one at once.
+            # This is an existing member, and the cluster needs its vote. Report it as not running,
+            # so that the operator replaces its Pod with an unpinned one at once.
             member = replace(member, running=False)
         return replace(
             member,

@@ -233,7 +233,8 @@ class KubePlatform:
         causes = await read_causes(self._writer.api, snapshot, gateways=gateways)
         snapshot = replace(snapshot, causes=causes)
         nodes = await self._nodes.read(api)
-        # Without permission to list nodes, we have no permission to read PersistentVolumes either.
+        # The permissions for nodes and for PersistentVolumes are granted together. So if we got no
+        # nodes, don't ask for volumes.
         volumes = await self._volumes.read(api, snapshot) if nodes else {}
         self._places.update(snapshot, nodes, volumes)
         self._remember(snapshot)
@@ -375,11 +376,12 @@ class KubePlatform:
         name = self._subject.token_secret(member)
         await self.delete_secret(SecretId("token", member))
         if begun and member in self._subject.members:
-            # The member is already enrolled, so any value will do.
+            # The member is already enrolled, so the token's value no longer matters.
             await Keyring(self).ensure_token(member)
             await self.report(EventReason.SECRET_RESTORED, f"created the Secret {name} again")
         else:
-            # A replica reads its token only at start-up. Its next Pod gets a new token.
+            # The replica must still enroll, and reads its token only at start-up. So delete the
+            # Pod. `start_member` will create a new Pod with a new token.
             await self._writer.delete(member_pod)
 
     def _used_tokens(self) -> Iterator[tuple[str, Awaitable[None]]]:
@@ -457,8 +459,8 @@ class KubePlatform:
     async def keep_volume(self, name: str) -> None:
         """Mark the claim as used. This protects it from the cleanup of empty claims.
 
-        The patch also defeats a delete request that is already in flight. Such a request requires
-        the claim's old resourceVersion, so it fails.
+        The cleanup may already have sent a delete request. If the patch arrives first, it changes
+        the claim's resourceVersion. The delete request names the old version, and therefore fails.
         """
         claim = self._current.find(CLAIM, self._subject.claim(name))
         if claim is not None and storage.blank_generation(claim) is not None:
@@ -511,9 +513,9 @@ class KubePlatform:
         try:
             self._remember(self._current.with_object(await self._writer.create_pod(body)))
         except ApiError as error:
-            # Remember the failure, so that the operator does not try to replace this member. The
-            # replacement's Pod would fail in the same way. The exception is a name conflict: there,
-            # a replacement helps, because it gets a new name.
+            # The operator does not replace a member that is in `_refused_pods`. After a name
+            # conflict, a replacement helps, because it gets a new name. After any other error, the
+            # replacement's Pod would fail in the same way.
             if not error.is_conflict:
                 self._refused_pods.add(name)
             if error.is_refusal:
@@ -596,7 +598,9 @@ class KubePlatform:
         Errors are ignored here. `upkeep` also writes the budget, and reports any failure.
         """
         if is_allowed != self._is_drainable:
-            self._is_drainable = True  # if the request fails, assume that evictions are allowed
+            # If the request fails, we don't know the budget's state. Assume that it allows an
+            # eviction.
+            self._is_drainable = True
             with suppress(ActionError):
                 body = disruption.site_budget(self._subject, is_open=is_allowed)
                 await self._writer.ensure(self._current, body)
@@ -610,7 +614,7 @@ class KubePlatform:
         is_running = existing is not None and not is_terminating(existing)
         if existing and is_running:
             await self._writer.delete(existing)
-        # Delete the token after the Pod. Otherwise the kubelet might try to mount it, and fail.
+        # Delete the token last. Otherwise the kubelet might try to mount a token that is gone.
         if name not in subject.everyone:
             await self.delete_secret(SecretId("token", name))
         return is_running
@@ -723,8 +727,8 @@ class KubePlatform:
         if epochs_bytes > EPOCHS_BYTES_MAX:
             del shared[EPOCHS_FILE]
         changed = await self._keep_records(files[GENESIS_FILE], shared.get(EPOCHS_FILE))
-        # Write the first client's Secret last. `_genesis` checks only that Secret to tell whether
-        # the genesis has been published to all clients.
+        # Write the first client's Secret last, because `_genesis` reads only that Secret. If it
+        # contains the genesis, the operator concludes that all clients have the genesis.
         for client in reversed(clients):
             key = self.secret(SecretId("client", client))
             copy = self.secret(SecretId("published", client))

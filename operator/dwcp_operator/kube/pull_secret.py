@@ -49,8 +49,8 @@ class PullSecret:
         elif not is_ours(subject, copy):
             raise TakenError(SECRET.kind, subject.pull_secret)
         elif copy.get("data") != wanted["data"] or controller_of(copy) is None:
-            # If an earlier DWCPCluster left this copy behind, the copy has no owner reference. Set
-            # the reference, so that the credentials are deleted together with the current cluster.
+            # Set the owner reference along with the data, so that the copy is deleted together with
+            # this cluster. A copy that an earlier DWCPCluster has left behind has no owner yet.
             version = {"resourceVersion": copy["metadata"]["resourceVersion"]}
             metadata = {**version, "ownerReferences": [subject.owner()]}
             await self._writer.merge(copy, {"metadata": metadata, "data": wanted["data"]})

@@ -46,7 +46,7 @@ async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -
     old_pods = sorted(name for name in snapshot.sources if (POD.kind, name) in snapshot.taken)
     if old_pods:
         await _check_not_stuck(writer, subject.namespace, old_pods)
-        return  # an old member may still write to its volume
+        return  # wait until the old members are gone, because they could still write to the volumes
     records = records_in(await writer.api.get(CONFIG_MAP, old.namespace, old.genesis_map))
     last_members = (
         snapshot.sources if records is None else {member.name for member in records[-1].members}
@@ -130,7 +130,7 @@ async def _url(writer: Writer, claim: str, pod: Object) -> str:
     """The reader's URL, or "" if the reader is still starting. Raises ActionError."""
     url = pod_url(pod, SERVE_PORT)
     if url and container_status(pod, backup.CONTAINER).get("ready") and not is_terminating(pod):
-        return f"{url}/backup#{claim}"  # with `#claim`, errors that quote the URL name the volume
+        return f"{url}/backup#{claim}"  # `#claim` puts the volume's name into error messages
     if problem := why_not_gone(pod):
         raise ActionError(problem)
     cause = await fault_of(writer.api, pod)

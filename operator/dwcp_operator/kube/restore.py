@@ -48,8 +48,8 @@ def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Await
         if subject.adopted_id is None and snapshot.find(POLICY, subject.restore_name):
             yield "removal of the restore", _remove(writer, subject)
         return
-    # Keep the Secret with the TLS keys complete, even after the restore. The members' Pods still
-    # mount it, and cannot start if one of its files is missing.
+    # Recreate the Secret with the TLS keys if it is missing or lacks a file. Do this even after the
+    # restore, because the members' Pods still mount those files, and cannot start without them.
     held = snapshot.find(SECRET, subject.restore_secret)
     if held is None:
         yield "keys of the restore", writer.create(new_secret(subject))

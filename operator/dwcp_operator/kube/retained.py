@@ -83,7 +83,7 @@ class _Decision(NamedTuple):
 
 
 def id_in(status: Mapping[str, Any]) -> str | None:
-    """Read from the resource's status which id its objects carry in their cluster-id label."""
+    """Return the id for the objects' cluster-id label, according to the resource's status."""
     # A site creates its objects before it learns the cluster's id, so it labels them with `siteId`.
     policy = status.get("policy") or {}
     cluster_id: str | None = policy.get("siteId") or status.get("clusterId")
@@ -269,7 +269,7 @@ def _difference(old: Subject, record: EpochRecord) -> str:
 def concerns(
     raw: Object, subject: Subject, claims: Sequence[Object], leftovers: Sequence[Object]
 ) -> Iterator[Concern]:
-    """Warn about volumes that a backup tool restores after the decision was made."""
+    """Warn about unfinished restores, and about restored volumes that the cluster does not use."""
     pods = " ".join(pod["metadata"]["name"] for pod in leftovers if is_being_restored(pod))
     if pods:
         message = (

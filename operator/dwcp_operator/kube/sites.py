@@ -119,7 +119,10 @@ def is_budget_open(snapshot: KubeSnapshot) -> bool:
 
 
 def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Awaitable[object]]]:
-    """Reconcile the site's Service. We create it early, so that the user can set up DNS for it."""
+    """Reconcile the site's Service.
+
+    We create the Service even if there is no policy yet, so that the user can set up DNS early.
+    """
     if (site := snapshot.subject.cluster.spec.site) is not None:
         body = service(snapshot.subject, site, _urls_in_use(snapshot))
         yield "Service for the ports of spec.site.address", writer.ensure(snapshot, body)

@@ -105,7 +105,7 @@ class KubeSnapshot:
     def orphans(self) -> tuple[str, ...]:
         """The names of replica Pods that are not part of the cluster, and are not joining it.
 
-        Terminating Pods are left out, because on a lost node they never disappear.
+        Terminating Pods are left out, because a Pod on a lost node stays in that state forever.
         """
         known = {*self.subject.everyone, self.subject.restore_name}
         return tuple(
@@ -346,11 +346,11 @@ def is_ours(
 ) -> bool:
     """True if the Kubernetes object `resource` belongs to this cluster.
 
-    Normally, the object must be owned by the DWCPCluster. An object without an owner must have the
-    cluster's id in its labels.
+    An object that has an owner is ours if the owner is this DWCPCluster. An object without an owner
+    is ours if its labels have the cluster's id, or if its UID is in `known`. `known` lists the
+    objects that belonged to the cluster before. The comments below add rules for claims and Pods.
 
-    To check a Pod, pass the cluster's claims in `others`. `known` has the UIDs of objects that
-    belonged to the cluster before. An object in `known` needs no labels.
+    To check a Pod, pass the cluster's claims in `others`.
     """
     if resource["kind"] == CLAIM.kind and not is_original(subject, resource):
         # The claim is a restored copy, which may lack the member's latest consensus votes. A member
@@ -359,10 +359,12 @@ def is_ours(
     if (controller := retained.controller_of(resource)) is not None:
         return controller == subject.uid
     if resource["kind"] == POD.kind and retained.runs_on_a_copy(subject, resource, others):
-        return False
+        return False  # the Pod or its claim was restored from a backup
     is_named = resource["metadata"]["name"] in map(subject.claim, subject.everyone)
     if resource["kind"] == CLAIM.kind and is_named and is_stamped(resource):
-        return True  # the claim's name contains the cluster's id, so it needs no labels
+        # The operator has stamped this claim as an original, and the claim's name contains part of
+        # the cluster's id. So the claim is ours, even without labels.
+        return True
     # A deleted cluster may have had the same name, so compare the cluster id too.
     name = retained.label(resource, CLUSTER_LABEL)
     cluster_id = retained.label(resource, CLUSTER_ID_LABEL)

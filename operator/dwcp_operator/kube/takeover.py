@@ -55,7 +55,7 @@ def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
 
     Two kinds of leftovers are deleted instead:
 
-    - Pods, Secrets and Deployments of another cluster. They give access to its private keys.
+    - Pods, Secrets and Deployments of a different cluster. They expose that cluster's private keys.
     - Pods that run on a copied volume.
     """
     subject = snapshot.subject
@@ -73,8 +73,8 @@ def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
             )
         elif not (is_restoring and kind == SECRET.kind):  # Velero's Pods still need the Secrets
             yield f"removal of {kind} {name}", _remove(writer, leftover)
-    # With `existingResourcePolicy: update`, Velero also labels existing Pods as restored. A member
-    # refuses to start in a Pod with that label, so remove it.
+    # With `existingResourcePolicy: update`, Velero labels a Pod as restored even if the Pod existed
+    # all along. Remove that label, because a member refuses to start in a restored Pod.
     for (kind, name), resource in snapshot.objects.items():
         if kind == POD.kind and label(resource, RESTORED_LABEL) is not None:
             patch = {
@@ -85,8 +85,9 @@ def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
 
 async def _remove(writer: Writer, leftover: Object) -> None:
     """Delete a leftover. Keep a Pod that Velero is still using to restore files."""
-    # Velero can use a Pod to restore old files into an original volume, which must then count as a
-    # copy. That Pod is the only sign of the restore, so mark its claims before deleting it.
+    # Velero can use a Pod to write old files into an original volume. That volume is then as unsafe
+    # as a copy, but only the Pod shows what happened. So mark the Pod's claims as copies before
+    # deleting the Pod.
     for name in refilled_by(leftover):
         claim = await writer.api.get(CLAIM, leftover["metadata"]["namespace"], name)
         if claim is not None and (patch := copy_patch(claim)) is not None:

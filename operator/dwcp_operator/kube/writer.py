@@ -78,8 +78,8 @@ class Writer:
         existing = snapshot.find(kind, name)
         body_hash = hashlib.sha256(json.dumps(body, sort_keys=True).encode()).hexdigest()
         if existing is None:
-            # Check the owner first. A forced server-side apply would take over somebody else's
-            # object.
+            # The object is not in our snapshot, but somebody else may own an object of this name.
+            # Check that first, because a forced server-side apply would take the object over.
             existing = await self.api.get(kind, snapshot.subject.namespace, name)
             if existing is not None and not is_ours(snapshot.subject, existing):
                 raise TakenError(kind.kind, name)
@@ -91,8 +91,8 @@ class Writer:
         except ApiError as error:
             if not error.is_invalid or existing is None or "spec" not in body:
                 raise
-            # Somebody added a field that conflicts with ours, such as a port with the same name.
-            # Server-side apply keeps the fields of others, so replace the whole spec first.
+            # Somebody may have added a field that conflicts with ours, such as a port with the same
+            # name. Server-side apply would not remove that field, so replace the whole spec first.
             self._require()
             await self.api.replace_spec(existing, body["spec"])
             self._require()

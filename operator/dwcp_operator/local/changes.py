@@ -56,10 +56,10 @@ from dwcp_operator.resource.rules import FIRST_CLIENT
 
 def read(layout: Layout) -> Resource:
     """The stored manifest, with the supervisor's last status."""
-    # Read the manifest first, so that the status is at least as new. Suppose that we read the
-    # status first, and a member's removal finished between the two reads. The old status would
-    # still list the member, and the new manifest would no longer ask for the removal. The caller
-    # would wrongly conclude that somebody had cancelled the removal.
+    # Read the manifest first, so that the status is at least as new as the manifest. This matters
+    # when a member is removed: once the member is gone, the removal request is deleted from the
+    # manifest. An older status would still list the member. The caller would see the member but no
+    # request, and would wrongly conclude that somebody had cancelled the removal.
     manifest = open_layout(layout.root).manifest
     cluster = manifest.model_copy(update={"status": read_status(layout)})
     return Resource(cluster.manifest())
@@ -192,8 +192,8 @@ class AddClient(ClusterChange):
         super().check(now)
         if self.name in _client_names(now):
             raise ChangeError(f"{self.name} is a client already: see `dwcp admin client list`")
-        # If a client were added again before its revocation took effect, its old key would stay
-        # valid.
+        # The name has left the manifest, but the epoch record may still list it. Adding the client
+        # now would cancel its revocation, and its old key would stay valid.
         if self.name in control.own_clients(self.layout):
             raise ChangeError(f"{self.name} is still being revoked: try again in a moment")
 
@@ -238,7 +238,10 @@ class RevokeClient(ClusterChange):
 
 
 def _lacks_key(layout: Layout, now: Resource, request: str) -> bool:
-    """True if a requested key is not on disk yet. `request` names the requesting annotation."""
+    """True if a requested key is not on disk yet.
+
+    `request` is the name of the annotation that asks for the key.
+    """
     return open_layout(layout.root).file.key_requests.get(request) != now.annotations[request]
 
 

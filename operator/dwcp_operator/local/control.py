@@ -73,7 +73,7 @@ POLL_S: Final = 0.05
 STRAGGLERS_S: Final = 10.0
 """How long to wait for the remaining members after the cluster has begun to serve requests."""
 DISPROVE_S: Final = 5.0
-"""Once most members are up, an earlier run's `HistoryWentBack` alarm has this long to clear."""
+"""How long to wait for an old `HistoryWentBack` alarm to clear, once a majority is up."""
 
 
 # --- status ----------------------------------------------------------------------------------
@@ -167,7 +167,10 @@ def own_clients(layout: Layout, record: EpochRecord | None = None) -> dict[str, 
 
 
 def wanted_key_files(data_dir: Path) -> list[Path]:
-    """List the clients' key files, relative to the directory. Skip keys that await a rotation."""
+    """List the clients' key files that `dwcp recover` reuses, relative to `data_dir`.
+
+    A key is left out if the user has asked to replace it, and the request is still pending.
+    """
     layout, cluster_file, cluster = open_layout(data_dir)
     files = []
     for number, name in enumerate(cluster.spec.client_names):
@@ -257,8 +260,9 @@ def check_machine(path: Path, wanted: DWCPCluster) -> None:
     # environment if a supervisor is running.
     parent = find_supervisor(read_supervisor(layout)) if status else None
     command = [sys.executable, "-P", "-m", REPLICA_MODULE, *template.arguments(), "--help"]
-    # Also require support for the machine versions that the status reports. A site skips this,
-    # because the members of other sites could report false versions.
+    # The code must also support the versions of the state machine that the cluster still uses. The
+    # status has these versions from the members' reports. A site skips this check, because the
+    # members of other sites could report false versions.
     if status and status.machine and wanted.spec.site is None:
         for version in filter(None, (status.machine.version, status.oldest_machine_version)):
             command += ["--require", status.machine.name, str(version)]
@@ -359,11 +363,10 @@ def _not_ready(status: ClusterStatus) -> list[str]:
 
 
 def _is_new(layout: Layout) -> bool:
-    """True if the cluster has never run.
+    """True if the cluster has never run, and is not shared with other sites.
 
-    If a start times out, we stop the cluster only if it is new. A cluster that has run before may
-    be serving reads or catching up. A site must keep running too, because the other sites may be
-    waiting for it. So this returns False for every site.
+    Only such a cluster is safe to stop when its start times out. A cluster that has run before may
+    be serving reads or catching up. In a shared cluster, the other sites may be waiting for ours.
     """
     return not layout.genesis.exists() and not layout.site_key.exists()
 

@@ -8,9 +8,10 @@ each round of its loop. Each call does one thing, depending on the gateway's sta
     its port or settings are old   ask it to stop
     it answers for the first time  print its address
 
-Commands set the port by calling `request_port`, which writes the port to a file. The gateway signs
-requests with the key of one of the cluster's clients. Everyone who uses the gateway gets that
-client's rights.
+CLI commands choose the port with `request_port`, which writes it to a file for the supervisor.
+
+A *client* is an identity with a signing key and rights in the cluster. The gateway signs requests
+with one client's key, so everyone who uses the gateway gets that client's rights.
 """
 
 from __future__ import annotations
@@ -152,7 +153,8 @@ class LocalGateway:
     def _follow_request(self) -> None:
         """Read the requested port whenever its file has been written.
 
-        If the port was in use, the user can request the same port again to make us retry.
+        We check the file's modification time, not its content. So if the port was in use, the user
+        can make us retry by requesting the same port again.
         """
         try:
             written_ns = self._layout.gateway_port.stat().st_mtime_ns

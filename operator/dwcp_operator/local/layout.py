@@ -164,7 +164,7 @@ class Layout:
         return self.root / "members" / member
 
     def token(self, member: str) -> Path:
-        """The member's one-time token."""
+        """The one-time token with which a new member and the supervisor authenticate each other."""
         return self.root / "tokens" / member
 
     def log(self, member: str) -> Path:
@@ -370,7 +370,8 @@ def _check_unused(path: Path) -> None:
 
 def _make(layout: Layout, wanted: DWCPCluster) -> None:
     """Write the files of a new cluster."""
-    names = () if wanted.spec.site else wanted.member_names  # don't choose ports for a site
+    # A site's members get their ports later, from the address in `spec.site`.
+    names = () if wanted.spec.site else wanted.member_names
     if wanted.spec.restore is not None:
         _take_backup(layout, wanted.spec)
     else:  # an interrupted start with another manifest may have left this file
@@ -463,8 +464,8 @@ def _merged_annotations(
     `named` holds the annotations in the user's file. `applied` holds those in the previously
     applied file.
 
-    An annotation stays even if the user deletes it from the file, because its removal could trigger
-    an action such as a restart. Only PAUSED_ANNOTATION is really removed.
+    PAUSED_ANNOTATION is the only annotation that the user can remove by deleting it from the file.
+    All others stay, because removing one could trigger an action such as a restart.
     """
     merged = current | {key: value for key, value in named.items() if applied.get(key) != value}
     if PAUSED_ANNOTATION in applied and PAUSED_ANNOTATION not in named:
@@ -604,8 +605,8 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
         )
     newest = _newest_record(layout) if has_begun else None
     if newest and newest.has_sites:
-        # The cluster already has a policy. The check below requires this site's key in the policy,
-        # and is only for the first policy. Later, the site may leave or change its key.
+        # The cluster already has a policy, so skip the check below. Only the first policy must
+        # list this site's key. A later policy may remove the site or give it another key.
         return
     key = _public_key(layout.site_key)
     is_creator = has_begun and layout.admin_key.exists()

@@ -56,8 +56,9 @@ def _merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
 def _keyed(spec: Tree) -> Tree:
     """Index the spec's clients by name, so that each client is merged separately.
 
-    Each client becomes a `ClientSpec` object, because `_merged` would merge a dict field by field.
-    That could mix the rights in the user's file with the rights that a command has set.
+    Each client becomes a `ClientSpec` object, which `_merged` treats as a single value. A dict
+    would be merged field by field, and could end up with a mix of rights from the user's file and
+    rights that a command has set.
     """
     clients = {entry["name"]: ClientSpec.model_validate(entry) for entry in spec["clients"]}
     return spec | {"clients": clients}
@@ -88,7 +89,10 @@ def _changed_clients(before: dict[str, ClientSpec], after: dict[str, ClientSpec]
 
 
 def kept_clients(asked: Tree, spec: Tree) -> list[str]:
-    """Return one line for each client that differs between `spec` and the user's file `asked`."""
+    """Describe the clients for which the merge has kept a command's change, one line each.
+
+    These are the clients that differ between the user's file (`asked`) and the merged `spec`.
+    """
     in_file = _keyed(asked)["clients"]
     in_spec = _keyed(spec)["clients"]
     lines = []

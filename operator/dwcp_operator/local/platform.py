@@ -2,8 +2,8 @@
 
 The loop uses only the interface in dwcp_operator/platform.py, which also has an implementation for
 Kubernetes. Here, members are processes, volumes are directories, secrets are files, and the
-resource is manifest.yaml. Commands change that manifest. The process that runs the loop is called
-the supervisor. Only the supervisor updates cluster.json and status.json.
+resource is manifest.yaml. CLI commands change that manifest. The process that runs the loop is
+called the supervisor. Only the supervisor updates cluster.json and status.json.
 
 An *epoch record* is the cluster's signed configuration, and the first record is the *genesis*. An
 *order* is a signed request for a new record. An unwanted replica goes through three stages:
@@ -143,8 +143,8 @@ class LocalPlatform:
         # Commands reject unsupported fields, but somebody may have edited the file by hand.
         self._refusals = tuple(applicability.refusals(manifest.spec, Environment.LOCAL))
         spec = applicability.without(manifest.spec, applicability.KUBERNETES_ONLY)
-        # The pause between restarts lets DNS caches expire. Local members keep their addresses, so
-        # they need no pause.
+        # On Kubernetes, a rolling update pauses for `settle_time` after each restart, so that DNS
+        # caches expire. Local members keep their addresses, so they need no pause.
         spec = spec.model_copy(update={"upgrade": Upgrade(settle_time="0s")})
         self._cluster = manifest.model_copy(update={"spec": spec})
         self.gateway_settings = gateway_settings(self._layout, manifest)
@@ -262,7 +262,7 @@ class LocalPlatform:
     def _must_move(self, name: str) -> bool:
         """True if the member needs a new slot, because the user has changed the site's address.
 
-        Members move only until the genesis is written.
+        Always False once the genesis is written, because the genesis fixes the members' addresses.
         """
         site = self._cluster.spec.site
         place = self._ports(name)
@@ -291,7 +291,7 @@ class LocalPlatform:
     def _has_volume(self, name: str) -> bool:
         volume = self._layout.volume(name)
         # A member whose directory was emptied has forgotten its votes, and could vote twice if it
-        # started again. So an empty directory counts as a lost volume.
+        # started again. So if the member may have voted, an empty directory counts as no volume.
         may_have_voted = self._genesis() is not None and name not in self._joining
         required = volume / WRITTEN_LAST if may_have_voted else volume
         return required.exists() and self._ports(name) is not None
@@ -310,8 +310,9 @@ class LocalPlatform:
     async def ensure_volume(self, name: str) -> None:
         """Choose ports, and create the directory. Local volumes have no size."""
         # A joining replica may reuse the name of a former replica that never became a member.
-        # Delete the leftover directory in that case only. If the genesis file is lost, this method
-        # may also be called for the cluster's original members. Their directories must be kept.
+        # Delete the directory that the former replica left behind. The test for `_joining` protects
+        # the data of the cluster's original members: if the genesis file is lost, the loop may ask
+        # to create their volumes again.
         if name in self._joining and (self._layout.volume(name) / FORMER_FILE).exists():
             shutil.rmtree(self._layout.volume(name))
         if (site := self._cluster.spec.site) and self._ports(name) is None:
@@ -376,7 +377,7 @@ class LocalPlatform:
         return frozenset()
 
     async def stop_member(self, name: str) -> bool:
-        """Stop a process. An unwanted replica keeps its key and ports until `upkeep` retires it."""
+        """Stop a process. Once an orphan's process has exited, record the orphan as stopped."""
         if self._processes.poll(name).process is not None:
             return self._processes.stop(name)
         if name in self.state.orphans:
@@ -419,9 +420,10 @@ class LocalPlatform:
         is_first = name.owner == self._cluster.spec.client_names[0]
         match name.kind:
             case "admin":
-                # The next key must be read first. A key rotation moves it from its own file into
-                # admin.key. Suppose that we read admin.key first, and the move happened between our
-                # two reads. We would then find the new key in neither file.
+                # List the next admin key first, because `secret` reads the files in this order. A
+                # rotation moves the next key from its own file into admin.key. Suppose that we read
+                # admin.key first, and the move happened between our two reads. We would then find
+                # the next key in neither file.
                 return {NEXT_ADMIN_FILE: layout.next_admin_key, name.file: layout.admin_key}
             case "site":
                 return {name.file: layout.site_key}
@@ -441,7 +443,7 @@ class LocalPlatform:
     async def put_secret(
         self, name: SecretId, files: Mapping[str, bytes], request: str | None = None
     ) -> None:
-        """Write the changed files, delete any not in `files`, and then record `request` as done."""
+        """Make the secret's files equal to `files`. Then record the rotation `request` as done."""
         paths = self._paths(name)
         before = self.secret(name)
         for file, data in files.items() - before.files.items():

@@ -5,8 +5,8 @@ These processes can outlive the supervisor, so commands and later supervisors mu
 them. A stored process id is not enough, because the system reuses ids.
 
 A member is recognized by its command line, which contains the member's data directory (its volume).
-The supervisor and the gateway are recognized by their process id and start time. Signals are safe
-from reused ids too, because psutil checks the start time before it sends a signal.
+The supervisor and the gateway are recognized by their process id and start time. psutil checks the
+start time again before it sends a signal, so we do not signal a new process that has reused an id.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ from dwcp_runtime.files import PUBLIC, replace_file
 
 VERSION: Final = version("dwcp")
 REVISION: Final = "DWCP_REVISION"
-"""The environment variable that identifies a process's settings. Later supervisors read it."""
+"""The environment variable with a process's *revision*, which identifies the process's settings.
+
+From this variable, a later supervisor learns with which settings the process was started.
+"""
 REPLICA_MODULE: Final = "dwcp_replica"
 SUPERVISOR_MODULE: Final = "dwcp_operator.local"
 

@@ -43,7 +43,10 @@ _PROBLEMS: Final = (("Available", "False"), ("Degraded", "True"))
 
 
 def implied_manifest(data_dir: Path, default: Path, *, create: bool) -> Path | None:
-    """Choose a manifest if the user gave none. Return None if no cluster should be created."""
+    """Choose the manifest for a new cluster, if the user gave no manifest.
+
+    Return None if the cluster already exists, or should not be created.
+    """
     layout = Layout(data_dir)
     if layout.cluster_file.exists():
         return None
@@ -53,8 +56,9 @@ def implied_manifest(data_dir: Path, default: Path, *, create: bool) -> Path | N
         return layout.manifest
     if create or data_dir == _DEFAULT_DIRECTORY:
         return default
-    # The path is probably a typo, or its disk is not mounted. If we created an empty cluster here,
-    # it would look to etcd's clients as if all their keys had been deleted.
+    # The user named a directory that has no cluster. The path is probably a typo, or its disk is
+    # not mounted. If we created an empty cluster here, it would look to etcd's clients as if all
+    # their keys had been deleted.
     return None
 
 
@@ -77,7 +81,7 @@ def dry_run(data_dir: Path, wanted: DWCPCluster) -> Update:
 
 
 def missing_policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
-    """If this site has no policy yet, return the site's YAML lines for the future policy.
+    """If there is no policy yet, return the YAML lines that this site needs in the first policy.
 
     Raises LocalError.
     """
@@ -182,7 +186,7 @@ def choose_gateway_port(layout: Layout, port: int | None, *, is_default: bool) -
 def disable_unsafe_gateway(
     layout: Layout, restored: EpochRecord, wanted: DWCPCluster | None, *, is_port_named: bool
 ) -> bool:
-    """Turn off a restored gateway that might get the wrong rights. Return True in that case.
+    """After a restore, turn the gateway off if it might get the wrong rights. Return True if so.
 
     The gateway acts as one of the cluster's clients, by default the first one. A backup does not
     say which client the old gateway used, and the first client may have more rights. So if there

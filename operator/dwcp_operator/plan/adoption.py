@@ -25,7 +25,7 @@ from dwcp_operator.resource.cluster import BOOTSTRAP_ANNOTATION, ORIGINAL_ANNOTA
 
 TAG_LENGTH: Final = 8
 WAIT: Final = "wait"
-"""This answer keeps an empty cluster from starting, for example during a restore of volumes."""
+"""This answer means: don't start a new cluster, for example because volumes are being restored."""
 DESCRIBED_MAX: Final = 3
 """The maximum number of clusters in a message. The message must fit into a status condition."""
 
@@ -42,8 +42,8 @@ class Retained:
     - `recovered_from`: if the cluster was itself recovered, the id of the source cluster.
     - `has_other_backup`: the new resource names a backup, and the earlier cluster did not start
       from that backup.
-    - `lacks_backup`: recovery needs a backup, but the new resource names none. A backup is needed
-      if several organizations share the cluster, because all must start from the same data.
+    - `lacks_backup`: several organizations share the cluster, and the new resource names no backup.
+      A shared cluster can be recovered only from a backup, so that everyone gets the same data.
     - `has_other_format`: this version of DWCP cannot read the volumes.
     - `has_lost_history`: the cluster's history *went back*, meaning that its members lost log
       entries. One possible cause is that their volumes were swapped for older ones.
@@ -85,7 +85,10 @@ class Retained:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewResource:
-    """A resource that has no cluster yet. `is_restored` is true if a backup tool created it."""
+    """A resource that has no cluster yet.
+
+    `is_restored` is true if a Kubernetes backup tool has recreated the resource.
+    """
 
     namespace: str
     name: str

@@ -27,9 +27,9 @@ class Agreement:
     """The facts on which f+1 reports agree. Without such agreement, a field is None or empty.
 
     - `final_index`: a log index that an honest member knows to be final.
-    - `faulty`: the members that are proven faulty, each with an explanation. A member is proven
-      faulty if f+1 others hold evidence against it. It is also faulty if f+1 others agree on the
-      state at a checkpoint, and its own state there is different.
+    - `faulty`: the members that are proven faulty, each with an explanation. There are two proofs:
+      f+1 others hold evidence against the member, or the member's state at a checkpoint differs
+      from the state that f+1 others report.
     - `claimed`: evidence that comes from fewer than f+1 members. A liar may have made it up.
     - `suspected`: the members that are suspected by f+1 others, each with the reason.
     - `round_trip_us`: the median time that a member needs for a round trip to a quorum.
@@ -48,7 +48,7 @@ class Agreement:
     round_trip_us: int | None = None
     store: StoreView | None = None
     heard: frozenset[str] = frozenset()
-    """The members that an honest member hears from. The operator may be unable to reach them."""
+    """The members that an honest member hears from, even if the operator cannot reach them."""
     cuts: Mapping[Ends, list[str]] = field(default_factory=dict)
     """Each broken link between two members, with the names of the members that report the break."""
 
@@ -101,10 +101,11 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
     )
     voting = (name for name in in_view if _votes(reports[name]))
     links = {name: report.links for name, report in reports.items()}
-    # A member has diverged if it computed a different state from the same log. If at most f members
-    # have diverged, they count as broken and get replaced. If more have diverged, we cannot tell
-    # which state is right. The cure may be a rolling update that gives all members the same code.
-    # Such an update needs enough voters, so in that case diverged members still count as voters.
+    # A member has diverged if it computed a different state from the same log.
+    # - If at most f members have diverged, they count as broken and get replaced.
+    # - If more have diverged, they stay in `good`, because we cannot tell which state is right. The
+    #   cure may be a rolling update that gives all members the same code, and the operator rolls
+    #   out an update only if enough members are good.
     diverged = {name for name, report in reports.items() if report.divergence is not None}
     broken = {*faulty, *diverged} if len(diverged) <= f else {*faulty}
     return Agreement(

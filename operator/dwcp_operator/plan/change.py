@@ -84,10 +84,10 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
     ][:need]
     prefix = desired.prefix
     taken = {*known.used, *observed.retained, *(member.name for member in observed.joining)}
-    # Each name ends in a number. Normally, we continue after the highest number ever used. A site
-    # (`has_policy`) continues after its present members instead. Suppose that an attacker once had
-    # the site's signing key, and added a member with the highest possible number. If that former
-    # member still counted, the site could never name a new member.
+    # Each name ends in a number. A single operator continues after the highest number ever used.
+    # A site (`has_policy`) ignores the numbers of its former members. Suppose that an attacker once
+    # had the site's signing key, and added a member with the highest possible number. If the site
+    # had to continue after that number, it could never name a new member.
     ours = {member.name for member in (*observed.own(known.members), *observed.joining)}
     predecessors = ours if desired.has_policy else taken
     suffixes = (name.removeprefix(prefix) for name in predecessors)
@@ -102,10 +102,12 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
 def never_joined(observed: Observed) -> list[str]:
     """Return the abandoned learners whose volumes are safe to delete.
 
-    Suppose that we ordered an epoch with the learner demo-5, and then abandoned that learner. The
-    order can still take effect until the current epoch ends, so demo-5 must keep its volume. Later,
-    demo-6 becomes a member. That proves that the epoch has ended, and that the order has expired.
-    So a learner's volume is safe to delete as soon as some member has a higher number.
+    Names end in increasing numbers. A learner's volume is safe to delete as soon as one of our
+    members has a higher number than the learner.
+
+    Suppose that in epoch 3 we order an epoch that includes the learner demo-5, and then abandon
+    demo-5. The order stays valid until epoch 3 ends, so demo-5 may still become a member and need
+    its volume. Once demo-6 is a member, epoch 3 must have ended, so the order has expired.
     """
     known = observed.membership
     if known is None or not known.is_current:
@@ -233,7 +235,7 @@ def _is_safe(
 
 
 def is_under_way(step: PlanStep) -> bool:
-    """True if the step shows that a change is in progress. Cleaning up afterwards doesn't count."""
+    """True if the step is part of an ongoing change, rather than the cleanup after a change."""
     return not isinstance(step, steps.RemoveMember)
 
 

@@ -2,13 +2,13 @@
 
 A member leaves in these cases:
 
-- Its volume or log is lost, it is proven to lie, or the user removes it. It then leaves at once.
+- Its volume or log is lost, it is proven to lie, or the user removes it. There is no grace period.
 - It has not voted, or has been far behind, for `replace_after_ms`. This rule applies only while the
   other members have a quorum. Without a quorum, we cannot tell a failed member from a network
   problem.
 - Its node is drained, and its volume cannot move to another node.
-- Its volume has the wrong StorageClass. Or its volume keeps it on a node or in a zone with too many
-  members (placement.py). Such members leave one at a time, and only while all members are healthy.
+- Its volume has the wrong StorageClass, or ties the member to a crowded node or zone
+  (placement.py). Such members leave one at a time, and only while all members are healthy.
 - The cluster scales down. Members that do not vote leave first, then members on crowded nodes.
 
 A failing member stays if its successor would probably fail too. That is the case if a rolling
@@ -91,8 +91,8 @@ def leaving(
     """Return the members that should leave, each with a reason. Broken members come first."""
     agreed = agreement(verified_reports(observed), present, desired.trust)
     members = list(observed.own(present))
-    # Most of the rules below apply only while a quorum is voting. But if a new member is already
-    # joining, apply them anyway, so that a brief loss of the quorum does not cancel that change.
+    # The rules that test `may_time_out` need a voting quorum to start a replacement. Once a new
+    # member is joining, they need no quorum, so that a brief outage doesn't cancel the replacement.
     may_time_out = len(agreed.good) >= quorum(len(present), desired.trust) or bool(observed.joining)
     reasons: dict[str, DepartureReason] = {}
     for member in members:
@@ -108,14 +108,14 @@ def leaving(
         elif may_time_out and _has_failed(desired, observed, member) and is_failing(member, agreed):
             reasons[member.name] = DepartureReason.FAILING
         elif may_time_out and desired.is_misplaced(member) and member.name not in agreed.good:
-            # The member needs a new address, and its old address may have stopped working.
+            # The member does not vote, perhaps because its outdated address no longer works.
             reasons[member.name] = DepartureReason.MISPLACED
         elif may_time_out and is_stranded(desired, member) and _may_have_successor(observed):
             reasons[member.name] = DepartureReason.STRANDED
     staying = [member for member in members if member.name not in reasons]
     reasons |= dict.fromkeys(_surplus(desired, staying, agreed.good), DepartureReason.FEWER)
     if not reasons and len(members) == desired.count:
-        # Pause between replacements, so that clients have time to forget the old addresses.
+        # Pause between replacements, so that clients have time to switch to the new member.
         pause_ms = desired.rolling.steady_ms
         steady = all(is_caught_up_voter(m, agreed) and m.steady_for_ms >= pause_ms for m in members)
         if (steady and desired.rolling.settled) or observed.joining:
@@ -202,8 +202,8 @@ def _outdated(
         }
     is_time = not desired.rolling.opens_in_ms or bool(observed.joining)
     # `has_policy` means that several organizations share the cluster. Each of them may replace
-    # only a limited number of members. Save those replacements for repairs, even if a node is
-    # crowded.
+    # only a limited number of members, and needs those replacements for repairs. So in a shared
+    # cluster, a crowded node is no reason to replace a member.
     if not reasons and is_time and not desired.has_policy:
         reasons = dict.fromkeys(crowded(desired, observed, members), DepartureReason.CROWDED)
     leader_last = sorted(reasons, key=lambda name: name == agreed.primary)

@@ -1,9 +1,9 @@
 """Turns the DWCPCluster resource into the planner's input, and chooses the revision to run.
 
 A *revision* identifies one version of the members' Pod template. If a member does not come back
-after restarting with a new revision, the operator rolls the update back. It first marks the
-revision as failed in the resource's status. Without that mark, the same update would start again
-after the rollback. The mark applies until the user changes the template.
+after restarting with a new revision, the operator marks that revision as failed in the resource's
+status, and then rolls the update back. Without the mark, the same update would start again after
+the rollback. The mark applies until the user changes the template.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Rollout:
 
 
 def machine_problem(cluster: DWCPCluster, status: ClusterStatus | None) -> str | None:
-    """Return why the members cannot switch to the spec's state machine, or None if they can."""
+    """Return why the members cannot switch to the custom state machine in the spec, or None."""
     agreed = machine_setting(status.machine if status else None)
     return machine_change_problem(agreed, machine_setting(cluster.template.machine))
 

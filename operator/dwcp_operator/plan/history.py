@@ -91,9 +91,9 @@ def next_history(
     if not (known.went_back or is_contradicted):
         return _advanced(known, chain.current, reports)
     lacking = {*known.lacking, *shorter, *outdated, *different}
-    # Remove members from `lacking` only if more than f of them report that they have the position
-    # again. `_protected` keeps the intact members stopped only while `lacking` is a quorum. If one
-    # report were enough, a liar could remove itself from `lacking` and so end that protection.
+    # While `lacking` is a quorum, the operator may keep the other members stopped to protect their
+    # data (see `_protected`). A liar must not be able to end that protection by claiming that it
+    # has the position again. So `lacking` shrinks only if more than f of its members claim this.
     if len(confirming & lacking) > _liars(chain.current):
         lacking -= confirming
     known = replace(known, went_back=True, lacking=tuple(sorted(lacking)))

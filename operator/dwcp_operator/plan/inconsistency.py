@@ -85,8 +85,8 @@ def stuck_entry(desired: Desired, observed: Observed) -> str | None:
     own = observed.own(desired.members)
     causes = [member.cause for member in own if member.cause and member.report is None]
     texts = [cause.text for cause in causes if cause.reason is CauseReason.STUCK]
-    # Several operators may share the cluster, and each can see only whether its own members hang.
-    # So we must not require more hanging members than this operator has.
+    # Normally, f+1 members must hang. But several operators may share the cluster, and each sees
+    # only whether its own members hang. If this operator has fewer than f+1, all of them must hang.
     needed = min(faulty_max(n, desired.trust) + 1, len(own))
     has_quorum = len(verified_reports(observed)) >= quorum(n, desired.trust)
     if not texts or len(texts) < needed or has_quorum:

@@ -11,7 +11,7 @@ signed *notice*, which contains:
 Each agreed configuration is stored in a signed *record*. The first record is the *genesis*.
 
 cluster/site.py fetches the notices and acts on the results. A site can sign any lie, so everything
-is checked here. A bad notice can block a change only if the change needs that site.
+is checked here. A site's bad notice blocks only those changes that need the site's signature.
 """
 
 from __future__ import annotations
@@ -55,8 +55,9 @@ class Heard:
 class Notices:
     """The notices of all sites.
 
-    `heard` is indexed by each site's public key. `clock_ms` is the cluster's clock, or None if no
-    quorum has reported it.
+    `standing` is our own site's state, including the agreed and the pending policy. `heard` is
+    keyed by each site's public key. `wall_ms` is our own clock. `clock_ms` is the cluster's clock,
+    or None if no quorum has reported it.
     """
 
     standing: Standing
@@ -115,15 +116,16 @@ class Notices:
         return site_rules.list_problem(genesis, standing.cluster, policy, listed, self.verifier)
 
     def obstacles(self) -> Iterator[str]:
-        """Yield the problem of each site whose list is needed for the pending policy."""
+        """Yield the problems of the sites that must sign a new list for the pending policy."""
         for site in self.standing.signers:
             if problem := self.problem(site):
                 yield f"{site.name} {problem}"
 
     def reports(self) -> dict[str, list[str]]:
-        """Collect the obstacles to the next policy that the sites report in their notices.
+        """Collect the obstacles that the sites report in their own notices.
 
-        The result maps each obstacle to the names of the sites that report it.
+        Only the sites that ask for `next_policy()` count. The result maps each obstacle to the
+        names of the sites that report it.
         """
         policy = self.next_policy()
         names = defaultdict(list)
@@ -162,15 +164,20 @@ class Notices:
             if notice and notice.genesis and notice.configuration and not self.problem(site):
                 groups[notice.genesis, notice.configuration].append(site)
         for (genesis, configuration), sites in groups.items():
-            # The founder is a site that ran the cluster alone before sharing it. Until the first
-            # policy takes effect, the founder has full control, so its word alone is enough.
+            # The founder is a site that ran the cluster alone before sharing it. The founder has
+            # full control until policy version 1 takes effect, so for that version we believe it.
+            # Otherwise the agreeing sites must together run more members than can be faulty.
             has_founder = policy.version == 1 and any(s.name == policy.founder for s in sites)
             if has_founder or sum(site.members for site in sites) > faults(policy.size):
                 return genesis, configuration, [self.heard[site.key].url for site in sites]
         return None
 
     def keeps_quorum(self, ready: Collection[str]) -> bool:
-        """True if the cluster would still have a working quorum under the pending policy."""
+        """True if the cluster would still have a working quorum under the pending policy.
+
+        `ready` names the members that work now. If a site must sign a new list, we assume that all
+        of its members will work.
+        """
         sites = self.standing.sites
         policy = self.standing.pending
         signers = self.standing.signers

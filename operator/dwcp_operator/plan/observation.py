@@ -48,7 +48,10 @@ class NodeState(StrEnum):
     GONE = "gone"
     TAINTED = "tainted"
     EXCLUDED = "not allowed by spec.podTemplate"
-    """Not reported if the template excludes every node, because that is probably a mistake."""
+    """The Pod template rules out this node.
+
+    If the template rules out every node, it is probably wrong, and no node gets this state.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,8 +108,8 @@ class Rolling:
     - `deadline_ms`: how long a member may take to come back before the update fails.
     - `opens_in_ms`: the time until the maintenance window opens. It is 0 if the window is open, or
       if no window is configured.
-    - `settled`: all members have run the revision successfully. If a member fails later, the
-      update does not count as failed.
+    - `settled`: all members have run the new revision successfully. From then on, a member's
+      failure is no longer blamed on the update.
     - `failed`: the revision that the user asked for, if it failed and was rolled back.
     """
 
@@ -150,7 +153,7 @@ class Desired:
     - `hand_over`: a view, written as "EPOCH/VIEW". The leader of that view must step down.
     - `settings`: changes that the members have yet to agree on, such as "mode Datacenter".
     - `mode`: the rules for choosing the mode.
-    - `site`: set if the operator is a site. `count` then covers only the site's own members.
+    - `site`: set if this operator runs one site. `count` then covers only that site's members.
     """
 
     cluster: str
@@ -168,7 +171,7 @@ class Desired:
     removals: frozenset[str] = frozenset()
     settings: tuple[str, ...] = ()
     pending_clients: tuple[str, ...] = ()
-    """The clients with a pending change of signing key or rights. `settings` lists them too."""
+    """The clients whose signing key or rights have yet to change. `settings` has the changes."""
     mode: ModePolicy = _AUTO
     hand_over: str | None = None
     has_zones: bool = False
@@ -194,10 +197,13 @@ class Desired:
 
 @dataclass(frozen=True, slots=True)
 class ObservedMembership:
-    """The current members, according to the newest verified epoch record.
+    """The newest list of members that the operator knows.
 
-    There is one exception. If the DWCPCluster's status shows a newer epoch than that record, the
-    members come from the status, and `is_current` is false.
+    The list comes from one of two places:
+
+    - Normally, from the newest verified epoch record. `is_current` is then true.
+    - From the DWCPCluster's status, if the status shows a newer epoch than that record.
+      `is_current` is then false, because the operator's records are out of date.
 
     `used` holds every name that has appeared in a record. These names are never reused. `old_keys`
     lists the members whose identity key must be rotated.
@@ -235,8 +241,8 @@ class Report:
     - `clock_skew_ms`: how far the member's wall clock is ahead of most other members' clocks.
     - `clock_ms`: the member's reading of the cluster's clock.
     - `age_ms`: the age of the report. It is set only for a member of another site.
-    - `activity`: a pair of the data's revision (as in etcd) and a flag. The flag is true if the
-      member has waiting requests, but has committed nothing for a second.
+    - `activity`: the pair (store revision, is stalled). The store revision counts writes, as in
+      etcd. A member is stalled if it has waiting requests, but has committed nothing for a second.
     - `query`: the operator's request for the hashes of certain log entries and epoch records.
     - `entry_hashes`, `record_hashes`: the member's answer to `query`.
     - `silences_ms`: the time since the last message from each of the other members.

@@ -3,20 +3,25 @@
 This module decides where a new member starts, and which existing members should change nodes. Both
 decisions use one measure, `Crowding`. A new member takes the least crowded node. An existing member
 changes nodes only if the new node is strictly less crowded. Every change improves the spread, so
-members cannot move in circles. But a node autoscaler may undo a move. kube/moves.py then pauses the
-moves in that zone, which is called a *resting* zone.
+members cannot move in circles.
+
+A node autoscaler may undo a move by packing the members together again. kube/moves.py then pauses
+all moves in the affected zone. Such a zone is *resting*.
 
 If a member's volume can be attached to the new node, the member *moves*: it restarts there
 (roll.py). Otherwise the member is *replaced*, and its successor must copy all data.
 
-A *zonal* volume can be attached to any node in its zone. Copying is expensive, so a member with a
-zonal volume is replaced only to balance the zones. If the member merely shares a node with other
-members, it waits for an emptier node in its own zone.
+A *local* volume is tied to one node. A *zonal* volume can be attached to any node in its zone.
+Copying is expensive, so a member with a zonal volume is replaced only to balance the zones. If the
+zones are balanced but the member's node is crowded, the member waits until it can move to an
+emptier node in its own zone.
 
 Only the Kubernetes scheduler knows whether a node has room for a Pod and its volume. If the
 scheduler rejects the nodes chosen for a new member, kube/placement.py hides those nodes from this
-module for a while. The new member then starts wherever it can, because a repair matters more than
-the spread. But if its only purpose was a better spread, the replacement is cancelled.
+module for a while. What happens to the new member depends on its purpose:
+
+- If the cluster needs the member, for example for a repair, the member starts wherever it can.
+- If the member was only meant to improve the spread, the replacement is cancelled.
 """
 
 from __future__ import annotations
@@ -58,8 +63,8 @@ def crowding(desired: Desired, node: Node, others: Sequence[Node]) -> Crowding:
     """Score `node` as the place for one more member. `others` lists the other members' nodes."""
     on_node = others.count(node) if node.name else 0
     in_zone = sum(other.zone == node.zone for other in others)
-    # If this node failed, the cluster would lose `excess` more members than it can tolerate.
-    # Avoiding that matters more than balancing the zones, because nodes fail more often than zones.
+    # `excess` is above 0 if this node's failure would take down more members than the cluster can
+    # tolerate. It ranks before `in_zone` in the score, because nodes fail more often than zones.
     excess = max(0, on_node + 1 - down_max(desired.count, desired.trust))
     return Crowding(desired.has_zones and node.zone is None, excess, in_zone, on_node)
 
@@ -92,7 +97,7 @@ def moves(
 ) -> dict[str, Place]:
     """Find the members that could move to a better node, and return the target zone for each."""
     if any(member.node_state is not NodeState.READY for member in members):
-        return {}  # a node may be draining, so leave the disruption budget to the drain
+        return {}  # a node may be draining, and restarting a member could block that drain
     if observed.dns_problem is not None:
         return {}  # a restarted member would not find the others
     places = {}
@@ -124,9 +129,9 @@ def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserv
         return []
     ranks = {}
     for member in members:
-        # Skip members in resting zones, because an autoscaler might undo the replacement. Members
-        # with zonal volumes are not skipped. Their successors are tied to another zone, so an
-        # autoscaler cannot bring them back.
+        # In a resting zone, don't start a replacement that an autoscaler could undo. That risk
+        # exists if the member's volume is local, or if its kind is unknown (`reach` is None). A
+        # zonal volume has no such risk, because the successor's volume is tied to another zone.
         may_be_undone = member.reach is None or member.reach.is_local
         if not learner and may_be_undone and member.zone in observed.resting_zones:
             continue

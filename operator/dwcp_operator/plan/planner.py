@@ -58,7 +58,7 @@ def plan(desired: Desired, observed: Observed) -> tuple[PlanStep, ...]:
     planned: list[PlanStep] = []
     genesis = observed.genesis
     if desired.hibernate and genesis is not None and genesis.complete and not genesis.published:
-        return (steps.CompleteGenesis(),)  # this step works while all members are stopped
+        return (steps.CompleteGenesis(),)  # publishes the signed genesis; needs no running member
     if desired.hibernate and observed.begun:
         planned.extend(steps.StopMember(member.name) for member in members if member.running)
         planned.extend(steps.ReportLostVolume(m.name) for m in members if m.volume is Volume.ABSENT)
@@ -97,8 +97,9 @@ def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[
     This happens even during a membership change, which may need the votes of the stuck members.
     """
     causes = [(m, m.cause.reason) for m in members if m.cause and m.report is None]
-    # Exception: if a member also fails on the new revision, don't update the members that have
-    # crashed or run out of memory. They may still recover on the old revision.
+    # `fails` means that some member cannot start with the new revision either, so an update may not
+    # help. In that case, leave members that have crashed or run out of memory on the old revision,
+    # where they may still recover.
     fails = not desired.rolling.settled and any(m.revision == desired.revision for m, _ in causes)
     spared = (CauseReason.MEMORY, CauseReason.CRASH) if fails else ()
     for member, reason in causes:
@@ -151,7 +152,7 @@ def _serve(
 
 
 def _lacks_state(member: MemberObserved) -> bool:
-    """True if the member runs but has long reported no status. It may be waiting for the backup."""
+    """True if a running member stays unready and silent, so it may be waiting for the backup."""
     has_started = member.running and not member.is_starting
     return has_started and member.report is None and member.unready_for_ms >= SERVE_AGAIN_MS
 
@@ -173,7 +174,7 @@ def _begin(
     ):
         # A member that has not answered may hold an earlier genesis, so wait for all answers.
         yield WaitFor(WaitReason.IDENTITY, unknown)
-    elif desired.adopt or observed.retained:  # old volumes may also hold a genesis
+    elif desired.adopt or observed.retained:  # an earlier cluster's volumes may hold a genesis
         yield WaitFor(WaitReason.ADOPTED_VOLUME, observed.retained or desired.members)
     elif desired.restore and observed.source is not Source.SERVING:
         yield WaitFor(WaitReason.BACKUP, ())

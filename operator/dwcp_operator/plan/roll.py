@@ -15,7 +15,9 @@ The same rules apply to two other kinds of restart:
 - A member moves to a better node (placement.py). A move waits until all members have been healthy
   for a while.
 
-If several operators (*sites*) share the cluster, they take turns.
+A *mute* member still runs, but reports that it has given up voting.
+
+If several operators (*sites*) share the cluster, they take turns to restart their members.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ Nodes are often drained one after another, and a move should not start between t
 """
 TURN_MS: Final = 6000
 OPEN_MS: Final = 2000
-"""A site may stop a member only during the first OPEN_MS of its turn. This is the site's *window*.
+"""A site may stop a member only during the first OPEN_MS of its turn.
 
 The rest of the turn gives the next site time to notice that the member has stopped.
 """
@@ -79,8 +81,8 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
         return
     others = tuple(member for member in members if member not in outdated)
     busy = tuple(member for member in others if _is_returning(member, agreed))
-    # Check the deadline even for members that already vote again. For example, a failing sidecar
-    # can keep such a member's Pod unready. Skip *mute* members, which have given up voting.
+    # The deadline also applies to members that vote again but whose Pods stay unready, for example
+    # because a sidecar fails. Mute members have no deadline, because we do not wait for them.
     expected = (
         member
         for member in others
@@ -109,7 +111,8 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
 def _move(desired: Desired, observed: Observed, agreed: Agreement) -> Iterator[PlanStep]:
     """Move one member to improve the spread over nodes and zones.
 
-    The user has not asked for the move, so long waits are not shown in the status.
+    If the move must wait for a healthy cluster, we yield no `WaitFor` step. That step would appear
+    in the status, although the user has not asked for a move.
     """
     members = observed.own(desired.members)
     calm_ms = max(CALM_MS, desired.rolling.steady_ms)
@@ -137,12 +140,11 @@ def _next(
     """Restart one member, or say why none can be restarted now."""
     names = tuple(member.name for member in outdated)
     good = agreed.good
-    # Idle members can be restarted at once. A member is idle if it is not known to vote, and also
-    # fails its readiness check. We need both tests, because a member may vote although its report
-    # does not reach us.
+    # An *idle* member seems not to vote, so it can be restarted without checking the quorum. We
+    # require two signs: the member fails its readiness check, and no report shows that it votes.
     idle = [member.name for member in outdated if not member.serving and member.name not in good]
-    # With several sites, a restart at another site can make our members look idle for a moment. So
-    # count a member as idle only if it also is mute or sends no report.
+    # With several sites, a restart at another site can make a healthy member idle for a moment.
+    # Such a member keeps reporting and is not mute. Remove it from the list.
     if desired.has_policy:
         idle = [name for name in idle if _is_stuck(observed.member(name))]
     if idle:
@@ -180,8 +182,8 @@ def _has_turn(desired: Desired, observed: Observed, staying: frozenset[str]) -> 
     if clock_ms is None or len(fresh) < quorum(n):
         return False
     cycle_ms = sites * TURN_MS
-    # Keep the cycle out of step with the retries of `kubectl drain`. Otherwise every retry could
-    # fall outside this site's window.
+    # A node drain must wait for this site's turn too (`may_drain`). If the cycle were a multiple of
+    # the drain's retry interval, every retry could miss the first OPEN_MS of the turn.
     if cycle_ms % DRAIN_RETRY_MS == 0:
         cycle_ms += OPEN_MS
     return (clock_ms - position * TURN_MS) % cycle_ms < OPEN_MS

@@ -46,8 +46,9 @@ def machine_obstacle(
 ) -> str | None:
     """Return why the next epoch cannot have the wanted machine yet, or None if it can.
 
-    All members need the machine's code first. `template` is a Pod template that is known to work,
-    so every member that runs this template has the code of `template.machine`.
+    All members need the machine's code first. We tell from a member's Pod template which code the
+    member has. The argument `template` must be a Pod template that is known to work. A member that
+    runs this template has the code of `template.machine`.
     """
     old = record.settings.machine
     new = wanted.machine
@@ -93,7 +94,7 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
         )
     quota_bytes = spec.quota_bytes
     # The history (old versions of keys) does not count towards the quota, but it must fit on the
-    # volume.
+    # volume. Data and history together may take 1.5 times the largest quota that the volume allows.
     volume_bytes = 3 * largest_quota(None, spec.storage.size, spec.log_retention) // 2
     for what, size_bytes, bytes_max in (
         ("data", origin.data_bytes, quota_bytes),

@@ -29,7 +29,7 @@ class Standing:
 
     - `wanted`: the policy in the manifest.
     - `is_founded`: all members have signed the genesis.
-    - `is_creator`: this site's operator has created the cluster alone.
+    - `is_creator`: this site created the cluster, without any other site.
     """
 
     cluster: str
@@ -84,9 +84,9 @@ class Standing:
         if agreed is not None and not self.is_founded:
             return agreed
         if self.is_admin and self.record is not None:
-            # Ask for the first policy only if every member has this site's name in its own name.
-            # Any other member was created before `spec.site` was set, and other sites cannot
-            # reach it.
+            # Ask for the first policy only if other sites can reach all of our members. A reachable
+            # member is named CLUSTER-SITE-NUMBER. A member with another name was created before
+            # `spec.site` was set, so it is not reachable at the site's address.
             is_reachable = all(self._has_named(member.name) for member in self.record.members)
             return wanted if is_reachable and wanted and wanted.founder == self.name else None
         agreed_version = agreed.version if agreed else 0

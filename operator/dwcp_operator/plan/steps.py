@@ -66,7 +66,7 @@ class ReportFault(PlanStep):
 
 @dataclass(frozen=True, slots=True)
 class EnsureKeys(PlanAction):
-    """Create the admin key, the clients' keys and the members' tokens, if they are missing."""
+    """Create the missing credentials: admin key, client keys, and members' one-time tokens."""
 
 
 class CreateVolume(MemberAction):
@@ -124,7 +124,11 @@ class MoveMember(RollMember):
 
 
 class StopMember(MemberAction):
-    """Stop the member for hibernation, or to protect its data. Its volume stays."""
+    """Stop the member, but keep its volume.
+
+    Either the cluster is going into hibernation, or the member may have the only good copy of the
+    data, which must stay untouched.
+    """
 
 
 class InviteMember(MemberAction):

@@ -96,7 +96,8 @@ class ClientSpec(Model):
     commands to a custom state machine, a client needs the prefix `machine/`."""
     admin: bool = False
     """The client may compact, defragment, handle alarms and move the leader. It may also manage
-    gateway users and document settings. A cluster with spec.policy cannot have such a client."""
+    gateway users and document settings. Not allowed in a cluster that several sites share
+    (spec.policy)."""
     audit: bool = False
     """The client may read and archive the audit trail. The trail shows who changed which key. It
     covers all keys, but contains no values. No other right includes this one."""
@@ -142,9 +143,9 @@ class Gateway(Model):
     """The client that the gateways use. Gateway users get this client's rights. Default: the first
     of spec.clients."""
     anonymous: bool = False
-    """Allow users to connect without a certificate. This requires a client that has neither `write`
-    nor `admin`. If false, users need a certificate signed by ca.crt. The Secret NAME-gateway-client
-    contains such a certificate."""
+    """Allow users to connect without a certificate. If true, spec.gateway.client must name a client
+    that has neither `write` nor `admin`. If false, users need a certificate signed by the gateways'
+    ca.crt. The Secret NAME-gateway-client contains such a certificate."""
     users: GatewayUsers | None = None
     """Users with passwords or certificates of their own. Absent: all users act as the gateways'
     client."""

@@ -4,10 +4,10 @@ The same manifest works on Kubernetes, in a local cluster (`dwcp up`) and in the
 not every field works in all three. If DWCP silently ignored a field, its user would rely on a
 missing feature.
 
-So every field has a row in FIELDS, which lists the situations in which it has no effect. Usually
-the user then gets a warning. The manifest is refused if ignoring the field would weaken security,
-or would contradict what the user asked for. The reference page is generated from the same rows,
-and a test fails if a field has no row.
+So every field has a row in FIELDS. The row lists the situations in which the field has no effect.
+If ignoring the field would weaken security or contradict the user's request, the manifest is
+refused. Otherwise the user gets a warning. The reference page is generated from the same rows, and
+a test fails if a field has no row.
 
 A field that has its default value is treated as unset. Stored manifests have all defaults filled
 in, so we cannot tell whether the user wrote such a field.
@@ -173,8 +173,9 @@ NEEDS_ADMIN_KEY: Final = Restriction(
 )
 NO_ADMINISTRATOR: Final = Restriction(
     SHARED.when,
-    # Allow DEFAULT_CLIENT, although it has `admin: true`. Kubernetes adds this client to every
-    # manifest that lists no clients. With a policy, this client gets only the rights of its site.
+    # DEFAULT_CLIENT has `admin: true`, but we must not refuse it: Kubernetes adds this client to
+    # every manifest that lists no clients. The exception is safe, because with spec.policy this
+    # client gets no more rights than its site has.
     lambda usage: SHARED.applies(usage) and usage.parent != DEFAULT_CLIENT,
     "a cluster of sites has no administrator, so remove admin",
     is_refused=True,

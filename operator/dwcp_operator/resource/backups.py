@@ -99,8 +99,8 @@ class ArchiveStatus(Model):
     """Number of gaps in the archive. A gap occurs if the cluster deletes audit rows before they are
     archived, or if the cluster is restored from a backup."""
     gap_found_at: Time | None = None
-    """When the newest gap was found. This time is also set if a new archive had to be started, for
-    example because the old archive was deleted."""
+    """When the newest gap was found, or when a new archive replaced the old one (for example,
+    because the old one was deleted)."""
 
 
 class BackupTaken(Model):

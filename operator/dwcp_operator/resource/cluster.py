@@ -175,10 +175,10 @@ class BackupSource(BackupStore):
     """If the old cluster has permanently lost its quorum, describe the data loss that you accept.
     This text is stored in the new cluster's genesis."""
     accept_unproven: bool = False
-    """Restore the backup even if its signers have since left the old cluster. Such a backup could
-    have been forged with the keys of former members. By default, the operator refuses it, provided
-    that the old cluster's epoch records are still in this namespace to show who has left. Set this
-    field only if you are sure that nobody has replaced the backup."""
+    """Restore the backup even if the members that signed it have since left the old cluster. Such a
+    backup could have been forged with their keys, so the operator refuses it by default. The
+    operator can tell who has left only if the old cluster's epoch records are still in this
+    namespace. Set this field only if you are sure that nobody has replaced the backup."""
     machine: MachineName | None = None
     """Your custom state machine, as MODULE:CLASS. The restore may import this class to check the
     backup. You need this field only if neither spec.machine nor spec.policy names the class, for
@@ -219,9 +219,10 @@ class ClusterSpec(Model):
         Field(json_schema_extra={"format": "int32"}, validate_default=True),
     ] = 4
     """Number of members. If spec.trust is Byzantine, use 4 to 13. Four members tolerate one member
-    that lies or is down. Seven tolerate two, 10 tolerate three, and 13 tolerate four. To survive
-    the loss of one of three zones, use 6. Six members tolerate two faulty members, if at most one
-    of them lies. If spec.trust is Crash, use 1, 3 or 5. A majority must then be up."""
+    that lies or is down. Seven tolerate two, 10 tolerate three, and 13 tolerate four. Six members
+    tolerate two that are down, or one that is down and one that lies. So 6 are enough to survive
+    the loss of one of three zones. If spec.trust is Crash, use 1, 3 or 5. A majority must then be
+    up."""
     mode: Literal["Auto", "Datacenter", "Hybrid", "Internet"] = "Auto"
     """Selects the consensus protocol. Datacenter and Hybrid run Raft, and fall back to PBFT after
     failures. Internet always runs PBFT. Auto starts in Internet mode, and then chooses a mode from
@@ -235,8 +236,8 @@ class ClusterSpec(Model):
     with the volume size, it takes effect after the volumes have grown. Absent: the largest quota
     that fits the volume, which is (spec.storage.size - spec.logRetention) / 4."""
     compaction: Compaction | None = None
-    """How much history the store keeps. If that does not fit the quota, writes are refused.
-    Absent: as much as there is room for."""
+    """How much history the store keeps. If that history does not fit the quota, writes are refused.
+    Absent: the store keeps as much history as there is room for."""
     append_only: AppendOnly | None = None
     """Prefixes of write-once keys. Clients can create such keys, but no client can change them,
     delete them or attach a lease. You can list up to 16 prefixes, each with 1 to 50 characters."""
@@ -297,8 +298,8 @@ class ClusterSpec(Model):
     member that is low on disk space deletes these old entries. Absent: none. A change restarts
     members one at a time."""
     bootstrap: Bootstrap | None = None
-    """Where the data of a new cluster comes from. Absent: the cluster starts empty. But if the
-    volumes of an earlier cluster with the same name still exist, their data is used."""
+    """Where the data of a new cluster comes from. Absent: the cluster adopts the volumes of an
+    earlier cluster with the same name, or starts empty if there are none."""
     site: OwnSite | None = None
     """This site, in a cluster of several sites. Absent: this operator runs all members."""
     policy: SharedPolicy | None = None
@@ -350,8 +351,9 @@ class ClusterSpec(Model):
         """The image for backup and restore Pods, or None for the operator's image.
 
         If the cluster has a custom state machine, these Pods need its code from the user's image.
-        A site always uses the user's image, to be safe. The site's state machine is named in the
-        policy, and a site that is being recovered has no policy yet.
+        A site cannot always tell whether there is a custom state machine: the policy names the
+        machine, and a site that is being recovered has no policy yet. So a site always uses the
+        user's image.
         """
         return self.image if self.machine or self.site else None
 
@@ -448,8 +450,8 @@ class MemberStatus(Model):
     disk: SkipJsonSchema[DiskStatus | None] = None
     """The member's size on disk, and its free space."""
     failing_since: Time | None = None
-    """When the member stopped voting or began to lag. Normally, this time is set only while the
-    other members have a quorum."""
+    """When the member stopped voting or began to lag. spec.replaceAfter counts from this time. A
+    long loss of the quorum normally clears this field."""
     node: str | None = None
     """The node on which the member runs, or last ran."""
     zone: str | None = None
@@ -531,8 +533,8 @@ class AdminKeyStatus(Model):
 class ClusterStatus(Model):
     """The observed state of the cluster.
 
-    A single member's report may be false. So the epoch, term, leader and mode are shown only if
-    enough members agree. If the cluster tolerates d members being down, d+1 must agree.
+    A single member's report may be false. So the epoch, term, leader and mode are shown only if d+1
+    members agree, where d is the number of members that the cluster can afford to lose.
     """
 
     observed_generation: int = 0
@@ -632,8 +634,8 @@ class ClusterStatus(Model):
 def _is_stored(condition: dict[str, Any]) -> bool:
     if is_notable(condition):
         return True
-    # Also keep these two conditions when they are False, because the operator reads their reasons
-    # later. For example, the reason of Degraded says whether members are down on purpose.
+    # Keep Degraded and Progressing whenever their reason is not the usual "Settled". The operator
+    # reads that reason later, for example to learn whether members are down on purpose.
     return condition["type"] in ("Degraded", "Progressing") and condition["reason"] != "Settled"
 
 

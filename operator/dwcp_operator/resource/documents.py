@@ -58,7 +58,11 @@ class AuthorPriority(Model):
 
 
 class ConflictStrategy(Model):
-    """The conflict strategy for a set of documents. If several match, the longest match wins."""
+    """The conflict strategy for a set of documents.
+
+    If several strategies apply, the most specific one wins. An exact name beats a prefix, and a
+    longer prefix or path beats a shorter one.
+    """
 
     model_config = ConfigDict(json_schema_extra={"x-kubernetes-validations": _COHERENT})
 
@@ -119,9 +123,9 @@ class Documents(Model):
     """How conflicts are shown. If no strategy matches, the last write is shown."""
 
     keep_edits_days: Annotated[int, Field(ge=1, le=3650)] | None = None
-    """Delete edits after this many days, and keep only the resulting document. Members do that
-    earlier if a document has many edits. Edits that arrive after the deletion can still be merged.
-    Absent: 7."""
+    """How many days the members keep individual edits. Afterwards they keep only the resulting
+    document. If a document has many edits, they are deleted sooner. A client that was offline for
+    longer can still merge its own edits. Absent: 7."""
 
     client_edits_mib: Annotated[int, Field(ge=1, le=1_048_576)] | None = None
     """The maximum size of one client's edits in all documents together, in MiB. Further edits wait

@@ -62,8 +62,9 @@ def checked(problem: Callable[[str], str | None]) -> WrapValidator:
         try:
             valid = validate(value)
         except ValidationError as error:
-            # The user wrote a number in a text field, such as `quota: 100`. The default message
-            # says to add quotes, but "100" would still lack a unit. So try `problem` first.
+            # Suppose that the user wrote a number in a text field: `quota: 100`. The default
+            # message says to add quotes, but "100" is invalid too, because it lacks a unit. So we
+            # prefer the message from `problem`.
             if type(value) in (int, float) and error.errors()[0]["type"] == "string_type":
                 refuse(problem(str(value)))
             raise

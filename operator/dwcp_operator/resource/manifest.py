@@ -27,7 +27,8 @@ MANIFEST_BYTES_MAX: Final = 1_000_000
 _PLAIN: Final = re.compile(r"[A-Za-z_][\w.:/-]{0,79}|[0-9]+[A-Za-z]{1,2}")
 """Matches the strings that error messages show without quotes.
 
-"4" does not match, and keeps its quotes. The user can then see that a number was quoted by mistake.
+For example, the string "4" does not match, so it is shown in quotes. The user can then see that a
+number was quoted by mistake.
 """
 
 Location = tuple[str | int, ...]
@@ -252,7 +253,8 @@ def _sentence(details: ErrorDetails, location: Location) -> str:
     if kind == "literal_error":
         return f"{given} is not known: use {_choices(location)}"
     if kind in _SENTENCES:
-        # A model's validator can point to one of its fields by starting the message with ".field".
+        # A validator's message may start with a field name, as in ".size is too small". That name
+        # continues the path in `given`, so we add no space before it.
         advice = _SENTENCES[kind].format(**details.get("ctx", {}))
         return f"{given}{advice}" if advice.startswith(".") else f"{given} {advice}".lstrip()
     return f"{given} is invalid: {details['msg']}"

@@ -93,7 +93,7 @@ class Window(Model):
     ]
     """When the window opens, in UTC, such as 02:00."""
     duration_minutes: Annotated[int, Field(ge=1, le=1440)] = 120
-    """How long the window stays open. Members that are down are repaired at any time."""
+    """How long the window stays open. The repair of a failed member does not wait for a window."""
 
 
 class Upgrade(Model):
@@ -105,9 +105,8 @@ class Upgrade(Model):
     step_deadline: Annotated[str, DURATION, checked(rules.STEP_DEADLINE.problem)] = "300s"
     """How long an updated member may take until it votes again: 10s to 3600s."""
     settle_time: Annotated[str, DURATION, checked(rules.SETTLE_TIME.problem)] = "10s"
-    """How long an updated member must be ready before the next one is updated, up to 600s. It
-    should be at least as long as the DNS cache time in your Kubernetes cluster, which is often 5 s
-    or 30 s."""
+    """How long an updated member must be ready before the next one is updated, up to 600s. A new
+    Pod has a new IP address, so allow enough time for DNS caches to expire: often 5 s or 30 s."""
     window: Window | None = None
     """When working members may be restarted. Absent: at any time."""
 
@@ -200,8 +199,8 @@ class PodTemplate(Model):
     restart: Annotated[str, Field(max_length=253)] | None = None
     """The value of the annotation dwcp.dev/restart."""
     machine: MachineSpec | None = None
-    """The custom state machine. A member refuses to start if it lacks the code for this version.
-    The members agree separately on when to switch to the version."""
+    """The custom state machine and its version. A member refuses to start without the code for that
+    version. Restarting does not activate the version: all members switch to it together later."""
 
     def arguments(self) -> list[str]:
         """The command-line options of a member."""
@@ -216,8 +215,8 @@ class PodTemplate(Model):
     def revision(self) -> str:
         """A hash of the template, in 16 hex digits.
 
-        Unset fields are not hashed. Otherwise, an operator release that adds a field would change
-        every hash, and restart all Pods.
+        `exclude_defaults` keeps the hash stable when a new operator release adds a field. Otherwise
+        that release would change every hash, and restart all Pods.
         """
         written = self.model_dump(mode="json", by_alias=True, exclude_defaults=True)
         written["image"] = self.image

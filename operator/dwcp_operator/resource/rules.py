@@ -28,8 +28,8 @@ OBJECT_PATTERN: Final = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"
 DURATION_PATTERN: Final = "^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$"
 """Matches durations such as 2s, 1h30m or 7d.
 
-Days cannot be combined with other units. The API server's duration parser does not know days, so
-the CRD's range check has to convert them separately.
+Days cannot be combined with other units, so 1d12h is invalid. The API server cannot parse days, so
+the CRD's rules convert days themselves, and they handle only the simple form.
 """
 SIZE_PATTERN: Final = "^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$"
 URL_PATTERN: Final = r"^https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._~%/-]*)?$"
@@ -42,9 +42,9 @@ OWN_SECRET_PATTERN: Final = (
 )
 """Matches the names of the operator's own Secrets, which users must not mount in a Pod.
 
-We check names, because checking labels would not be safe. A user could refer to a Secret that the
-operator has not created yet, so there would be no labels to check. The Pod would mount that Secret
-as soon as it exists.
+We recognize these Secrets by name, because labels would not be safe. A user could refer to a Secret
+that the operator has not created yet, so there would be no labels to check. The Pod would mount
+that Secret as soon as it exists.
 """
 OWN_CLAIM_PATTERN: Final = "-[0-9]+-[0-9a-f]{8}$"
 

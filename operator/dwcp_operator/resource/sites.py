@@ -37,8 +37,8 @@ from dwcp_runtime.wire.site_rules import is_address, policy_problem
 from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
 
 SLOTS: Final = 10
-"""How many replicas a site can run at once. Each replica uses two consecutive ports. The first port
-is the one in the site's address."""
+"""How many replicas a site can run at once. Each replica uses two consecutive ports. If the site's
+address has port 7000, the replicas use the ports 7000 to 7019."""
 NAME_LENGTH_MAX: Final = 16
 HOW_TO: Final = "docs/how-to/sites.md"
 NAMES_LENGTH_MAX: Final = 56
@@ -152,8 +152,8 @@ class PolicyOrigin(Model):
     revision: Annotated[int, Field(ge=1, le=10**14 - 1)]
     """The first revision."""
     hash: Hex
-    """A hash that covers the backup's data, the first revision, and the description of any data
-    loss that was accepted."""
+    """A hash of the backup's data and the first revision. If the user has accepted a loss of data,
+    the hash also covers the description of that loss."""
 
 
 class SharedPolicy(Model):
@@ -172,7 +172,8 @@ class SharedPolicy(Model):
     append_only: AppendOnly = ()
     """Like spec.appendOnly."""
     allow_veto: bool = False
-    """Allow three sites with one member each. Any of them can then stop the cluster."""
+    """Allow a cluster of only three sites with one member each. All three members must then agree,
+    so any one site can stop the cluster."""
     allow_dominant_site: bool = False
     """Allow one site to have more than f members, where f is the number of lying members that the
     cluster tolerates. Such a site can stop the cluster and forge answers."""
@@ -183,11 +184,12 @@ class SharedPolicy(Model):
     )
     """Like spec.requestTimeout. Absent: 2s."""
     keep_history: Annotated[str, DURATION, checked(rules.HISTORY_AGE.problem)] = "0s"
-    """How long old revisions are kept. Each site has a share of the space for old revisions. If a
-    site fills its share within this time, its further writes are refused. With 0s, old revisions
-    are kept for as long as there is room."""
+    """How long old revisions are kept. 0s means: for as long as there is room. Old revisions take
+    up space, so each site may write only a limited amount within this time. Further writes are
+    refused."""
     machine: MachineSpec | None = None
-    """Like spec.machine. A site approves a new version once its own members have the code."""
+    """The custom state machine, like spec.machine. A site approves a new version of the machine
+    only when its own members have that version's code."""
     founder: Label | None = None
     """If you extend an existing cluster to several sites, name the site that runs it today."""
     origin: PolicyOrigin | None = None
@@ -277,7 +279,7 @@ class PolicyStatus(Model):
     site: str
     """The name of this site."""
     site_id: str = ""
-    """The id in the names and labels of this site's objects."""
+    """The id that appears in the names and labels of this site's Kubernetes objects."""
     key: Annotated[str, Field(pattern=f"{rules.HASH_PATTERN}|^$")] = ""
     """This site's public key."""
     line: str

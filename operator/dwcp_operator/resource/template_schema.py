@@ -2,7 +2,8 @@
 
 A template must not give its author access to the cluster's private keys or to the node. So the
 table `_POD` lists the allowed fields. All other fields are refused, including any that Kubernetes
-adds later. The table also marks some fields with `_never`, so that their refusal can give a reason.
+adds later. The table also lists some forbidden fields, marked with `_never`, so that the error
+message can say why they are forbidden.
 
 `schema()` turns the table into the CRD's schema. The operator also checks each template against the
 table, with `problems()`. The table describes each value by a shape:
@@ -62,7 +63,7 @@ class _Node:
 
 
 def _never(shape: type, why: str) -> _Node:
-    """A forbidden field. If the field is a boolean, the value false is allowed."""
+    """A forbidden field. For a boolean field, only the value true is forbidden."""
     problem = f"cannot be set: {why}"
     if shape is bool:
         return _Node(bool, {}, (_Rule("!self", lambda value: not value, problem),))
@@ -80,7 +81,7 @@ def _name(reserved: str, problem: str) -> _Node:
 
 
 def _items(item: Any, most: int, key: str = "") -> _Node:
-    """A list with a maximum length. The API server needs it to estimate the cost of CEL rules."""
+    """A list of up to `most` items. The API server needs this limit to estimate CEL rule costs."""
     keyed = {"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": [key]} if key else {}
     return _Node([item], {"maxItems": most, **keyed})
 

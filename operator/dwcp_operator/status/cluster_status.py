@@ -164,7 +164,8 @@ def machine_status(record: EpochRecord, seen: Situation) -> dict[str, object]:
         for member in seen.observed.members
     ]
     # Each member reports the oldest version of the code that it still needs. We show the minimum,
-    # and the user may delete anything older. A liar's high number cannot raise the minimum.
+    # and the user may delete anything older. A liar cannot make the user delete too much, because
+    # the minimum is never above an honest member's report.
     oldest = min([agreed.version, *filter(None, needed)]) if all(needed) else None
     machine = MachineSpec(name=agreed.name, version=agreed.version)
     return {"machine": machine, "oldest_machine_version": oldest}
@@ -190,8 +191,10 @@ def upgrade_status(cluster: DWCPCluster, target: Rollout, seen: Situation) -> Up
 CONFIRMATIONS: Final = 3
 """A lost quorum is reported after this many consecutive observations."""
 CONFIRMATIONS_IN_CHANGE: Final = 20
-"""Replaces CONFIRMATIONS while the leader or the membership changes. Such a change briefly
-interrupts voting."""
+"""The number of observations needed during a change of leader or membership.
+
+It is higher than CONFIRMATIONS, because such a change briefly interrupts voting.
+"""
 
 
 class QuorumLossFilter:

@@ -8,8 +8,10 @@ Members may lie. So a fact is "agreed" only if at least f+1 members report it, w
 of members that may lie or be down.
 
 Missing members are not always a fault: during a start or a rolling update, their absence is
-"planned". A cluster has "begun" when its genesis is published. The genesis is the first signed list
-of members. Each later configuration is called an epoch.
+"planned".
+
+The "genesis" is the first signed list of members. A cluster has "begun" when its genesis is
+published. Each change of the configuration then starts a new "epoch".
 
 A cluster can span several sites. Each site has its own operator, which runs some of the members.
 """
@@ -160,8 +162,8 @@ class Situation:
     good: tuple[str, ...]
     """Members that vote in the agreed view and are not known to be faulty.
 
-    Unlike the planner's `agreed.good`, this includes voting members that we cannot reach because a
-    network link is down.
+    Unlike `agreed.good`, this includes members that reach the leader but are cut off from the
+    operator.
     """
     planned: Reason | None = None
     """Why members are missing on purpose: all are starting, or one is being restarted."""
@@ -182,7 +184,7 @@ class Situation:
 
     @property
     def has_quorum(self) -> bool:
-        """True if the reports show a voting quorum, or the operator's test request proves one."""
+        """True if the reports show a voting quorum, or the operator's test request succeeded."""
         request = self.observed.request
         return len(self.good) >= self.quorum or (request is not None and request.proves_quorum)
 
@@ -259,8 +261,8 @@ def _refusing(seen: Situation, previous: tuple[StatusCondition, ...]) -> tuple[s
     """The limits that requests keep exceeding, according to enough members.
 
     LimitReached becomes True when a quorum reports a limit. It stays True while at least f+1
-    members report the limit. If both thresholds were the same, a liar could cast the deciding vote,
-    and keep turning the condition on and off.
+    members report the limit. The thresholds differ on purpose. Suppose that both were 3, and that 2
+    honest members reported the limit. A liar could then turn the condition on and off at will.
     """
     claims = [
         limit for report in verified_reports(seen.observed).values() for limit in report.refusing
@@ -268,8 +270,8 @@ def _refusing(seen: Situation, previous: tuple[StatusCondition, ...]) -> tuple[s
     was_reached = any((c.type, c.status) == ("LimitReached", "True") for c in previous)
     faulty = faulty_max(seen.n, seen.desired.trust)
     names = agreed_values(claims, faulty if was_reached else seen.quorum - 1)
-    # Show only this site's limits. Otherwise another site could trigger our condition at will, by
-    # exceeding its own limits.
+    # Show only the limits that our own site exceeds. Otherwise another site could set LimitReached
+    # in our status, just by exceeding a limit on purpose.
     site = seen.desired.site if seen.desired.has_policy else None
     return tuple(sorted(limit for limit in names if not site or limit.endswith(f"/{site.name})")))
 
@@ -277,9 +279,9 @@ def _refusing(seen: Situation, previous: tuple[StatusCondition, ...]) -> tuple[s
 def _with_planned(seen: Situation, previous: tuple[StatusCondition, ...]) -> Situation:
     """Decide whether members are missing on purpose.
 
-    The previous decision is stored in the `reason` field of the Degraded condition. An absence
-    remains planned until all members vote, or until a member takes longer than
-    spec.upgrade.stepDeadline.
+    The previous round's decision is stored in the `reason` field of the Degraded condition. An
+    absence remains planned until all members vote. It stops being planned if a member does not
+    come back within spec.upgrade.stepDeadline.
     """
     last_reason = next(
         (c.reason for c in previous if (c.type, c.status) == ("Degraded", "False")), None
@@ -399,8 +401,8 @@ def _summary_while_available(seen: Situation, down: int) -> str:
 
 
 def _votes(seen: Situation) -> str:
-    # If too few members are reachable, report how many are. Counting voters would mislead, because
-    # even healthy members stop voting without a quorum.
+    # If less than a quorum is reachable, show the number of reachable members. The number of voters
+    # would mislead, because even healthy members stop voting without a quorum.
     reachable = len(verified_reports(seen.observed))
     if reachable < seen.quorum:
         return f"{reachable} of {seen.n} members are reachable"
@@ -476,8 +478,8 @@ def _available(seen: Situation) -> Verdict:
 
 def _advice_without_quorum(seen: Situation) -> str:
     """What to do about a lost quorum."""
-    # Recovering from a backup can lose data. So we don't advise it if the cause is a problem with
-    # the network or a disk.
+    # The last resort is to recover from a backup, which can lose data. So first look for other
+    # explanations, such as a problem with the network or a disk.
     answering = set(verified_reports(seen.observed))
     sound = seen.agreed.heard - seen.agreed.suspected.keys()
     if len(answering | sound) >= seen.quorum:
@@ -498,9 +500,9 @@ def _advice_without_quorum(seen: Situation) -> str:
 
 
 def _machine_refusal(seen: Situation) -> str | None:
-    """The error message if members reject the code of the user's custom state machine.
+    """Return the members' error message if they reject the user's custom state machine.
 
-    Returns None if the remaining members are enough for a quorum.
+    Returns None unless so many members reject the machine that the quorum is lost.
     """
     causes = [member.cause for member in seen.observed.members if member.cause is not None]
     texts = [cause.text for cause in causes if cause.reason is CauseReason.MACHINE]
@@ -566,7 +568,7 @@ def _progressing(seen: Situation) -> Verdict:
         return Verdict("False", Reason.PAUSED, message)
     acts = [step for step in seen.steps if isinstance(step, steps.PlanAction)]
     waits = [step for step in seen.steps if isinstance(step, WaitFor)]
-    if not seen.hibernates:  # StopMember counts as progress only during hibernation
+    if not seen.hibernates:  # then StopMember only protects a member's data, which is not progress
         acts = [step for step in acts if not isinstance(step, steps.StopMember)]
     if acts:
         return Verdict("True", _ACTION_REASONS[type(acts[0])], activities(acts))
@@ -590,10 +592,12 @@ def _progressing(seen: Situation) -> Verdict:
         )
     rule = seen.desired.mode
     runs = seen.agreed.mode
-    # The mode is the setting that selects Raft or PBFT. Compare modes, and ignore which protocol
-    # runs right now. After a failure, members may fall back to PBFT, but they return on their own.
+    # The mode is the setting that selects Raft or PBFT. Report a switch only if the settings have
+    # to change. After a failure, members may temporarily fall back from Raft to PBFT. That is not
+    # a switch, because the mode stays the same.
     if runs and (seen.desired.settings or rule.fixed not in (None, runs)):
-        # Leave out the measured round trip, because each new message causes a status write.
+        # Leave the measured round-trip time out of the message. That time keeps changing, and each
+        # change would cause a status write.
         why = mode_reason(rule, runs, seen.agreed.round_trip_us, exact=False)
         return Verdict("True", Reason.SWITCHING_MODE, why)
     return Verdict("False", Reason.SETTLED, "the cluster matches the resource")
@@ -845,7 +849,7 @@ def _byzantine_fault(seen: Situation) -> Verdict:
 
 
 def _store_full(seen: Situation) -> Verdict:
-    # The messages contain no sizes, because each new message causes a status write.
+    # The messages contain no sizes. Sizes keep changing, and each change would rewrite the status.
     store = seen.agreed.store
     advice = "delete keys, or raise the quota (spec.storage.size, and spec.quota if it is set)"
     if store is None:
@@ -901,8 +905,8 @@ def _spread(seen: Situation, what: Literal["zone", "node"]) -> Verdict:
     full = [f"{place} holds {n}" for place, n in sorted(counts.items()) if n > bound]
     if full:
         message = f"{', '.join(full)} of {seen.n} members, but only {bound} may be down"
-        # Most cloud regions have only three zones. So also suggest cluster sizes that survive the
-        # loss of one zone in three.
+        # Most cloud regions have only three zones, so adding a zone may be impossible. With 6, 9 or
+        # 12 members, a third of the members may be down, so three zones are enough.
         sizes = ", or use 6, 9 or 12 members" if len(counts) == 3 and 3 * bound < seen.n else ""
         advice = f"make room in more {what}s{sizes} (docs/how-to/kubernetes.md#placement)"
         return Verdict("False", too_full, f"{message}. Losing that {what} stops writes: {advice}")

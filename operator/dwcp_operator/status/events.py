@@ -1,8 +1,8 @@
 """The events that users see, as Kubernetes Events or as lines on a terminal.
 
 `transitions` compares a cluster's status with the previous one, and yields an event for each change
-that matters. The class `Warnings` reports health problems. Those events can trigger alerts, and
-many problems go away by themselves. So `Warnings` waits a while before it reports such a problem.
+that matters. The class `Warnings` reports health problems. A warning can trigger an alert, but many
+problems go away by themselves. So `Warnings` waits a while before it reports such a problem.
 """
 
 from __future__ import annotations
@@ -185,8 +185,10 @@ def _condition(old: StatusCondition | None, new: StatusCondition) -> Transition 
 
 PATIENCE_S: Final = 10.0
 SUSPICION_S: Final = 30.0
-"""How long other members must suspect a member before we warn. This is longer than PATIENCE_S,
-because a member stays suspected for a while after it returns."""
+"""How long a member's peers must suspect it of being faulty before we warn.
+
+This is longer than PATIENCE_S, because peers keep suspecting a member for a while after a restart.
+"""
 _EXPECTED: Final = (Reason.BOOTSTRAPPING, Reason.STARTING_MEMBERS, Reason.HIBERNATED)
 
 
@@ -202,11 +204,14 @@ class _Problem:
 
 
 class Warnings:
-    """Reports each problem of one cluster once. A restarted operator reports it again.
+    """Reports each problem of one cluster once, and again if the operator restarts.
 
     Members briefly stop voting whenever they restart, or change their leader or membership. So
-    missing votes are reported only after PATIENCE_S, and not at all during a planned start or
-    update. If a member's process has stopped unexpectedly, missing votes are reported at once.
+    the time at which we warn about missing votes depends on the situation:
+
+    - during a planned start or update: never
+    - if a member's process has stopped unexpectedly: at once
+    - otherwise: after PATIENCE_S
     """
 
     def __init__(self) -> None:

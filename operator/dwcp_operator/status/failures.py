@@ -32,15 +32,16 @@ After this long with a quorum, the operator trusts the stored failure times. Aft
 a quorum, the operator discards them.
 """
 JUMP_S: Final = 30.0
-"""The smallest clock jump that we correct. A slow reconcile loop can look like a smaller jump."""
+"""The smallest clock jump that we correct. Smaller ones may just be delays in the operator."""
 
 
 class FailureClock:
     """Detects jumps of the wall clock, by comparing it with the monotonic clock.
 
-    We measure the age of the status twice. On the wall clock, it is the time since
-    `status.last_seen`. On the monotonic clock, it is the time since this process first read that
-    value. The difference between the two ages is the jump.
+    The operator regularly writes the current time into `status.last_seen`, and soon reads it back.
+    We measure the age of that timestamp with both clocks. The wall-clock age is `now - last_seen`.
+    The monotonic age is the time since this process first read the timestamp. The two ages are
+    normally about equal, so a large difference is a jump.
 
     If the operator was down, only the wall-clock age includes the downtime. So downtime looks like
     a jump, and does not count towards any member's failure time.

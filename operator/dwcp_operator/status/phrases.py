@@ -90,8 +90,8 @@ def listed(names: Sequence[str]) -> str:
 def grouped(cluster: str, messages: Iterable[str]) -> str:
     """Join messages, and combine those that differ only in the member's name.
 
-    "demo-0: no disk" and "demo-1: no disk" become "demo-0 and demo-1: no disk". If the name is in
-    the middle of the text, the first message is followed by "(the same for demo-1)".
+    "demo-0: no disk" and "demo-1: no disk" become "demo-0 and demo-1: no disk". If the name comes
+    later in the message, the result looks like "cannot reach demo-0 (the same for demo-1)".
     """
     groups: dict[str, dict[str, str]] = {}
     for message in messages:

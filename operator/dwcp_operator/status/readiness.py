@@ -78,9 +78,11 @@ class Readiness:
     ) -> ClusterStatus:
         """Return the new status `after`, with Ready and Stalled added.
 
-        `failure` is the error of a step that will be retried. While the operator works on a
-        problem, Stalled becomes True only after `deadline_s`. The timer starts again when the spec
-        changes, because the change may fix the problem.
+        `failure` is the error of a step that will be retried.
+
+        The operator gets `deadline_s` seconds to fix a problem before Stalled becomes True. That
+        period starts again when the spec changes, because the change may fix the problem. If only
+        the user can fix a problem, Stalled becomes True at once.
         """
         shown = {c.type: c for c in after.conditions}
         generation = after.observed_generation

@@ -35,7 +35,10 @@ from dwcp_runtime.wire.site_rules import approvals_missing, dominance, veto
 
 
 def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> PolicyStatus:
-    """Describe the agreed policy and the next one. `origin` identifies a backup to restore."""
+    """Describe the agreed policy and the next one.
+
+    If the cluster is restored from a backup, `origin` identifies that backup.
+    """
     standing = notices.standing
     following = notices.next_policy()
     agreed = standing.agreed if standing.is_founded else None
@@ -137,8 +140,8 @@ def pending_text(notices: Notices) -> str | None:
         verb = "approved"
         names = [approval.site for approval in notices.approvals(policy)]
         if not names:
-            # No site has approved yet, because each must first check the sites that the policy
-            # adds. Meanwhile, show the sites that have applied a manifest with this policy.
+            # A site first applies a manifest with the policy, then checks any newly added sites,
+            # and only then approves. Nobody has approved yet, so show who has taken the first step.
             verb = "applied"
             names = [site.name for site in notices.supporters(policy)]
         missing = approvals_missing(standing.agreed, names)

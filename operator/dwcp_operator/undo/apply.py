@@ -4,9 +4,9 @@ An undo reverts the writes that a user has made by mistake. The *plan* is a loca
 each affected key with its old value (plan.py).
 
 By default, we skip keys that somebody has changed since the mistake. To find them, `compare` looks
-up each key's latest change in the store's history. A transaction's condition would not be enough,
-because a condition sees only the present: a key that was created and deleted again looks untouched.
-(After the history is compacted, such a key looks untouched to `compare` too.)
+up each key's latest change in the store's history. The key's current state would not be enough.
+Suppose that the mistake deleted a key, and that somebody later created the key and deleted it
+again. Only the history shows those later changes, and only until the history is compacted.
 
 `write` sends one transaction for each batch of keys. If a key has changed since `compare`, the
 transaction fails, and we send the batch again without that key. The cluster may also refuse a
@@ -94,8 +94,8 @@ class Undo:
     def _compare_row(self, row: Row, last: LastChange) -> None:
         row.seen_revision = last.revision if last.value_hash else 0
         if last.revision > self._plan.revision:
-            # Record in the plan that the key has changed. If the undo is run again after a
-            # compaction, the history may no longer show this change.
+            # Mark the key as changed in the plan: `NO_REVISION` matches no real revision. A later
+            # run of this undo needs the mark, because a compaction may erase the key's history.
             row.mod_revision = NO_REVISION
         has_changed = row.seen_revision != row.mod_revision
         row.reason = ""
@@ -259,8 +259,8 @@ async def _no_room_text(client: Client) -> str:
     store = await client.store_status()
     revision = store.header.revision
     problem = "the store has no room for the remaining keys"
-    # Don't suggest compaction if it would free nothing, or if the cluster spans several sites. Such
-    # a cluster does not let clients compact.
+    # Don't suggest compaction if it would free nothing. Don't suggest it either if several
+    # organizations (sites) share the cluster, because their clients are not allowed to compact.
     if client.record.has_sites or store.status.compact_revision == revision:
         return f"{problem}. Delete other keys, or raise the quota: see `dwcp status`"
     return (

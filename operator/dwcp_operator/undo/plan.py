@@ -26,7 +26,7 @@ from dwcp_runtime.files import make_directory, write_once
 from dwcp_runtime.gitignore import ignore_data_directory
 
 BATCH_BYTES_MAX: Final = 256 * 1024
-"""The size limit for the keys and values in one transaction. A larger row is sent alone."""
+"""The size limit for one transaction's keys and values. A larger key-value pair is sent alone."""
 UNSAVED_ROWS_MAX: Final = 4096
 """We sync the file to disk after this many rows have been updated."""
 
@@ -103,7 +103,10 @@ class Plan:
         self.revision: int = saved[0] if saved else 0
         """The last revision to undo. Later changes are only overwritten if the user asks."""
         self.source_version: str = saved[1] if saved else ""
-        """If the old values came from a backup file: its version, to detect a replaced file."""
+        """The version of the backup file that supplied the old values, if there was such a file.
+
+        A later run uses this version to notice that the backup file has been replaced.
+        """
 
     @property
     def is_complete(self) -> bool:

@@ -153,8 +153,8 @@ class Backup:
         file_version = self._file_version()
         stored = sources.read_keys(self.name, target.prefixes)
         plan.add(KeyChange(kv.key, kv.value, kv.lease) for kv in stored)
-        # A backup with no matching keys is probably the wrong backup. If we continued, the undo
-        # would offer to delete every key under the prefixes.
+        # A backup with no matching keys is probably the wrong backup. If we continued, every key
+        # under the prefixes would look newer than the backup, and `--overwrite` would delete it.
         if not plan.added_rows:
             raise UndoError(
                 f"{self} has nothing in {target}: check the prefix, or use a backup from before "
@@ -164,7 +164,7 @@ class Backup:
         plan.complete(target.revision, file_version)
 
     def resume(self, plan: Plan, target: Target, with_client: WithClient) -> None:
-        """Update a saved plan: add the keys that have been created since. Raises UndoError."""
+        """Add the keys that were created after an earlier run saved the plan. Raises UndoError."""
         if self._file_version() not in ("", plan.source_version):
             raise UndoError(
                 f"{self.name} has changed since an earlier run saved its values. To use the "

@@ -101,9 +101,9 @@ class _ReadOnlyPlatform(KubePlatform):
 
     def _genesis(self) -> StoredGenesis | None:
         """Return the genesis (the cluster's initial configuration) without reading a Secret."""
-        # `published` normally comes from a Secret, and holds the genesis with the members'
-        # signatures. We use `record` instead, which lacks those signatures. They are fetched from
-        # the members later.
+        # The genesis is stored twice. `published` comes from a Secret, and has the members'
+        # signatures. `record` comes from a ConfigMap, and lacks them. We use `record` for both
+        # fields. The signatures are fetched from the members later.
         stored = super()._genesis()
         return None if stored is None else replace(stored, published=stored.record)
 

@@ -122,7 +122,10 @@ class _Watched:
 
 
 class KubeSite:
-    """Serves the web console for all clusters on Kubernetes. `api` has no credentials."""
+    """Serves the web console for all clusters on Kubernetes.
+
+    `api` has no credentials of its own. Each call to Kubernetes uses the signed-in user's token.
+    """
 
     kubernetes = True
 
@@ -183,7 +186,8 @@ class KubeSite:
         with refusals():
             name = await api.user_name()
         earlier = [key for key, user in self._users.items() if user.name == name]
-        # The limit is per user, so that one user cannot fill our memory or sign out others.
+        # Limit the sessions, so that they cannot fill our memory. The limit is per user, so that
+        # nobody can push out the sessions of other users.
         if len(earlier) >= SESSIONS_PER_USER_MAX:
             del self._users[earlier[0]]
         key = secrets.token_urlsafe(32)
@@ -292,8 +296,8 @@ class KubeSite:
             files = await _client_files(api, raw)
         if files is None:
             return None
-        # The cache key includes the client's private key, which we have just read with the user's
-        # token. So a user who may not read the Secret cannot get the cached backend either.
+        # We look up the cached backend by the content of the Secret, which we have just read with
+        # the user's token. So a user who may not read the Secret cannot get the backend either.
         key = tuple(files.get(name) for name in (GENESIS, CLIENT_KEY, AUTHORITY))
         known = self._backends.get(key)
         if known is None:
@@ -324,7 +328,8 @@ def maintenance_of(raw: Object, backups: Sequence[Object] | None, now_s: float) 
         for candidate in backups or ()
         if candidate["spec"].get("cluster") == name and "auditClient" not in candidate["spec"]
     }
-    # An earlier cluster of the same name may have left its DWCPBackups behind.
+    # Count only the backups with this cluster's `genesisHash`, its unique ID. An earlier cluster of
+    # the same name may have left its DWCPBackups behind.
     taken = [
         backup_status["last"] for backup_status in statuses.values() if backup_status.get("last")
     ]

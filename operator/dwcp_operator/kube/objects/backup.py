@@ -59,11 +59,11 @@ CONTAINER: Final = "backup"
 DEADLINE_S: Final = 600
 """The base time limit of an attempt: enough to start the Pod and back up an empty cluster."""
 _BYTES_PER_S: Final = 256 * 1024
-"""An attempt's time limit grows by one second for this many bytes of the cluster's storage quota.
+"""The assumed speed of a backup. An attempt gets `quota_bytes // _BYTES_PER_S` extra seconds.
 
-The rate is low because an attempt makes up to four transfers. It downloads earlier backups, shared
-documents and the store's state, and uploads the result. A link of 10 Mbit/s is fast enough even if
-each transfer is as large as the quota.
+The speed is low because an attempt makes up to four transfers: three downloads (earlier backups,
+shared documents, and the store's state) and one upload. Even if each transfer is as large as the
+cluster's storage quota, a link of 10 Mbit/s meets the time limit.
 """
 _VOLUME: Final = "/backup"
 _CLIENT: Final = "/etc/dwcp"
@@ -162,8 +162,8 @@ def archive_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> 
     folder = f"{_location(spec)}/{attempt.backup.metadata.name}.audit"
     arguments = ["archive", "create", "--data", _CLIENT, "--to", folder, "--result", _RESULT]
     body = _pod(subject, attempt.metadata(), arguments, settings)
-    # This Secret contains the client's private key, which a user's sidecar must not mount. So we
-    # give the volume the reserved name "genesis". A user's Pod template cannot refer to that name.
+    # This Secret contains the client's private key, so a user's sidecar must not mount this volume.
+    # We name the volume "genesis" because that name is reserved: Pod templates cannot refer to it.
     mount(body, secret_volume("genesis", subject.client_secret(spec.audit_client)), _CLIENT)
     _add_store(body, spec, writes=True)
     return _as_attempt(body, subject)
@@ -217,9 +217,12 @@ def restore_pod(
 ) -> Object:
     """The Pod that verifies a new cluster's initial data, and serves it to the members.
 
-    `readers` are the URLs of the reader Pods. If `spec.bootstrap` specifies a backup, the Pod
-    serves that backup, after checking that it contains all the readers' data. Without a backup,
-    the Pod serves the combined data of the readers.
+    `readers` are the URLs of the reader Pods, which serve the old cluster's volumes. The initial
+    data comes from one of two sources:
+
+    - If `spec.bootstrap` names a backup, the Pod serves that backup. If there are also readers, the
+      Pod first checks that their volumes contain no data that the backup lacks.
+    - Otherwise the Pod combines the readers' data, and serves the result.
 
     `records_map` is the name of the ConfigMap with the old cluster's epoch records, if it still
     exists.
@@ -252,7 +255,7 @@ def _add_records(pod: Object, records_map: str | None) -> None:
     if records_map is None:
         return
     items = [{"key": RECORD, "path": GENESIS}, {"key": RECORDS, "path": EPOCHS}]
-    # `optional` is needed because a new cluster has only its genesis, and no later records.
+    # `optional` is needed because RECORDS is missing if the genesis was the cluster's only record.
     files = {"name": records_map, "items": items, "optional": True}
     mount(pod, {"name": "records", "configMap": files}, _CLIENT, "--data", _CLIENT)
 

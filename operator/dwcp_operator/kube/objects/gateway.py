@@ -75,8 +75,8 @@ def service(subject: Subject, wanted: Gateway, last_node_port: int | None = None
     asked = wanted.service
     port: Object = {"name": "client", "port": PORT, "targetPort": "client"}
     spec = {"type": asked.type, **ALL_FAMILIES, "selector": selector(subject), "ports": [port]}
-    # Prefer a gateway in the caller's own zone. Suppose that a program in zone A uses a gateway in
-    # zone B, and zone B fails. Without keepalives, the program's connection would hang for many
+    # Prefer a gateway in the caller's own zone, so that the failure of another zone does not cut
+    # the caller's connection. A caller without keepalives would not notice the cut for many
     # minutes. Kubernetes 1.30 ignores this field.
     spec["trafficDistribution"] = "PreferClose"
     if asked.type != "ClusterIP":
@@ -116,7 +116,7 @@ def deployment(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
     spec = {
         "replicas": 0 if subject.cluster.spec.hibernate else wanted.replicas,
         "selector": {"matchLabels": selector(subject)},
-        # Stopping a gateway ends its watches. Start the new gateway first, so that they can resume.
+        # Start a new gateway before stopping an old one, so that callers can resume their watches.
         "strategy": {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}},
         "template": with_overrides(template, wanted.pod_template),
     }
@@ -194,7 +194,9 @@ def _arguments(subject: Subject, wanted: Gateway) -> list[str]:
         *("--listen", f":{PORT}"),
         *("--probes", f":{PROBES_PORT}"),
         *("--advertise", endpoint(subject)),
-        "--advertise-dialed",  # the Service's name is of no use to clients outside Kubernetes
+        # Advertise the address that each caller has dialed, if known. Callers outside Kubernetes
+        # cannot resolve the Service's name.
+        "--advertise-dialed",
         *("--tls-certificate", f"{TLS_DIRECTORY}/{CERTIFICATE}"),
         *("--tls-key", f"{TLS_DIRECTORY}/{PRIVATE_KEY}"),
     ]

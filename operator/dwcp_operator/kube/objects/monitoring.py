@@ -369,9 +369,10 @@ def _audit_alerts(subject: Subject) -> Iterator[Object]:
     gap_time = "dwcp_operator_audit_gap_timestamp_seconds"
     every = _of_schedules(subject, gap_time)
     started = _of_schedules(subject, gap_time, f',archive!="{NO_ARCHIVE}"')
-    # The label `archive` is NO_ARCHIVE until a DWCPBackup first succeeds, and is the archive's id
-    # afterwards. So one DWCPBackup can have two series. While the operator is down, `every` returns
-    # both. We prefer the series with the id, which `started` selects.
+    # `schedules` must have one series for each DWCPBackup, but `every` can have two. The label
+    # `archive` changes from NO_ARCHIVE to the archive's id when the DWCPBackup first succeeds.
+    # While the operator is down, `every` looks back 30 days, and so finds both label values. We
+    # then prefer the series with the id, which `started` selects.
     schedules = f"max by (backup, archive) (({started}) or on (backup) ({every}))"
 
     def members_report(metric: str, above: float) -> str:
@@ -385,8 +386,9 @@ def _audit_alerts(subject: Subject) -> Iterator[Object]:
         "warning",
         f"{where} will drop audit rows unless {{{{ $labels.backup }}}} archives them soon.",
     )
-    # Members report lost rows only until the DWCPBackup's next run, so Prometheus can miss their
-    # report. We therefore also alert if the archive has recorded a gap recently.
+    # The members reset `dwcp_audit_rows_lost` at the DWCPBackup's next run, perhaps before
+    # Prometheus has scraped the value. That run records the lost rows as a *gap* in the archive. So
+    # we also alert if a gap was recorded recently.
     recent_gap = f"({schedules} > 0) > time() - {GAP_ALERT_S}"
     yield _alert(
         "DWCPAuditRowsLost",

@@ -102,8 +102,8 @@ class Subject:
     def cluster_id(self) -> str:
         """The cluster's id in 32 hex digits: the resource's UID, or the adopted id.
 
-        The id is not random, because every operator process must arrive at the same value, even
-        after a restart.
+        We use the UID instead of generating an id, so that every operator process arrives at the
+        same value, even after a restart.
         """
         return self.adopted_id or self.uid.replace("-", "")
 
@@ -111,7 +111,8 @@ class Subject:
     def first_backup(self) -> BackupSource | None:
         """The backup from which the cluster starts, as set in `spec.bootstrap`.
 
-        The result is None in a recovery without sites, which takes its data from the old volumes.
+        In a recovery, only a cluster with sites uses this backup. A cluster without sites takes its
+        data from the old volumes, so the result is None.
         """
         spec = self.cluster.spec
         return spec.restore if spec.site or self.recovered_from is None else None
@@ -136,7 +137,7 @@ class Subject:
         return site is not None and member.rpartition("-")[0] == f"{self.name}-{site.name}"
 
     def has_named(self, member: str) -> bool:
-        """True if the member was named by this operator, and not by another site's operator."""
+        """True if the member's name shows that this operator created it, and not another site's."""
         return member.rpartition("-")[0] == self.name or self.is_exposed(member)
 
     # --- names -----------------------------------------------------------------------------
@@ -337,5 +338,5 @@ def manifest(api_version: str, kind: str, metadata: Object, **fields: object) ->
 
 
 def genesis_map_name(cluster: str, cluster_id: str) -> str:
-    """The name of the genesis ConfigMap. Unlike `Subject`, this works without a valid spec."""
+    """The name of the genesis ConfigMap. Unlike `Subject.genesis_map`, this needs no valid spec."""
     return f"{cluster}-{cluster_id[:8]}-genesis"

@@ -115,10 +115,10 @@ def pod(
     affinity = anti_affinity(voters)
     spread = even_spread(voters)
     if is_local(subject):
-        # The site's Service has `externalTrafficPolicy: Local`, so put all its members on one node.
-        # With that policy, a node passes traffic only to its own Pods. If the members ran on two
-        # nodes, the load balancer could send a member's traffic to the wrong node, which would
-        # drop it.
+        # Put all members of this site on one node. They share a Service with
+        # `externalTrafficPolicy: Local`, so a node passes traffic only to its own Pods. Suppose
+        # that members A and B ran on different nodes. The load balancer could then send A's traffic
+        # to B's node, which would drop it.
         affinity = {"podAffinity": affinity["podAntiAffinity"]}
         spread = []
     spec = {
@@ -272,10 +272,11 @@ def _voters(subject: Subject, member: str) -> Object:
 def _tolerations() -> list[Object]:
     """The tolerations that keep a member's Pod from being evicted when its node is unreachable.
 
-    An eviction would not help. The evicted Pod would keep its volume until the unreachable node
-    confirms that the containers have stopped. If the node is really off, an administrator or the
-    cloud provider deletes the Node or sets the out-of-service taint. Kubernetes then removes the
-    Pod despite these tolerations.
+    An eviction would not help, because no new Pod could use the member's volume. The old Pod keeps
+    the volume until the unreachable node confirms that the containers have stopped.
+
+    If the node is really off, an administrator or the cloud provider deletes the Node or sets the
+    out-of-service taint. Kubernetes then removes the Pod despite these tolerations.
     """
     keys = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
     return [{"key": key, "operator": "Exists", "effect": "NoExecute"} for key in keys]
@@ -323,7 +324,7 @@ def probes(port_name: str, port: int, live_path: str, *, tls: bool = False) -> O
             "httpGet": {"path": ready_path, **where},
             "periodSeconds": PERIOD_S,
             "timeoutSeconds": 7,
-            "failureThreshold": 1,  # the server itself waits before it reports a failure
+            "failureThreshold": 1,  # /readyz already waits a few seconds before it says "not ready"
         },
     }
 

@@ -1,8 +1,7 @@
 """Builds and decodes a cluster's Kubernetes Secrets. The argument `subject` names the cluster.
 
-Most Secrets are deleted together with the DWCPCluster. Secrets with signing keys are an exception.
-We keep them for as long as we keep the members' volumes, because the volumes are useless without
-the keys.
+Secrets with signing keys are kept for as long as the members' volumes, because the volumes are
+useless without the keys. The other Secrets are deleted together with the DWCPCluster.
 """
 
 from __future__ import annotations

@@ -77,8 +77,9 @@ def _name(port: int) -> str:
 def is_local(subject: Subject) -> bool:
     """True if the Service uses `externalTrafficPolicy: Local`, which preserves source addresses.
 
-    With that policy, all members of the site must run on one node. So we use the policy only if
-    there are other sites. Otherwise the loss of that node would stop every member of the cluster.
+    With that policy, all members of the site must run on one node. If the cluster has only one
+    site, the loss of that node would stop every member. So we use the policy only if there are
+    other sites.
     """
     site = subject.cluster.spec.site
     if site is None or site.service.type == "ClusterIP" or not subject.has_other_sites:

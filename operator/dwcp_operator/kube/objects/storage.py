@@ -4,9 +4,9 @@ A member must never run on a restored copy of its volume. The copy may lack the 
 votes, so the member could vote twice. To recognize copies, we give each claim an annotation, called
 the *stamp*. The value of the stamp shows what kind of claim it is:
 
-    the DWCPCluster's UID   a new original (its own UID was not known when we created it)
-    the claim's own UID     an original, stamped again after the cluster was bootstrapped
-    anything else           a copy, because a restored claim keeps its stamp but gets a new UID
+    the DWCPCluster's UID   a new original (the claim had no UID yet when we built it)
+    the claim's own UID     an original (we switch to this stamp once the cluster is bootstrapped)
+    anything else           a copy (a restored claim keeps its old stamp but gets a new UID)
 
 In all functions, `subject` describes the cluster. Most functions that build a patch return None if
 nothing needs to change.
@@ -92,7 +92,11 @@ def blank_generation(existing: Mapping[str, Any]) -> str | None:
 
 
 def is_unused(existing: Mapping[str, Any]) -> bool:
-    """True if the stamp is still the DWCPCluster's UID: that cluster was never bootstrapped."""
+    """True if the claim's cluster was never bootstrapped.
+
+    Such a claim still has its first stamp, the UID of the DWCPCluster that created the claim. The
+    cluster id in the claim's label is that same UID without dashes.
+    """
     cluster_id: str | None = existing["metadata"]["labels"].get(CLUSTER_ID_LABEL)
     return _stamp(existing).replace("-", "") == cluster_id
 

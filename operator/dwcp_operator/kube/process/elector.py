@@ -2,10 +2,11 @@
 
 Only the holder of the Lease may act. Two rules prevent two processes from acting at the same time:
 
-- The holder stops before another process can start. It acts for at most 10 s (`HOLD_S`) after
-  sending its last successful renewal, and checks this with `require` before every action. Another
-  process takes over only after seeing the Lease unchanged for 15 s (`DURATION_S`). The extra 5 s
-  allow the holder's last request to arrive. Each process uses only its own monotonic clock.
+- The holder stops before another process can start. The holder acts for at most 10 s (`HOLD_S`)
+  after sending its last successful renewal, and checks this with `require` before every action.
+  Another process takes over only after seeing the Lease unchanged for 15 s (`DURATION_S`). That
+  leaves 5 s for the holder's last action to reach the API server. Each process uses only its own
+  monotonic clock.
 - Every write of the Lease includes the resourceVersion that was read. If two processes try to take
   the Lease at once, the API server refuses one of them.
 

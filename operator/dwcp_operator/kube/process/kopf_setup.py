@@ -45,8 +45,8 @@ def configure(settings: kopf.OperatorSettings) -> None:
     settings.scanning.disabled = True  # scanning would download every CRD: see scope.py
     settings.peering.standalone = True  # we use a Lease
     settings.posting.enabled = False
-    # kopf removes the finalizer with this name when no handler needs it. Avoid the default name,
-    # because other operators that are built on kopf use that name for their own finalizers.
+    # We use no finalizer, so kopf removes any finalizer that has the name below. With the default
+    # name, kopf would remove the finalizers of other operators that are built on kopf.
     settings.persistence.finalizer = "dwcp.dev/unused"
     settings.persistence.progress_storage = kopf.MultiProgressStorage([])
     settings.persistence.diffbase_storage = kopf.MultiDiffBaseStorage([])
@@ -95,7 +95,7 @@ def daemon_without_finalizer(kind: Kind) -> Callable[[Handler], Handler]:
     """Like `@kopf.daemon`, but add no finalizer to the resource.
 
     With a finalizer, nobody could delete a cluster or its namespace while the operator is down.
-    Because there is none, the daemon must return by itself when its resource is gone.
+    Without a finalizer, the daemon must return by itself when its resource is gone.
 
     kopf has no public way to turn the finalizer off, so we use a private attribute here. If a new
     version of kopf renames that attribute, importing handlers.py fails.

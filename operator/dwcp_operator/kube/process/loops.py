@@ -131,8 +131,8 @@ class Loops:
         except LeaseLostError:
             raise
         except Exception as error:
-            # Show the error in the resource's status. `raise` ends only this loop, and the liveness
-            # probe keeps passing. One bad resource must not stop the loops of all clusters.
+            # Show the error in the resource's status. The `raise` below ends only this loop. The
+            # operator keeps running, because one bad resource must not stop all the other loops.
             self._metrics.errors.labels(type(error).__name__).inc()
             with suppress(ApiError):
                 await loop.report_failure(
@@ -161,7 +161,8 @@ class Loops:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self.spread(delay_s)):
                     await running.woken.wait()
-                    # This is a token bucket: each wake-up moves `wakes_at` forward by one step.
+                    # Limit the rate of wake-ups. Each one adds `WAKE_EVERY_S` to `wakes_at`. After
+                    # a quiet period, `wakes_at` lies in the past, which allows a burst.
                     await asyncio.sleep(max(0.0, running.wakes_at - self._clock()))
                     earliest = self._clock() - WAKES_BURST * WAKE_EVERY_S
                     running.wakes_at = max(running.wakes_at, earliest) + WAKE_EVERY_S

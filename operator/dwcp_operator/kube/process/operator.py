@@ -208,7 +208,7 @@ class Operator:
             try:
                 if await self._scope.has_grown(self._api):
                     _log.info("restarting", extra={"detail": "there is more to watch"})
-                    # The identity stays the same, so the restarted process keeps the Lease.
+                    # The restarted process has the same holder identity, so it keeps the Lease.
                     command = [sys.executable, "-P", *sys.orig_argv[1:]]
                     os.execv(command[0], command)  # noqa: S606
             except ApiError as error:

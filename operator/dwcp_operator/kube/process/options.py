@@ -41,8 +41,9 @@ def from_environment() -> OperatorOptions:
     """Read the `DWCP_*` environment variables. Raises OptionError."""
     api_host = os.environ.get(IN_CLUSTER)
     host = _text("DWCP_HTTP_HOST", "127.0.0.1" if api_host is None else "")
-    # An empty `host` means all addresses. But kopf, the framework that serves the liveness probe,
-    # would treat it as localhost. So pass "*", which glibc resolves to all IPv4 and IPv6 addresses.
+    # To us, an empty `host` means all addresses. The liveness probe is served by the framework
+    # kopf, to which an empty host means localhost. So give kopf "*" instead, which glibc resolves
+    # to all IPv4 and IPv6 addresses.
     liveness = join_address(host or "*", _port("DWCP_LIVENESS_PORT", 8081))
     lease_namespace = _text("DWCP_LEASE_NAMESPACE", "dwcp-system")
     pod = PodSettings(
