@@ -112,7 +112,7 @@ def load(path: str) -> click.Command:
     return command
 
 
-@cache  # without the cache, a second call would add the examples again
+@cache  # `add_examples` changes the command, so it must run only once for each command
 def _built_in(name: str) -> click.Command:
     command = load(f"dwcp_cli.{COMMANDS[name].path}")
     add_examples(name, command, EXAMPLES)

@@ -83,7 +83,8 @@ def verify_chain(data_dir: Path, anchor: Path | None) -> None:
     """Verify the epoch records from genesis on, without trusting any member.
 
     Old epochs are listed only if they changed the members, the clients or the admin key. A change
-    is reported as proven only if it is confirmed by the records in --data, or by --anchor.
+    is reported as "proven" only if a source that you trust confirms it: either the records in
+    --data, or the anchor in --anchor.
     """
     genesis = load_genesis(data_dir)
     chain = asyncio.run(newest_chain(genesis.record, data_dir, warn, with_recent=True))

@@ -159,9 +159,9 @@ def _archive_id(text: str) -> bytes:
 def forget(archive_id: bytes, *, yes: bool, source: Source, timeout_s: float) -> None:
     """Make the members forget an archive. The archive's files are not deleted.
 
-    Nobody can add to the archive afterwards. You can still read it with --offline, which checks the
-    members' signatures in the files. These signatures prove that the archive is genuine, but only
-    while the signers are still members.
+    Nobody can add to the archive afterwards. You can still read it with `dwcp audit --offline`,
+    which checks the members' signatures in the files. These signatures count as proof only for as
+    long as the signers remain members of the cluster.
     """
     found = with_client(source, timeout_s, partial(find_archives, archive_id=archive_id))
     if found and not yes:

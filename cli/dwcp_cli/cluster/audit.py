@@ -187,7 +187,7 @@ def _check_bounds(wanted: Filter) -> None:
 
 
 def _check_client(history: History) -> None:
-    """Refuse an unknown name. An empty result would look like proof that the client did nothing."""
+    """Refuse an unknown --client. An empty result would seem to prove that it did nothing."""
     names = sorted({client.name for record in history.records for client in record.clients})
     if history.wanted.client in (None, *names):
         return

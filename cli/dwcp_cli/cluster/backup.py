@@ -296,11 +296,12 @@ def verify(
 ) -> None:
     """Check the backups in SOURCE with a trial restore. Needs no cluster.
 
-    By default, every backup must be proven genuine. Old backups become unproven when members and
-    their keys are replaced.
+    By default, every backup must be proven genuine. A backup becomes unproven when the members
+    that signed it are replaced, because their old keys may have leaked.
 
-    With --max-age, only one recent backup must be proven. If the cluster's configuration in --data
-    has changed since the last backup, an unproven backup causes a warning instead of a failure.
+    With --max-age, one recent proven backup is enough. If the configuration in --data has changed
+    since the newest backup, its signers may just have been replaced. In that case, a recent
+    unproven backup passes too, with a warning.
     """
     from dwcp_operator.backups.verification import is_excused, judge_all, judge_recent, verify_all
 

@@ -233,7 +233,7 @@ def _apply(
 
 
 def _print_policy_lines(layout: Layout) -> bool:
-    """If this site has no policy yet, print the YAML lines that describe it, and return True."""
+    """If this site has no policy yet, print the site's entry for `spec.policy`, and return True."""
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.up import missing_policy_lines
 

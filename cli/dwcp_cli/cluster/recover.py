@@ -82,8 +82,8 @@ def recover(
     You can also use this command if a log entry makes every member crash, or if the members' states
     have diverged.
 
-    If several organizations (sites) share the cluster, each site must pass --backup. A site needs
-    --lose-above only if its own volumes have more data than the backup.
+    If several organizations (sites) share the cluster, all sites must pass the same backup with
+    --backup. A site needs --lose-above only if its own volumes have more data than the backup.
     """
     from dwcp.directory import data_flag
     from dwcp_operator.backups.recovery import QuorumAliveError, prepare_recovery

@@ -39,8 +39,9 @@ _directory: Final = partial(
 data_option: Final = partial(_directory, "--data", "data_dir")
 """Creates the decorator for --data. Keyword arguments override the settings above.
 
-The option refuses a directory that was copied from a running cluster, because commands would reach
-the original cluster (see copies.py). A harmless command can skip that check with `callback=None`.
+The option refuses a copy of a running cluster's directory. The copy has the same addresses, so a
+command that is meant for the copy would change the original cluster (see copies.py). A harmless
+command can skip that check with `callback=None`.
 """
 ANY_DIRECTORY: Final = data_option(
     type=click.Path(path_type=Path), help="The local cluster's directory, or a client's."
@@ -176,8 +177,9 @@ class WithSubcommands(click.Group):
         name, command, args = self.resolve_command(ctx, ctx.meta[__name__])
         assert command is not None, "an unknown name has raised an error"
         for option in self.params:
-            # A subcommand does not receive the options that come before its name. Without this
-            # error, `gateway --data staging disable-auth` would change the default cluster.
+            # A subcommand does not receive the options that come before its name, so refuse them.
+            # Otherwise `gateway --data staging disable-auth` would silently ignore `--data`, and
+            # change the cluster in the default directory.
             source = ctx.get_parameter_source(option.name or "")
             if source is click.core.ParameterSource.COMMANDLINE:
                 raise click.UsageError(f"write {option.opts[-1]} after `{name}`", ctx)

@@ -63,7 +63,8 @@ def output_format() -> str:
 def show(data: object, text: str | bytes | None = None, *, indent: int | None = None) -> None:
     """Print a command's result.
 
-    JSON and YAML show `data`. The format `table` shows `text`, or `data` if there is no `text`.
+    With JSON or YAML, print `data`. With the format `table`, print `text` if it is given, and
+    otherwise print `data` as a table.
     """
     output = output_format()
     if output != "table":

@@ -77,10 +77,13 @@ ACCEPT_UNPROVEN: Final = click.option(
 def load_trusted(
     genesis: bytes | None, anchor: Path | None, data_dir: Path, advice: str = ""
 ) -> TrustedHistory:
-    """Combine --genesis, --anchor and --data. If all are missing, fail and print `advice`.
+    """Build the trusted history from --genesis, --anchor and --data.
 
-    Without --data, the default directory is used, unless it holds a different cluster than the one
-    that --genesis or --anchor names.
+    If --data is not given, `data_dir` is the default directory, and there are three cases:
+
+    - --genesis or --anchor names a cluster that is not in that directory. Ignore the directory.
+    - No option names a cluster, and the directory does not exist. Fail and print `advice`.
+    - Otherwise, use the directory as if --data had named it.
     """
     context = click.get_current_context()
     # In commands that are shared with `kubectl dwcp`, the parameter for --data is named `source`.

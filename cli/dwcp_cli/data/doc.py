@@ -192,8 +192,8 @@ def edit(
             with suppress(errors.TimedOut, errors.NotEnoughReplies):
                 await document.synced(int(min(timeout_s, SYNC_S_MAX) * 1000))
         keys = list(document.document.state.root.children) if clear else []
-        # If there are edits, --clear must fit into the same transaction. Otherwise an invalid edit
-        # would fail after the document had already been cleared.
+        # On its own, --clear may take several transactions. Combined with other edits, it must
+        # share one transaction with them, so that an invalid edit cannot leave the document empty.
         if steps and len(keys) > CLEARED_AT_ONCE:
             fail(EXIT_REFUSED, f"{name!r} has too many keys for one edit: run --clear alone first")
         for start in range(0, max(len(keys), 1), CLEARED_AT_ONCE):
@@ -305,7 +305,7 @@ def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> Non
 def settle(
     name: str, path: str, value: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]
 ) -> None:
-    """Resolve the conflict at PATH in document NAME. The argument JSON is the new value."""
+    """Resolve the conflict at PATH in document NAME, by writing the given JSON value."""
     decided = _json(value)
 
     async def run(client: Client) -> None:

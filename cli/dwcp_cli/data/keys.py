@@ -113,8 +113,8 @@ RECEIPT: Final = click.option(
 def put(key: str, value: str, *, lease: int, prev_kv: bool, **common: Any) -> None:
     """Write VALUE under KEY. If VALUE is "-", it is read from standard input.
 
-    KEY and VALUE can be negative numbers. For any other argument that starts with a dash, write
-    `--` before KEY.
+    If KEY or VALUE starts with a dash, write `--` before KEY. Negative numbers also work without
+    the `--`.
     """
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     name = os.fsencode(key)

@@ -85,8 +85,8 @@ def lock(
     COMMAND gets the fencing token in DWCP_LOCK_TOKEN, and the lock's key in DWCP_LOCK_KEY. For
     compatibility with etcdctl, ETCD_LOCK_REV and ETCD_LOCK_KEY have the same values.
 
-    If the lock is lost, COMMAND and its child processes get SIGTERM. After a tenth of --ttl, they
-    get SIGKILL.
+    If the lock is lost, COMMAND and its child processes get SIGTERM. They have 10% of --ttl to
+    exit, and then get SIGKILL.
     """
     if not name:
         raise click.BadParameter("must not be empty", param_hint="NAME")
@@ -183,7 +183,7 @@ class _Holder:
         code = await ended
         if self._lock.lost.is_set():
             raise errors.LockLost
-        return code if code >= 0 else EXIT_SIGNAL - code  # -N means that signal N ended it
+        return code if code >= 0 else EXIT_SIGNAL - code  # `code` is -N after signal N
 
 
 def _is_in_foreground() -> bool:

@@ -41,7 +41,7 @@ _FIELDS: Final = {
     "mod": ("MOD", "mod_revision"),
     "lease": ("LEASE", "lease"),
 }
-"""For each kind of condition: its `Compare.target`, and the field that holds its right side."""
+"""Maps a condition's name to (`Compare.target`, the `Compare` field for the expected value)."""
 _SHORT: Final = {"val": "value", "ver": "version", "c": "create", "m": "mod"}
 _OPERATORS: Final = {"=": "EQUAL", "==": "EQUAL", "!=": "NOT_EQUAL", "<": "LESS", ">": "GREATER"}
 _QUOTED: Final = r""""(?:[^"\\]|\\.)*+"|'[^']*+'"""

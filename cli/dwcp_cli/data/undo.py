@@ -2,8 +2,8 @@
 
 The old values come from the cluster's history or from a backup. The command has three steps:
 
-1. Save the old values in a local file, the plan. An interrupted undo continues from that file.
-2. Compare them with the current values, show the differences, and ask the user.
+1. Save the old values in a local file, the *plan*. An interrupted undo continues from that file.
+2. Compare the old values with the current values, show the differences, and ask the user.
 3. Write the old values. By default, skip the keys that somebody has changed since the mistake.
 
 The implementation is in dwcp_operator/undo. This module handles the options, prompts and output.
@@ -159,8 +159,8 @@ def _resume(
         with progress("looking for newer keys"):
             old_values.resume(plan, target, connected)
     elif old_values.last is None and target.revision > plan.revision:
-        # Newer revisions are not added to the plan. Otherwise, running the command again after a
-        # crash would also undo what others have written in the meantime.
+        # An open range such as `7..` ends where it ended in the first run. Otherwise, running the
+        # command again after a crash would also undo what others have written in the meantime.
         warn(
             f"this undo ends at revision {plan.revision}, which was the newest in its first run. "
             f"To undo later writes too, give the range {old_values.first}..{target.revision}"

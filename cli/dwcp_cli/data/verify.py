@@ -43,7 +43,7 @@ def verify(file: Path, genesis: bytes | None, anchor: Path | None, data_dir: Pat
     try:
         receipt, finding, _ = check_receipt(file.read_bytes(), trusted)
     except BadReceipt as error:
-        # A receipt in another version's format may be genuine, so do not report it as forged.
+        # A receipt from another version of DWCP may be genuine, so do not report it as forged.
         if str(error) == OTHER_FORMAT:
             fail(EXIT_REFUSED, error)
         refute(error)

@@ -76,8 +76,8 @@ def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None
     trusted = check_records(chain, known, anchor)
     findings = []
     for proof in proofs:
-        # A proof shows only that a certain key signed a lie. The record says which member has that
-        # key, so the accusation is only as trustworthy as the record.
+        # A proof shows only that a certain key signed a lie. The epoch record says which member has
+        # that key. A forged record could blame an innocent member, so check the record too.
         record = chain.at(proof["epoch"])
         assert record is not None, "the proof was verified with this record"
         finding = trusted.judge_record(record)

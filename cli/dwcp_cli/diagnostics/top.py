@@ -55,7 +55,7 @@ PROBLEMS: Final = (
     ("LimitReached", "True"),
     ("ByzantineFault", "True"),
 )
-"""Conditions whose messages are shown."""
+"""The view shows a condition's message if the condition's (type, status) is listed here."""
 
 
 @click.command()

@@ -136,7 +136,8 @@ def backup(
 def _store(cluster: KubeCluster, like: str | None) -> Object:
     """Return the storage and encryption settings of the DWCPBackup named by `like`.
 
-    If `like` is None, use the settings of the cluster's existing DWCPBackups. Fail if they differ.
+    If `like` is None, use the settings of the cluster's existing DWCPBackups. Those backups must
+    all have the same settings.
     """
     if like is not None:
         return backup_store(cluster.get(f"dwcpbackups/{like}"))

@@ -90,8 +90,9 @@ def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
 def check_format(raw: Object) -> None:
     """Raise KubeError if the resource belongs to an older, incompatible version of DWCP.
 
-    We recognize such a resource by `spec.clients`, which used to be a list of plain names. The
-    cluster's signed configuration would tell us the version too, but not every user may read it.
+    We recognize such a resource by `spec.clients`, which used to be a list of plain names. We do
+    not look up the version in the cluster's signed configuration, because the user may lack
+    permission to read that configuration.
     """
     if any(isinstance(entry, str) for entry in raw["spec"].get("clients", ())):
         from dwcp.wire.records import OTHER_FORMAT
@@ -112,9 +113,9 @@ class KubeCluster:
         self.namespace: str = raw["metadata"]["namespace"]
         self._client = client
         self.needs_auditor = False
-        """If True, consider only clients that have the `audit` permission."""
+        """If True, `client_secret` chooses among the clients that have the `audit` permission."""
         self.needs_members = True
-        """False if the command only reads the client's files, and does not connect."""
+        """False if the command only reads a client's Secret, and connects to no member."""
         self._forwards: dict[tuple[str, int], PortForward] = {}
 
     def path(self, resource: str) -> str:
@@ -227,7 +228,8 @@ class KubeCluster:
         try:
             self.get(f"pods/{members[0]['name']}/portforward")
         except KubeError as error:
-            # Other errors are expected: this request is not a WebSocket, and the Pod may be gone.
+            # Only 403 means that the permission is missing. Other errors are expected: real port
+            # forwarding needs a WebSocket instead of a plain GET, and the Pod may be gone.
             if error.status == 403:
                 raise
 

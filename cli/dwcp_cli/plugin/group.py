@@ -107,6 +107,7 @@ def plugin() -> None:
 
 def main() -> None:
     """Run the plugin."""
-    # Turn SIGTERM into an exception, so that the clean-up code runs and stops `kubectl proxy`.
+    # Commands can start `kubectl proxy` as a child process. Turn SIGTERM into an exception, so that
+    # their clean-up code runs and stops that process.
     signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
     plugin.main(prog_name="kubectl dwcp")

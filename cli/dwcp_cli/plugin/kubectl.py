@@ -94,7 +94,7 @@ class Kubectl:
         self._starting = threading.Lock()
 
     def find(self, resource: str, name: str) -> Object | None:
-        """Get an object from the namespace that kubectl chooses. None if it does not exist."""
+        """Get an object, or None if it does not exist. kubectl determines the namespace."""
         command = [*self.command, "get", resource, name, "--ignore-not-found", "--output=json"]
         try:
             process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)  # noqa: S603
@@ -199,7 +199,7 @@ def _relay(errors: IO[bytes] | None, printed: list[str] | None) -> threading.Thr
 
 
 def _exit_code(message: str) -> int:
-    """Choose an exit code from kubectl's error message. kubectl itself always exits with 1."""
+    """Choose an exit code from kubectl's error message, because kubectl uses 1 for every error."""
     if re.search(r"Forbidden|Unauthorized|must be logged in|getting credentials", message):
         return EXIT_REFUSED
     if re.search(r"connection to the server|Unable to connect|Error from server", message):

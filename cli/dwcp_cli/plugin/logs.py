@@ -29,7 +29,7 @@ LINE_BYTES_MAX: Final = 64 * 1024
 
 class _Line(NamedTuple):
     stamp: str
-    """When the node received the line. Stamps have a fixed width, so they can be sorted as text."""
+    """The line's timestamp from the kubelet. Its width is fixed, so it can be sorted as text."""
     pod: str
     text: str
 
@@ -78,7 +78,7 @@ def _lines(cluster: KubeCluster, pod: str, query: dict[str, str]) -> Iterator[_L
             while rest and not rest.endswith(b"\n"):
                 rest = log.readline(LINE_BYTES_MAX)
             stamp, _, text = line.decode(errors="replace").rstrip("\n").partition(" ")
-            # Skip lines without a timestamp. The node sends such a line when the container is gone.
+            # Skip lines without a timestamp. The kubelet sends one when the container is gone.
             if stamp[:1].isdigit():
                 yield _Line(stamp, pod, text)
 
@@ -108,7 +108,8 @@ def _follow(cluster: KubeCluster, last_stamps: dict[str, str]) -> None:
         # The Pod may be starting or gone. If it still exists, the loop below starts a new reader.
         with suppress(KubeError):
             for line in _lines(cluster, pod, query):
-                if line.stamp > after:  # sinceTime is rounded down to a second
+                # Kubernetes rounds sinceTime down to a second, so it may repeat some old lines.
+                if line.stamp > after:
                     waiting.put(line)
                     last_stamps[pod] = line.stamp
 

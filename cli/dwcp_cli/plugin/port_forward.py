@@ -83,7 +83,7 @@ class PortForward(socketserver.ThreadingTCPServer):
                     self._receive(tunnel, request)
         except InvalidStatus as error:
             answer = refusal(error.response.status_code, bytes(error.response.body))
-            # Warn about a missing permission, or a long-running command would hang with no
+            # Warn about a missing permission. Otherwise a long-running command would hang with no
             # explanation. Other errors, such as a Pod that is down, usually go away by themselves.
             if answer.status in (401, 403) and answer.message != self.problem:
                 warn(cell_text(answer.message))

@@ -45,7 +45,7 @@ class _Source:
         self._shown: set[tuple[str, str]] = set()
         """The time and text of each event that the view already has."""
         self._refusals: list[tuple[str, str]] = []
-        """Errors from `genesis`. They are shown among the events, with an empty timestamp."""
+        """Errors from fetching the genesis. They are shown as events with an empty timestamp."""
 
     def genesis(self) -> EpochRecord | None:
         cluster = self._cluster

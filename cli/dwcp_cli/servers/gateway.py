@@ -136,7 +136,8 @@ def gateway(
     from dwcp_operator.local.gateway_process import run
 
     with exit_on(EXIT_NO_CLUSTER, LocalError):
-        # With a user file, the gateway needs no special key: the file names a client for each user.
+        # Without a user file, all requests are signed with the key of the gateway's client. With a
+        # user file, each user's requests are signed with the key of that user's client.
         key_file = gateway_key_file(data_dir) if users is None else CLIENT_KEY_FILE
     timeout_ms = int(timeout_s * 1000)
     options = Options(

@@ -5,7 +5,7 @@ keys. For a live migration, the user runs `proxy` in front of both sides. The si
 writes "leads". The proxy copies those writes to the other side, which "follows". The remaining
 subcommands control the proxy over HTTP:
 
-    etcd leads  -- cut-over -->  DWCP leads  -- finish -->  etcd is no longer written
+    etcd leads  -- cut-over -->  DWCP leads  -- finish -->  etcd gets no more writes
                 <- roll-back --
 
 dwcp_gateway/migrate does the work.
