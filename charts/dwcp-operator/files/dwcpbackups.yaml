@@ -266,8 +266,8 @@ spec:
                           audit rows before they are archived, or if the cluster is restored from a backup.
                         type: integer
                       gapFoundAt:
-                        description: When the newest gap was found. This time is also set if a new archive
-                          had to be started, for example because the old archive was deleted.
+                        description: When the newest gap was found, or when a new archive replaced the
+                          old one (for example, because the old one was deleted).
                         type: string
                         format: date-time
               tested:
@@ -328,8 +328,8 @@ spec:
                           audit rows before they are archived, or if the cluster is restored from a backup.
                         type: integer
                       gapFoundAt:
-                        description: When the newest gap was found. This time is also set if a new archive
-                          had to be started, for example because the old archive was deleted.
+                        description: When the newest gap was found, or when a new archive replaced the
+                          old one (for example, because the old one was deleted).
                         type: string
                         format: date-time
               taken:

@@ -44,9 +44,10 @@ spec:
               replicas:
                 description: 'Number of members. If spec.trust is Byzantine, use 4 to 13. Four members
                   tolerate one member that lies or is down. Seven tolerate two, 10 tolerate three, and
-                  13 tolerate four. To survive the loss of one of three zones, use 6. Six members tolerate
-                  two faulty members, if at most one of them lies. If spec.trust is Crash, use 1, 3 or
-                  5. A majority must then be up. This field is refused with spec.policy. Default: 4.'
+                  13 tolerate four. Six members tolerate two that are down, or one that is down and one
+                  that lies. So 6 are enough to survive the loss of one of three zones. If spec.trust
+                  is Crash, use 1, 3 or 5. A majority must then be up. This field is refused with spec.policy.
+                  Default: 4.'
                 type: integer
                 format: int32
                 default: 4
@@ -159,8 +160,9 @@ spec:
                 pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
                 maxLength: 8
               compaction:
-                description: 'How much history the store keeps. If that does not fit the quota, writes
-                  are refused. Absent: as much as there is room for. This field is refused with spec.policy.'
+                description: 'How much history the store keeps. If that history does not fit the quota,
+                  writes are refused. Absent: the store keeps as much history as there is room for. This
+                  field is refused with spec.policy.'
                 type: object
                 properties:
                   age:
@@ -3867,8 +3869,8 @@ spec:
                     maxLength: 18
                   settleTime:
                     description: 'How long an updated member must be ready before the next one is updated,
-                      up to 600s. It should be at least as long as the DNS cache time in your Kubernetes
-                      cluster, which is often 5 s or 30 s. Default: "10s".'
+                      up to 600s. A new Pod has a new IP address, so allow enough time for DNS caches
+                      to expire: often 5 s or 30 s. Default: "10s".'
                     type: string
                     default: 10s
                     pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
@@ -3910,8 +3912,8 @@ spec:
                         pattern: ^([01][0-9]|2[0-3]):[0-5][0-9]$
                         maxLength: 5
                       durationMinutes:
-                        description: 'How long the window stays open. Members that are down are repaired
-                          at any time. Default: 120.'
+                        description: 'How long the window stays open. The repair of a failed member does
+                          not wait for a window. Default: 120.'
                         type: integer
                         default: 120
                         maximum: 1440
@@ -4023,8 +4025,9 @@ spec:
                         maxLength: 512
                     admin:
                       description: 'The client may compact, defragment, handle alarms and move the leader.
-                        It may also manage gateway users and document settings. A cluster with spec.policy
-                        cannot have such a client. This field is refused with spec.policy. Default: false.'
+                        It may also manage gateway users and document settings. Not allowed in a cluster
+                        that several sites share (spec.policy). This field is refused with spec.policy.
+                        Default: false.'
                       type: boolean
                       default: false
                     audit:
@@ -4048,8 +4051,9 @@ spec:
                     default: []
                     maxItems: 64
                     items:
-                      description: The conflict strategy for a set of documents. If several match, the
-                        longest match wins.
+                      description: The conflict strategy for a set of documents. If several strategies
+                        apply, the most specific one wins. An exact name beats a prefix, and a longer
+                        prefix or path beats a shorter one.
                       type: object
                       required:
                       - strategy
@@ -4133,9 +4137,9 @@ spec:
                                 maximum: 1000
                                 minimum: -1000
                   keepEditsDays:
-                    description: 'Delete edits after this many days, and keep only the resulting document.
-                      Members do that earlier if a document has many edits. Edits that arrive after the
-                      deletion can still be merged. Absent: 7.'
+                    description: 'How many days the members keep individual edits. Afterwards they keep
+                      only the resulting document. If a document has many edits, they are deleted sooner.
+                      A client that was offline for longer can still merge its own edits. Absent: 7.'
                     type: integer
                     maximum: 3650
                     minimum: 1
@@ -4209,10 +4213,10 @@ spec:
                     maxLength: 63
                     minLength: 1
                   anonymous:
-                    description: 'Allow users to connect without a certificate. This requires a client
-                      that has neither `write` nor `admin`. If false, users need a certificate signed
-                      by ca.crt. The Secret NAME-gateway-client contains such a certificate. This field
-                      is ignored in a local cluster. Default: false.'
+                    description: 'Allow users to connect without a certificate. If true, spec.gateway.client
+                      must name a client that has neither `write` nor `admin`. If false, users need a
+                      certificate signed by the gateways'' ca.crt. The Secret NAME-gateway-client contains
+                      such a certificate. This field is ignored in a local cluster. Default: false.'
                     type: boolean
                     default: false
                   users:
@@ -6192,9 +6196,8 @@ spec:
                 pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
                 maxLength: 8
               bootstrap:
-                description: 'Where the data of a new cluster comes from. Absent: the cluster starts empty.
-                  But if the volumes of an earlier cluster with the same name still exist, their data
-                  is used.'
+                description: 'Where the data of a new cluster comes from. Absent: the cluster adopts the
+                  volumes of an earlier cluster with the same name, or starts empty if there are none.'
                 type: object
                 required:
                 - backup
@@ -6302,12 +6305,12 @@ spec:
                         default: ''
                         maxLength: 1024
                       acceptUnproven:
-                        description: 'Restore the backup even if its signers have since left the old cluster.
-                          Such a backup could have been forged with the keys of former members. By default,
-                          the operator refuses it, provided that the old cluster''s epoch records are
-                          still in this namespace to show who has left. Set this field only if you are
-                          sure that nobody has replaced the backup. This field is ignored in a local cluster.
-                          Default: false.'
+                        description: 'Restore the backup even if the members that signed it have since
+                          left the old cluster. Such a backup could have been forged with their keys,
+                          so the operator refuses it by default. The operator can tell who has left only
+                          if the old cluster''s epoch records are still in this namespace. Set this field
+                          only if you are sure that nobody has replaced the backup. This field is ignored
+                          in a local cluster. Default: false.'
                         type: boolean
                         default: false
                       machine:
@@ -6493,8 +6496,8 @@ spec:
                       maxLength: 50
                       minLength: 1
                   allowVeto:
-                    description: 'Allow three sites with one member each. Any of them can then stop the
-                      cluster. Default: false.'
+                    description: 'Allow a cluster of only three sites with one member each. All three
+                      members must then agree, so any one site can stop the cluster. Default: false.'
                     type: boolean
                   allowDominantSite:
                     description: 'Allow one site to have more than f members, where f is the number of
@@ -6515,16 +6518,15 @@ spec:
                     pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
                     maxLength: 18
                   keepHistory:
-                    description: 'How long old revisions are kept. Each site has a share of the space
-                      for old revisions. If a site fills its share within this time, its further writes
-                      are refused. With 0s, old revisions are kept for as long as there is room. Default:
-                      "0s".'
+                    description: 'How long old revisions are kept. 0s means: for as long as there is room.
+                      Old revisions take up space, so each site may write only a limited amount within
+                      this time. Further writes are refused. Default: "0s".'
                     type: string
                     pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
                     maxLength: 18
                   machine:
-                    description: Like spec.machine. A site approves a new version once its own members
-                      have the code.
+                    description: The custom state machine, like spec.machine. A site approves a new version
+                      of the machine only when its own members have that version's code.
                     type: object
                     required:
                     - name
@@ -6563,8 +6565,8 @@ spec:
                         maximum: 99999999999999
                         minimum: 1
                       hash:
-                        description: A hash that covers the backup's data, the first revision, and the
-                          description of any data loss that was accepted.
+                        description: A hash of the backup's data and the first revision. If the user has
+                          accepted a loss of data, the hash also covers the description of that loss.
                         type: string
                         pattern: ^[0-9a-f]{64}$
             x-kubernetes-validations:
@@ -6733,8 +6735,8 @@ spec:
               reason: FieldValueInvalid
           status:
             description: The observed state of the cluster. A single member's report may be false. So
-              the epoch, term, leader and mode are shown only if enough members agree. If the cluster
-              tolerates d members being down, d+1 must agree.
+              the epoch, term, leader and mode are shown only if d+1 members agree, where d is the number
+              of members that the cluster can afford to lose.
             type: object
             properties:
               observedGeneration:
@@ -6828,7 +6830,8 @@ spec:
                     description: The name of this site.
                     type: string
                   siteId:
-                    description: The id in the names and labels of this site's objects.
+                    description: The id that appears in the names and labels of this site's Kubernetes
+                      objects.
                     type: string
                   key:
                     description: This site's public key.
@@ -7163,8 +7166,8 @@ spec:
                         has not executed yet. Default: 0.'
                       type: integer
                     failingSince:
-                      description: When the member stopped voting or began to lag. Normally, this time
-                        is set only while the other members have a quorum.
+                      description: When the member stopped voting or began to lag. spec.replaceAfter counts
+                        from this time. A long loss of the quorum normally clears this field.
                       type: string
                       format: date-time
                     node:
