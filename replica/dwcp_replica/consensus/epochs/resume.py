@@ -214,9 +214,6 @@ def begin(core: Core) -> None:
     state = core.ending.slot
     if not slot.may_sign(core) or state.voted is None or state.voted[0] != state.view:
         return
-    if state.change is not None:
-        # This member has a pending VIEW-CHANGE, so it does not repeat its votes.
-        return
     # These votes are on disk, so sending them again is safe. The member may have crashed before it
     # sent them, and the other members may need them for a quorum.
     view, digest = state.voted

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from dwcp_replica.consensus.epochs import slot
 from dwcp_replica.consensus.state.peers import ANSWER_BURST_BYTES
@@ -64,6 +65,21 @@ def test_a_crash_while_writing_a_new_log_file_takes_back_no_promise_of_the_slot(
         talk.restart(MEMBER)
         after = talk.core(MEMBER).ending.slot
         assert (after.view, after.voted, after.change) == (2, before.voted, before.change)
+
+
+@pytest.mark.parametrize("has_left_the_view", [False, True])
+def test_a_restart_from_a_new_log_file_repeats_the_current_vote(has_left_the_view: bool) -> None:
+    talk = prepared()
+    core = talk.core(MEMBER)
+    (value,) = core.ending.slot.values.values()
+    slot.start_change(core, 1)
+    slot._accept(core, 1, value, None)
+    if has_left_the_view:
+        slot.start_change(core, 2)
+    talk.records[MEMBER] = talk.replicas[MEMBER].durable()
+    talk.restart(MEMBER)
+    vote = talk.core(MEMBER).ending.slot.votes["slot-prepare"].of(MEMBER, 1)
+    assert (vote is None) == has_left_the_view
 
 
 def test_a_member_cannot_fetch_a_value_without_limit() -> None:
