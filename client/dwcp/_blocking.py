@@ -197,7 +197,7 @@ class LoopThread:
         """Lock the documents against other calling threads. The event loop keeps running."""
         lock = self._document_locks.setdefault(os.getpid(), threading.RLock())
         if not lock.acquire(timeout=min(self.deadline_ms / 1000, threading.TIMEOUT_MAX)):
-            raise errors.TimedOut("another thread is still inside `doc.edit()`: keep that short")
+            raise errors.TimedOut("another thread is still inside `doc.edit()`: keep edits short")
         outer = self._editor
         try:
             self._editor = (os.getpid(), threading.get_ident())
@@ -234,7 +234,7 @@ class LoopThread:
         if is_editing or threading.current_thread().name == THREAD_NAME:
             raise RuntimeError(
                 "this call could wait forever inside `doc.edit()` or a logging handler: "
-                "make it before or after"
+                "move the call outside"
             )
 
 

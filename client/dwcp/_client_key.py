@@ -85,7 +85,7 @@ class ClientKey:
         """Explain why the key does not work and what to do. Returns "" if the key works."""
         if not self.is_rotated:
             return str(self.refusal or "")
-        assert self._source is not None, "only a client with a source waits"
+        assert self._source is not None, "waiting for a new key requires a key source"
         return (
             f"the key of client {self.name} was rotated, and {self._source.name} "
             f"{self._source_problem}. Export the client again, or wait until Kubernetes has "
@@ -121,7 +121,7 @@ class ClientKey:
 
     async def read_new_key(self) -> None:
         """Read the source until it has the awaited key, and use that key from now on."""
-        assert self._source is not None, "only a client with a source waits"
+        assert self._source is not None, "waiting for a new key requires a key source"
         while True:
             try:
                 found = await asyncio.to_thread(self._source.read)

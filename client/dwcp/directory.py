@@ -80,7 +80,7 @@ def no_cluster(directory: Path) -> str:
     if "site.key" in names:
         advice = (
             "this site has not founded or joined one yet. All sites must apply the same "
-            f"spec.policy, here with `dwcp up -f FILE {data_flag(directory)}`"
+            f"spec.policy. On this site, run `dwcp up -f FILE {data_flag(directory)}`"
         )
     elif "cluster.json" in names:
         advice = f"it has never started. Start it with `dwcp up {data_flag(directory)}`"

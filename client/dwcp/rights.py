@@ -140,7 +140,7 @@ def _lease_needs(operation: Operation) -> Iterator[str]:
         case (
             PutRequest(lease=lease) | LeaseKeepAliveRequest(id=lease) | LeaseRevokeRequest(id=lease)
         ) if lease:
-            yield f"to write the keys of lease {lease}, and all keys that its owner may write"
+            yield f"to write the keys of lease {lease}, and all keys the lease's owner may write"
         case TxnRequest():
             for part in (*operation.success, *operation.failure):
                 yield from _lease_needs(part)

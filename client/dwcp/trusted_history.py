@@ -194,8 +194,8 @@ class TrustedHistory:
         _, after = self._around(epoch)
         if after is not None and index > after.start_index:
             raise RefutedError(
-                f"it has entry {index} in epoch {epoch}, but by the records that you trust, that "
-                f"epoch has no entry after {after.start_index}"
+                f"it has entry {index} in epoch {epoch}, but the records that you trust show "
+                f"that this epoch has no entry after {after.start_index}"
             )
 
     def check_entry(self, header: EntryHeader) -> None:

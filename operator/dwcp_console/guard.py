@@ -79,12 +79,12 @@ def refusal(request: web.Request, names: Collection[str]) -> str | None:
         # The request comes from another site. Allow it only if it follows a link to our page.
         opens = request.headers.get("Sec-Fetch-Mode") == "navigate" and request.method == "GET"
         if not opens or "/api/" in request.path:
-            return "requests of other web sites are refused"
+            return "requests from other web sites are refused"
     origin = request.headers.get("Origin")
     if origin is not None:
         _, _, origin_host = origin.partition("://")
         if origin_host != request.host:
-            return "requests of other web sites are refused"
+            return "requests from other web sites are refused"
     if request.method not in _SAFE and HEADER not in request.headers:
         return f"the header {HEADER} is missing"
     return None

@@ -36,8 +36,8 @@ from dwcp_operator.admin.directory import admin_key_of, load_chain, load_genesis
 from dwcp_operator.admin.epochs import newest_chain
 
 _SITES_ADVICE = (
-    "Get the current records from your own site with `dwcp admin client export`: clients and "
-    "`dwcp admin verify-chain` accept only a history that continues them"
+    "Get the current records from your own site with `dwcp admin client export`. Clients and "
+    "`dwcp admin verify-chain` accept only a history that continues those records"
 )
 _data = data_option()
 

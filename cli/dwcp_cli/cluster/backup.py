@@ -200,7 +200,7 @@ def create(
     if volumes is None and skip_commands_from is not None:
         raise click.UsageError("--skip-commands-from needs --volumes")
     if volumes is not None and (incremental or every_s):
-        raise click.UsageError("--volumes takes one full backup: leave out --incremental, --every")
+        raise click.UsageError("--volumes takes one full backup: omit --incremental and --every")
     stopped = None
     if volumes is not None:
         # Only the Kubernetes operator combines --volumes and --permit.
@@ -325,7 +325,7 @@ def verify(
         return
     finding = judge_recent(chains, trusted)
     if is_excused(finding, chains[-1], data_dir):
-        warn(f"{finding}. The records have changed since it was written: take a new backup")
+        warn(f"{finding}. The records have changed since this backup: take a new backup")
     else:
         conclude(finding)
 

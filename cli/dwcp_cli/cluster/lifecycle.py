@@ -414,4 +414,4 @@ def down(data_dir: Path) -> None:
     if not stopped:
         show({"stopped": False}, f"nothing runs in {data_dir}")
     else:
-        show({"stopped": True}, completed("The data stays: bring it up again with `dwcp up`."))
+        show({"stopped": True}, completed("The data is kept. Start again with `dwcp up`."))

@@ -109,7 +109,7 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         if skew_s := member.get("clockSkewSeconds"):
             direction = "ahead of" if skew_s > 0 else "behind"
             click.echo(
-                f"{member['name']}: its clock is {abs(skew_s)} s {direction} those of the others"
+                f"{member['name']}: its clock is {abs(skew_s)} s {direction} the other clocks"
             )
     store = tree.get("store")
     machine = tree.get("machine")
@@ -127,7 +127,7 @@ def _print_status(tree: Mapping[str, Any]) -> None:
     rows = _condition_rows(tree["conditions"])
     click.echo(table(None, rows), nl=bool(rows))
     if tree.get("seenByClient"):
-        click.echo("\nAs seen by a client. It cannot see processes, or changes that are pending.")
+        click.echo("\nAs seen by a client. Clients cannot see processes or pending changes.")
 
 
 def _condition_rows(conditions: Sequence[Mapping[str, str]]) -> list[tuple[str, str, str]]:

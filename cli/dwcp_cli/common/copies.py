@@ -38,7 +38,7 @@ def refuse_copy(data_dir: Path) -> None:
     fail(
         EXIT_REFUSED,
         f"{data_dir} is a copy of the cluster that runs in {other}, with the same ports and keys. "
-        f"Use that directory, or stop it first with `dwcp down {data_flag(other)}`. "
+        f"Use that directory, or stop that cluster first with `dwcp down {data_flag(other)}`. "
         "For a second cluster with the same data, restore a backup",
     )
 

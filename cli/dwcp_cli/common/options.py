@@ -175,7 +175,7 @@ class WithSubcommands(click.Group):
         if not ctx.meta[__name__]:
             return super().invoke(ctx)
         name, command, args = self.resolve_command(ctx, ctx.meta[__name__])
-        assert command is not None, "an unknown name has raised an error"
+        assert command is not None, "resolve_command() must raise for an unknown name"
         for option in self.params:
             # A subcommand does not receive the options that come before its name, so refuse them.
             # Otherwise `gateway --data staging disable-auth` would silently ignore `--data`, and

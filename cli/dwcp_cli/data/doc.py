@@ -223,7 +223,7 @@ def watch(
         except LookupError as error:
             warn(f"{error} Waiting for its first edit.")
         except (errors.TimedOut, errors.NotEnoughReplies):
-            warn("too few members have answered yet: the first versions may be old")
+            warn("too few members have answered so far: the first versions may be old")
         left = count
         async for change in client.doc(name).changes():
             show(change.view)
@@ -434,7 +434,7 @@ _PARSERS: Final[dict[str, Callable[[str], Edit]]] = {
 
 def _path(text: str) -> tuple[str, ...]:
     if not text:
-        raise click.UsageError("a PATH is missing: keys joined by '/'")
+        raise click.UsageError("a PATH is missing: give keys joined by '/'")
     return tuple(text.split("/"))
 
 

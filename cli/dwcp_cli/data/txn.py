@@ -115,4 +115,4 @@ def _in_json(response: TxnResult) -> dict[str, Any]:
         case DeleteRangeResponse(deleted, prev_kvs):
             fields = {"deleted": deleted, "prev_kvs": [*map(in_json, prev_kvs)]}
             return {"response_delete_range": fields}
-    raise AssertionError("the syntax has no nested transactions, and the client checks answers")
+    raise AssertionError("expected a put, get or del response")

@@ -117,7 +117,7 @@ def _condition(line: str) -> Compare:
 
 def _request(line: str) -> TxnOperation:
     if _CONDITION.fullmatch(line):
-        raise click.UsageError("an empty line has ended the conditions: remove it")
+        raise click.UsageError("an empty line has ended the conditions: remove the empty line")
     name, *words = _words(line)
     if name not in _REQUESTS:
         raise click.UsageError(f"{name!r} is not a request: use put, get or del")

@@ -162,7 +162,7 @@ def _resume(
         # An open range such as `7..` ends where it ended in the first run. Otherwise, running the
         # command again after a crash would also undo what others have written in the meantime.
         warn(
-            f"this undo ends at revision {plan.revision}, which was the newest in its first run. "
+            f"this undo ends at revision {plan.revision}, the newest when you first ran it. "
             f"To undo later writes too, give the range {old_values.first}..{target.revision}"
         )
     say("Continuing with the old values that an earlier run has saved.")

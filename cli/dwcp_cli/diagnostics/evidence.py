@@ -79,7 +79,7 @@ def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None
         # A proof shows only that a certain key signed a lie. The epoch record says which member has
         # that key. A forged record could blame an innocent member, so check the record too.
         record = chain.at(proof["epoch"])
-        assert record is not None, "the proof was verified with this record"
+        assert record is not None, "the epoch of a verified proof must have a record"
         finding = trusted.judge_record(record)
         findings.append(finding)
         proof["verdict"] = finding.verdict.value

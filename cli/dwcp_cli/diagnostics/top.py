@@ -183,7 +183,7 @@ class ClientSource(LocalSource):
             return []
         line = f"{time.strftime('%X')}  {self._shown}"
         if not before:
-            return ["A client sees no events. These are the changes of the status:", line]
+            return ["A client sees no events. Showing status changes instead:", line]
         return [line]
 
 

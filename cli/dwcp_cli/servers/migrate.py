@@ -232,7 +232,7 @@ def _describe(state: dict[str, Any]) -> Iterator[str]:
     other = "etcd" if state["leader"] == "DWCP" else "DWCP"
     yield f"{state['leader']} leads."
     if state["finished"]:
-        yield "The migration is finished: etcd isn't changed any more."
+        yield "The migration is finished: writes no longer go to etcd."
     elif state["following"]:
         yield f"{other} follows, {state['lag']} revisions behind."
     else:
@@ -245,7 +245,7 @@ def _describe(state: dict[str, Any]) -> Iterator[str]:
             "were late and {reads_different:,} differed, so etcd answered them.".format(**state)
         )
     if state["pause_ms"]:
-        yield f"At the last change of the leader, writes waited {state['pause_ms']} ms."
+        yield f"At the last leader change, writes waited {state['pause_ms']} ms."
 
 
 # --- copying without a proxy ---------------------------------------------------------------------

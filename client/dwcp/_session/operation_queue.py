@@ -290,7 +290,7 @@ class OperationQueue:
         ):
             raise Busy(
                 f"{self._operations} operations ({self._bytes} bytes) already wait in this client: "
-                "wait for some of them, or send from fewer tasks"
+                "wait for some of them to finish, or send from fewer tasks"
             )
         group.queued_ms = self.window.served_ms
         self._has_backlog |= group.wants_receipt  # keeps `fold` from taking all groups together

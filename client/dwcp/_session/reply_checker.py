@@ -128,7 +128,7 @@ class Lie(Struct, frozen=True):
         truth = self.accepted[0]
         return (
             f"signed an answer to request {request} (index {false.index}, revision "
-            f"{false.revision}) against that of {len(self.accepted)} others (index "
+            f"{false.revision}) that contradicts {len(self.accepted)} others (index "
             f"{truth.index}, revision {truth.revision})"
         )
 
@@ -425,7 +425,9 @@ class Collector:
                 return Rejection(reason, message_for(reason, self._rejected.values()))
         if len(self._rejected) >= self._checker.quorum:
             reasons = sorted({rejected.reason for rejected in self._rejected.values()})
-            return Rejection(MIXED, f"the members rejected it for different reasons: {reasons}")
+            return Rejection(
+                MIXED, f"the members rejected the request for different reasons: {reasons}"
+            )
         return None
 
     @property

@@ -327,7 +327,7 @@ class SessionCore:
 
     def open(self, nonce: bytes, now_ms: int) -> None:
         """Ask for a new session; `nonce` is 16 fresh random bytes."""
-        assert self.wants_session(now_ms), "a session is open, or being opened, or not needed"
+        assert self.wants_session(now_ms), "open() requires wants_session() to be true"
         self._session.begin_opening()
         self._send_new(0, 0, 0, (OpenSession(nonce, self.stamp_ms),), (), now_ms)
 
@@ -687,7 +687,7 @@ class SessionCore:
                 message = f"no session could be opened: {failure.message}"
                 self._open_failed(Declined(failure.code, message, failure.reason), now_ms)
             case _:
-                self._fail_waiting(Broken(f"opening a session was answered by {results!r:.200}"))
+                self._fail_waiting(Broken(f"unexpected reply to OpenSession: {results!r:.200}"))
 
     def _open_failed(self, outcome: Declined, now_ms: int) -> None:
         """Try again to open a session, and fail the waiting calls after a few attempts.

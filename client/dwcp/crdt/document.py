@@ -377,7 +377,7 @@ class Document:
                 # replica accepts, because that replica's image has dropped the hash. In both cases,
                 # the predecessor counts as deleted by compaction if the image covers the dot.
                 if name != NO_HASH and not graph.coverage.covers(dot):
-                    raise OperationRefused("links", "a dot is not that of its predecessor")
+                    raise OperationRefused("links", "a predecessor's dot does not match its hash")
                 number = FORGOTTEN
             numbers.append(number)
         return numbers

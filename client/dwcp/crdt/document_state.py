@@ -156,7 +156,7 @@ class DocumentState:
             raise BadEdit("a deletion needs at least one range")
         for reference, offset, count in edit.ranges:
             if reference == ROOT or count < 1:
-                raise BadEdit("a range needs at least one element, and never the root")
+                raise BadEdit("a range needs at least one element, and cannot refer to the root")
             self._check_elements(edit, names, own, reference, offset + count)
 
     def _check_elements(
@@ -187,7 +187,7 @@ class DocumentState:
         # whichever operation arrived next. That order differs between replicas, so they would
         # diverge.
         if count < needed:
-            raise BadEdit(f"an edit refers to element {needed - 1} of {count} inserted ones")
+            raise BadEdit(f"an edit refers to element {needed - 1}, but only {count} were inserted")
 
     # applying
 

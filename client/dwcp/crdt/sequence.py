@@ -424,7 +424,7 @@ class ElementSequence:
     @_without_collector()
     def load(self, image: SequenceImage) -> None:
         """Import an image. The sequence must be new."""
-        assert not self.elements, "only a new sequence loads an image"
+        assert not self.elements, "the sequence must be empty to load an image"
         self._first = image.first.numbers()
         self._owner = image.owner.numbers()
         places = zip(image.children.numbers(), image.distances, image.rights, strict=True)

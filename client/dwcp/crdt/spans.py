@@ -121,7 +121,7 @@ class Spans:
                 if position < span.length:
                     return span, position
                 position -= span.length
-        raise AssertionError("a leaf holds fewer visible elements than it says")
+        raise AssertionError("a leaf's count of visible elements is too high")
 
     def position(self, span: Span) -> int:
         """Count the visible elements before this span."""
@@ -228,7 +228,7 @@ class Spans:
 
     def cut(self, span: Span, offset: int) -> Span:
         """Split a span at `offset`. Returns the right part."""
-        assert 0 < offset < span.length, f"offset {offset} does not cut {span.length} elements"
+        assert 0 < offset < span.length, f"cannot split {span.length} elements at offset {offset}"
         content = span.content
         right = Span(
             span.start + offset, span.length - offset, None, span.lefts, span.rights + offset

@@ -126,7 +126,7 @@ class WebSocket(asyncio.Protocol):
         self._core.receive_data(bytes(self._unread[:SLICE_BYTES]))
         del self._unread[:SLICE_BYTES]
         if self._core.handshake_exc:
-            raise ConnectionError(f"it does not open a WebSocket: {self._core.handshake_exc}")
+            raise ConnectionError(f"the WebSocket handshake failed: {self._core.handshake_exc}")
         self._frames.extend(
             event for event in self._core.events_received() if isinstance(event, Frame)
         )

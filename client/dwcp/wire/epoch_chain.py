@@ -491,7 +491,7 @@ class RecordChain:
             self.prune(RECENT_MAX)
 
     def _insert(self, certified: CertifiedRecord) -> None:
-        assert self.record(certified.record.epoch) is None, "there is one record for each epoch"
+        assert self.record(certified.record.epoch) is None, "this epoch already has a record"
         position = self._position(certified.record.epoch)
         certified = _sharing_rights(certified, self._records[position])
         self.certified.insert(position, certified)

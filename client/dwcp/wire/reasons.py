@@ -151,7 +151,7 @@ SENTENCES: Final[dict[str, str]] = {
     Reason.BAD_LEADER_TRANSFEREE: "etcdserver: bad leader transferee",
     Reason.REQUEST_TOO_LARGE: "etcdserver: request is too large",
     Reason.HISTORY_SHARE_USED: (
-        "this site has used its share of the history that the policy keeps: try again later, or "
+        "this site has used its share of the history space: try again later. To make room, "
         "shorten keepHistory or raise the quotas in the policy"
     ),
     Reason.OVER_BUDGET: (
@@ -243,9 +243,9 @@ SENTENCES: Final[dict[str, str]] = {
         "was executed now: go on with the next sequence number"
     ),
     Reason.SEQUENCE_AHEAD: (
-        "sequence {0} of session {1} is more than {2} above the acknowledged ones, so the request "
-        "was not executed: wait for the answers to earlier requests, acknowledge them, and sign "
-        "this request again"
+        "sequence {0} of session {1} is too far above the acknowledged ones (by more than {2}), "
+        "so the request was not executed: wait for the answers to earlier requests, "
+        "acknowledge them, and sign this request again"
     ),
     Reason.BODY_NOT_CANONICAL: (
         "the body is not a canonically encoded EnvelopeBody: nothing was executed"

@@ -219,7 +219,7 @@ class AccountStore:
             data = msgspec.json.encode(after)
             write = AccountsSetRequest(stored.version, stored.enabled, data, after.summary(before))
             if len(write.data) > ACCOUNTS_BYTES_MAX:
-                _log.warning("the user file applies to this gateway only: it is too large")
+                _log.warning("the user file applies to this gateway only: the file is too large")
             else:
                 await self._driver.ask(write, AccountsResponse, self._timeout_ms)
 

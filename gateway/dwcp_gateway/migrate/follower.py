@@ -307,7 +307,7 @@ class Follower:
         request = pb.TxnRequest(compare=[unmoved], success=operations)
         answer = await self._follower.call("KV.Txn", request)
         if not answer.succeeded:
-            raise errors.Indeterminate("another process copies to the same store")
+            raise errors.Indeterminate("another process is copying to the same store")
         revision: int = answer.header.revision
         return revision
 
@@ -353,7 +353,7 @@ async def copy_once(
     if not source.equals(target):
         raise MigrationError(
             f"the sides differ: etcd has {source.keys:,} keys (SHA-256 {source.sha256}), DWCP "
-            f"{target.keys:,} ({target.sha256}). Does somebody else write to DWCP? Run this again."
+            f"{target.keys:,} ({target.sha256}). Is another client writing to DWCP? Run this again."
         )
     return source, len(follower.leases)
 

@@ -228,7 +228,7 @@ class Proxy:
                     await follower.leases.ensure(answer.ID)
         except (TimeoutError, errors.DWCPError):
             if not self._follower_is_late:
-                _log.error("etcd doesn't follow: writes no longer wait for it")
+                _log.error("etcd isn't keeping up: writes no longer wait for it")
             self._follower_is_late = True
         else:
             self._follower_is_late = False

@@ -84,7 +84,7 @@ class MovedReads:
         answer = await asking
         if [(kv.key, kv.lease) for kv in answer.kvs] != [(kv.key, kv.lease) for kv in copied.kvs]:
             self.different += 1
-            _log.error("DWCP and etcd have different keys from %r on", request.key)
+            _log.error("DWCP and etcd have different keys in the range starting at %r", request.key)
             return None
         for kv, other in zip(answer.kvs, copied.kvs, strict=True):
             kv.value = other.value

@@ -110,6 +110,6 @@ class Archiver:
             # The newest part is missing or wrong, so this location may hold an outdated copy of the
             # archive. Adding parts here would split the archive between two incomplete copies.
             raise ArchiveError(
-                f"{error}. Put back that file, use the newest copy of this archive, or name a new "
+                f"{error}. Restore that file, use the newest copy of this archive, or name a new "
                 "location"
             ) from None

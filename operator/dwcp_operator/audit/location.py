@@ -64,7 +64,7 @@ class Location:
                 "`dwcp archive create --to LOCATION`. To ask about a key, use --key"
             )
         if data[:-ARCHIVE_ID_BYTES] != _ID_PREFIX:
-            raise ArchiveError(f"{self._storage.url(ID_FILE)} is damaged: put back a copy of it")
+            raise ArchiveError(f"{self._storage.url(ID_FILE)} is damaged: restore it from a copy")
         return data[-ARCHIVE_ID_BYTES:]
 
     def repair_id(self, archive_id: bytes) -> None:

@@ -156,7 +156,7 @@ def claim(new_dir: Path) -> Iterator[Path]:
         try:
             system.lock(descriptor)
         except BlockingIOError:
-            raise BackupError(f"another restore writes to {new_dir}: wait for it") from None
+            raise BackupError(f"another restore is writing to {new_dir}: wait for it") from None
         if is_new:
             stack.callback(remove_if_empty)
         if names := {path.name for path in new_dir.iterdir()} - {_SCRATCH, GITIGNORE}:

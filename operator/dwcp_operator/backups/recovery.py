@@ -76,7 +76,9 @@ def prepare_recovery(
             f"{HOW_TO}#recover-from-a-lost-quorum"
         )
     if shared is not None and not has_sites:
-        raise BackupError("--backup is only for sites: leave it out, or use `dwcp backup restore`")
+        raise BackupError(
+            "--backup is only for clusters with sites: omit it, or use `dwcp backup restore`"
+        )
     load_admin_key(data_dir, chain.current)  # fail early if this key is missing
     asyncio.run(_check_no_quorum(chain))
     # With sites, the manifest is only a draft, so write it outside the new directory. The user must
@@ -175,7 +177,9 @@ async def _check_no_quorum(chain: RecordChain) -> None:
     alive = len(statuses)
     n = len(chain.current.members)
     if any(status.divergence is not None for status in statuses.values()):
-        raise QuorumAliveError("the members still run: stop the cluster with `dwcp down` first")
+        raise QuorumAliveError(
+            "the members are still running: stop the cluster with `dwcp down` first"
+        )
     # With a quorum, the old cluster could keep accepting writes, and the two clusters would
     # diverge.
     if alive >= quorum(n, chain.current.trust):

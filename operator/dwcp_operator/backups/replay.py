@@ -145,7 +145,7 @@ class Verified:
 
     def _has_log_of(self, theirs: TrustedHistory) -> bool:
         last = self.importer.last_header
-        assert last is not None, "the log is longer than another one"
+        assert last is not None, "the longer of two logs cannot be empty"
         try:
             theirs.check_entry(last)
         except RefutedError:

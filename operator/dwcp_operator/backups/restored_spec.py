@@ -56,7 +56,7 @@ def missing_settings(record: EpochRecord) -> str:
     fields = (*NOT_IN_A_BACKUP, *_OWNED_BY_SITES) if record.has_sites else NOT_IN_A_BACKUP
     names = ", ".join(f"spec.{field}" for field in fields)
     return (
-        f"the backup cannot bring back {names}, or the settings for Kubernetes. "
+        f"the backup cannot bring back {names}, or any Kubernetes settings. "
         "If you had set any of them, apply a manifest to the new cluster"
     )
 

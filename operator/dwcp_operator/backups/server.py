@@ -46,7 +46,7 @@ async def serve_backup(
     is served on `origin_port`, and is open to anybody. It returns only metadata, such as the
     backup's hashes and sizes.
     """
-    assert tls.authority is not None, "the backup is decrypted, so not everybody may read it"
+    assert tls.authority is not None, "serving a decrypted backup requires client certificates"
 
     async def get_origin(_request: web.Request) -> web.Response:
         return web.Response(body=msgspec.msgpack.encode(origin), content_type="application/msgpack")

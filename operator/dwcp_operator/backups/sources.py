@@ -154,7 +154,7 @@ class Sources:
                 # example, causes the same error for every backup.
                 cause = str(error).replace(chain.stem, "")
                 messages_by_cause.setdefault(cause, []).append(str(error))
-        assert at is not None, "without a time, the first chain has returned or raised"
+        assert at is not None, "if no time is given, the loop must return or raise"
         problems = [f"no backup covers {time_text(at.timestamp())}"]
         for first, *others in messages_by_cause.values():
             problems.append(f"{first} (the same for {len(others)} more)" if others else first)

@@ -94,7 +94,7 @@ class Volumes:
             )
         if self.until not in (None, best.origin.index):
             raise BackupError(
-                f"the volumes can be verified only up to {best.origin.index}: "
+                f"the volumes can be verified only up to entry {best.origin.index}: "
                 "add other members' "
                 f"volumes, or {self._how_to_end} {best.origin.index}"
             )

@@ -50,7 +50,7 @@ from dwcp_operator.resource.cluster import (
 from dwcp_operator.resource.sites import slot_urls
 from dwcp_operator.status.phrases import activities, waiting
 
-APPLIED: Final = "The change is saved. The cluster carries it out now."
+APPLIED: Final = "The change is saved. The cluster is applying it now."
 BACKUP_STEPS: Final = (
     "downloading the data from a member",
     "verifying the backup, from the genesis to its last entry",

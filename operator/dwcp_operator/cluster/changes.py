@@ -315,7 +315,7 @@ class MoveLeader(ClusterChange):
         """True when another member leads."""
         is_over = bool(now.leader) and now.term != before.term and now.has_settled_since(before)
         if is_over and now.leader == before.leader:
-            raise ChangeError(f"{now.leader} leads the new term, too: try again")
+            raise ChangeError(f"{now.leader} is still the leader in the new term: try again")
         return is_over
 
     def result(self, now: Resource) -> str:
@@ -472,7 +472,7 @@ def wait_until(
     began_s = time.monotonic()
     report_s = 0.0
     last = ""
-    timed_out = f"the change was not complete within {timeout_s:g} s, and goes on: {see}"
+    timed_out = f"the change was not complete within {timeout_s:g} s, but continues: {see}"
     problem = timed_out
     while (spent_s := time.monotonic() - began_s) < timeout_s:
         now = read()

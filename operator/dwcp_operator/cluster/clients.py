@@ -134,7 +134,7 @@ class Clients:
                 EventReason.SECRET_MISSING,
                 "Client key lost",
                 f"the operator has no key for the client {listed([*lost])}: restore it from a "
-                "copy. For a new key, which cuts off those who use the old one, set the "
+                "copy. To get a new key instead (the old key stops working), set the "
                 f"annotation {' '.join(asked)}",
             )
 

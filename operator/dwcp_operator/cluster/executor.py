@@ -203,7 +203,7 @@ class Executor:
                     note = f"genesis taken over from {member}; epoch {chain.current.epoch}: {names}"
                     await report(EventReason.GENESIS_ADOPTED, note)
             case steps.DeliverGenesis(member):
-                assert genesis.signed is not None, "the record is stored before it is delivered"
+                assert genesis.signed is not None, "the genesis must be stored before delivery"
                 probe = self._observer.probe(member)
                 if probe is not None:
                     await self._platform.keep_volume(member)

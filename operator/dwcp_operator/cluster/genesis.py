@@ -340,7 +340,7 @@ class Genesis:
         assert self.chain is not None, "stored with the genesis"
         if not is_complete(self.signed):
             raise StoreError(
-                "the clients' copy of the genesis is lost: it is written again when a member runs"
+                "the clients' copy of the genesis is lost: it will be recreated once a member runs"
             )
         files = {GENESIS_FILE: msgspec.msgpack.encode(self.signed)}
         if self.chain.certified:

@@ -234,13 +234,13 @@ async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:
 
     async def ask(probe: Probe) -> Heard:
         if not (signed := await probe.notice()):
-            return Heard(problem="has a member, but its operator or `dwcp up` does not run")
+            return Heard(problem="has a member, but its operator or `dwcp up` is not running")
         try:
             notice = read_notice(signed, site.key, Ed25519Verifier())
         except msgspec.DecodeError:
             return Heard(problem="has left a notice that this version of DWCP cannot read")
         if notice is None:
-            return Heard(problem="has another key than in the policy: ask for its line again")
+            return Heard(problem="has a key that differs from the policy: ask for its line again")
         return Heard(notice, probe.url)
 
     answers, _ = await ask_all(probes, ask, lambda got: any(heard.notice for heard in got.values()))

@@ -236,7 +236,9 @@ class SiteAgent:
             silent = ", ".join(
                 member.name for member in standing.record.members if member.name not in ready
             )
-            return replace(notice, obstacle=plain(f"it waits to see {silent or 'a quorum'} vote"))
+            return replace(
+                notice, obstacle=plain(f"it is waiting for {silent or 'a quorum'} to vote")
+            )
         try:
             key = self._genesis.admin_key() if standing.is_admin else self._keyring.site()
         except StoreError as error:

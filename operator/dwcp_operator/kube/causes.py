@@ -204,7 +204,7 @@ def _of_exit(container: Object) -> Iterator[Cause]:
     elif backs_off or (container.get("restartCount", 0) >= 2 and _run_s(ended) < SHORT_RUN_S):
         output = (ended.get("message") or "").strip()
         last_line = _detail(output.split("\n")[-1])
-        why = last_line or "its log before the last restart says why"
+        why = last_line or "see its log from before the last restart"
         text = f"the container {name} keeps ending with exit code {ended.get('exitCode')}: {why}"
         yield Cause(CauseReason.CRASH, text)
 

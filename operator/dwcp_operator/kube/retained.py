@@ -190,7 +190,7 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         if not obstacle and await api.get(SECRET, old.namespace, name) is None:
             obstacle = f"the Secret {name} is missing"
     if foreign := sorted(name for name in volumes if not old.has_named(name)):
-        obstacle = f"spec.site.name is not that of its member {foreign[0]}"
+        obstacle = f"spec.site.name does not match the site of its member {foreign[0]}"
     names = (member.name for member in last.members)
     original_backup = secrets.data_of(kept).get(genesis.BACKUP)
     return replace(
@@ -280,9 +280,9 @@ def concerns(
     resource = _new_resource(raw, subject)
     created = raw["metadata"].get("creationTimestamp", "")
     copies = [claim for claim in claims if not is_original(subject, claim)]
-    again = "delete this resource and create it again: its status then says how"
+    again = "delete this resource and create it again: its status will show the next steps"
     if subject.cluster.spec.storage.reclaim == "Delete":
-        again = f"set spec.storage.reclaim to Retain to keep the present volumes, {again}"
+        again = f"set spec.storage.reclaim to Retain to keep the current volumes, {again}"
     if members := sorted(member_claims(subject, copies).keys() & {*subject.members}):
         message = (
             f"the volumes of {', '.join(members)} are copies and count as lost, because they may "

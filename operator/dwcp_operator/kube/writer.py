@@ -26,8 +26,8 @@ class TakenError(ActionError):
 
     def __init__(self, kind: str, name: str) -> None:
         super().__init__(
-            f"a {kind} named {name} exists and does not belong to this cluster: it is left alone; "
-            "delete or rename it, or wait if it is already being deleted"
+            f"a {kind} named {name} exists and does not belong to this cluster: it is left alone. "
+            "If it is being deleted, wait. Otherwise, delete or rename it"
         )
 
 

@@ -223,7 +223,7 @@ class RevokeClient(ClusterChange):
             raise ChangeError(FIRST_CLIENT)
         if self.name == now.spec.get("gateway", {}).get("client"):
             raise ChangeError(
-                f"{self.name} is not revoked, because the gateway uses it: change "
+                f"{self.name} cannot be revoked, because the gateway uses it: change "
                 "spec.gateway.client first. If its key has leaked, rotate the key instead"
             )
 

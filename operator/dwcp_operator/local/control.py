@@ -273,7 +273,7 @@ def check_machine(path: Path, wanted: DWCPCluster) -> None:
         done = subprocess.run(command, env=env, cwd=cwd, capture_output=True, check=False)  # noqa: S603
         if done.returncode == EXIT_MACHINE:
             why = machine_cause(done.stderr.decode(errors="replace")).text
-            advice = f". For another PYTHONPATH, run `dwcp down {layout.flag}` first"
+            advice = f". To change PYTHONPATH, run `dwcp down {layout.flag}` first"
             raise RefusedChangeError(f"{why}. Nothing was changed{advice if parent else ''}")
 
 

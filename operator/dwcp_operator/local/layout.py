@@ -430,7 +430,7 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
         spec = ClusterSpec.model_validate(merge.merged(applied, current, asked))
     except ValidationError as error:
         raise RefusedChangeError(
-            f"the manifest does not fit what commands have changed ({error.errors()[0]['msg']}): "
+            f"the manifest conflicts with changes made by commands ({error.errors()[0]['msg']}): "
             f"compare it with {layout.manifest}"
         ) from None
     named = _without_applied(wanted)
@@ -487,7 +487,7 @@ def replace_manifest(layout: Layout, wanted: DWCPCluster) -> int:
 
 def _check_change(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> None:
     if refused := _fixed_changes(layout, before, wanted):
-        advice = f"this change needs a new start: run `dwcp down {layout.flag}` first"
+        advice = f"this change needs a restart: run `dwcp down {layout.flag}` first"
         raise RefusedChangeError("\n".join(refused) if _is_founded(layout) else advice)
 
 

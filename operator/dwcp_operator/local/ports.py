@@ -77,5 +77,5 @@ def choose(
         if len(free) == count:
             return tuple(free)
     raise NoFreePortsError(
-        f"{count} free ports are needed between {low} and {high}: stop something"
+        f"{count} free ports are needed between {low} and {high}: free some ports"
     )

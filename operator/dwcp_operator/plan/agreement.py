@@ -190,7 +190,7 @@ def _state_mismatches(reports: Mapping[str, Report], f: int) -> dict[str, str]:
     }
     agreed = dict(agreed_values(states.values(), f))
     return {
-        name: f"{name}: state-mismatch (checkpoint {index}): its digest is not that of the others"
+        name: f"{name}: state-mismatch (checkpoint {index}): its digest differs from the others'"
         for name, (index, state) in sorted(states.items())
         if agreed.get(index, state) != state
     }

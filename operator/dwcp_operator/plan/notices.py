@@ -164,8 +164,8 @@ class Notices:
             if notice and notice.genesis and notice.configuration and not self.problem(site):
                 groups[notice.genesis, notice.configuration].append(site)
         for (genesis, configuration), sites in groups.items():
-            # The founder is a site that ran the cluster alone before sharing it. The founder has
-            # full control until policy version 1 takes effect, so for that version we believe it.
+            # The founder is a site that ran the cluster alone before sharing it. While policy
+            # version 1 is pending, the founder still has full control, so its notice is enough.
             # Otherwise the agreeing sites must together run more members than can be faulty.
             has_founder = policy.version == 1 and any(s.name == policy.founder for s in sites)
             if has_founder or sum(site.members for site in sites) > faults(policy.size):

@@ -127,7 +127,7 @@ def _run(desired: Desired, observed: Observed, member: MemberObserved) -> Iterat
         return
     delay_ms = restart_delay_ms(member.attempts, member.last_exit)
     if delay_ms is None:
-        assert member.last_exit is not None, "only an exit code forbids a restart"
+        assert member.last_exit is not None, "a member stopped for good must have an exit code"
         yield steps.ReportStopped(member.name, member.last_exit)
     elif member.stopped_for_ms < delay_ms:
         yield WaitFor(WaitReason.BACK_OFF, (member.name,))

@@ -172,7 +172,7 @@ def first_policy_problem(
         else:
             what = "another address"
         own = policy_line(site, key)
-        return f"spec.policy.sites has {what} for {site.name}. Its line is:\n{own}"
+        return f"spec.policy.sites has {what} for {site.name}. The correct line is:\n{own}"
     if is_creator and not is_founder:
         return f"this cluster exists: set `version: 1` and `founder: {site.name}` in spec.policy"
     before = record.settings.append_only if record else ()

@@ -37,7 +37,7 @@ _COHERENT: Final[list[JsonValue]] = [
     },
     {
         "rule": "(self.strategy == 'Priority') == has(self.priorities)",
-        "message": "Priority needs priorities, and nothing else takes them",
+        "message": "Priority needs priorities, and no other strategy takes them",
     },
     {
         "rule": "!has(self.document) || !has(self.prefix)",

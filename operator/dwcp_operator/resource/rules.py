@@ -220,7 +220,7 @@ FIRST_CLIENT: Final = (
 SITE_NAME: Final = "spec.site.name cannot be changed: the members' names contain it"
 SHRINKS: Final = (
     "spec.storage.size cannot be reduced, because volumes cannot shrink; "
-    "only an increase that was refused can be undone"
+    "you can only undo a refused increase"
 )
 
 

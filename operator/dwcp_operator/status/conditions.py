@@ -519,7 +519,7 @@ def _is_corrupt(seen: Situation) -> bool:
 
 def _accepts_writes(seen: Situation, votes: str) -> Verdict:
     if _is_corrupt(seen):  # the operator's test request succeeds despite this alarm
-        advice = "find out who raised it, then run `etcdctl alarm disarm`"
+        advice = "find out who raised the alarm, then run `etcdctl alarm disarm`"
         return Verdict(
             "False", Reason.REQUESTS_FAIL, f"{votes}, but the alarm CORRUPT is raised: {advice}"
         )
@@ -587,9 +587,7 @@ def _progressing(seen: Situation) -> Verdict:
         advice = _quorum_advice(seen) if waits[0].reason is WaitReason.QUORUM else ""
         return Verdict("True", waits[0].reason, waiting(waits) + advice)
     if seen.steps:
-        return Verdict(
-            "False", Reason.NEEDS_ATTENTION, "nothing can be done without help: see Degraded"
-        )
+        return Verdict("False", Reason.NEEDS_ATTENTION, "manual action is needed: see Degraded")
     rule = seen.desired.mode
     runs = seen.agreed.mode
     # The mode is the setting that selects Raft or PBFT. Report a switch only if the settings have
@@ -740,7 +738,9 @@ def _fault(seen: Situation) -> _Problem | None:
                 f"answers requests, but counts as one of the {seen.down_max} that may fail"
             )
             if member.has_lost_its_log:
-                message += ". Its log cannot be repaired, so it is replaced if there is a quorum"
+                message += (
+                    ". Its log cannot be repaired, so the member is replaced if there is a quorum"
+                )
             return _Problem(Reason.MEMBER_MUTE, message)
     if seen.desired.rolling.failed is not None:
         return _Problem(

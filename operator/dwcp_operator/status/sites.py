@@ -172,7 +172,7 @@ def _delays(notices: Notices, policy: Policy) -> Iterator[str]:
         elif notice and notice.listed and notice.listed.is_learning:
             yield f"{site.name} has yet to copy the data"
         elif their_policy and their_policy.version == policy.version and their_policy != policy:
-            yield f"{site.name} has another policy with this version"
+            yield f"{site.name} has another policy with this version number"
 
 
 def _policy_differs(standing: Standing) -> bool:
@@ -202,5 +202,6 @@ def site_concerns(standing: Standing, *, was_listed: bool) -> Iterator[Concern]:
             Reason.POLICY_DIFFERS,
             "Policy differs",
             f"this site follows the agreed policy, version {agreed.version}, which differs from "
-            f"spec.policy ({what or 'only the version'}): apply it, or propose a higher version",
+            f"spec.policy ({what or 'only the version'}): apply the agreed policy, "
+            "or propose a higher version",
         )

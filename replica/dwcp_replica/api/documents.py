@@ -194,7 +194,7 @@ class DocumentsHandler:
         match message:
             case Open():
                 if len(opened) >= OPENED_MAX and name not in opened:
-                    text = f"a connection opens at most {OPENED_MAX} documents"
+                    text = f"a connection can open at most {OPENED_MAX} documents"
                     return self._deny(socket, name, "too-many-documents", text)
                 opened.add(name)
                 return message
@@ -217,7 +217,7 @@ class DocumentsHandler:
                 may_write = (documents.allows(author, name, write=True) for author in authors)
                 permitted = tuple(compress(message.operations, may_write))
                 if len(permitted) < len(message.operations):
-                    text = "an author's role does not let it write this document"
+                    text = "an author's role does not allow writing this document"
                     self._deny(socket, name, "permission", text)
                 within = documents.within_quota(permitted)
                 if len(within) < len(permitted):
@@ -332,7 +332,7 @@ class DocumentsHandler:
         Returns the document service and the caller's public key.
         """
         if len(name) > NAME_MAX:
-            raise RequestError(400, "name", f"a name has at most {NAME_MAX} characters")
+            raise RequestError(400, "name", f"a name can have at most {NAME_MAX} characters")
         client = self._client(request, name)
         documents = self._documents()
         if not documents.allows(client, name, write=False):

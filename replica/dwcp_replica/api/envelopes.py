@@ -49,7 +49,7 @@ _decode_frame: Callable[[bytes], _Frame] = decoder_of(_Frame)
 
 TOO_LARGE: Final = (
     RefusalReason.TOO_LARGE,
-    f"an envelope has at most {MAX_ENVELOPE_BYTES} bytes: send fewer operations in one",
+    f"an envelope has at most {MAX_ENVELOPE_BYTES} bytes: send fewer operations per envelope",
 )
 """Reason and message for an envelope that is too large to read."""
 

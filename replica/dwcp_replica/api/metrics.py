@@ -226,7 +226,7 @@ class ReplicaMetrics:
         self._links = {
             "rtt_us": self._gauge("link_rtt_seconds", "Round trip to a member.", ("peer",)),
             "jitter_us": self._gauge(
-                "link_jitter_seconds", "Mean change of the round trip to a member.", ("peer",)
+                "link_jitter_seconds", "Mean variation in round-trip time to a member.", ("peer",)
             ),
             "loss": self._gauge(
                 "link_loss_ratio", "Packet loss on the link to a member.", ("peer",)
@@ -285,7 +285,7 @@ class ReplicaMetrics:
         self.store_data = self._gauge("store_data_bytes", "Size of the store without its history.")
         self.store_used = self._gauge(
             "store_used_bytes",
-            "Size that can fill the store's quota. It includes the history only if "
+            "Size counted against the store's quota. It includes the history only if "
             "`spec.compaction` is set.",
         )
         self.store_quota = self._gauge("store_quota_bytes", "Quota of the store.")
@@ -415,9 +415,7 @@ class ReplicaMetrics:
         )
 
     def _make_documents(self) -> None:
-        self.sync_mode = self._gauge(
-            "sync_mode", "1 for the current way of syncing documents.", ("mode",)
-        )
+        self.sync_mode = self._gauge("sync_mode", "1 for the document sync mode in use.", ("mode",))
         self.sync_count = self._counter("sync_count", "Completed document syncs with a peer.")
         self.last_sync_time = self._gauge("last_sync_time", "Unix time of the last document sync.")
         self.avg_sync_latency = self._gauge(

@@ -67,7 +67,7 @@ class Budget:
     def charge(self, sender: int, size_bytes: int) -> None:
         """Add `size_bytes` to the sender's usage. Pass a negative size to release bytes."""
         total_bytes = self.by_sender.pop(sender, 0) + size_bytes
-        assert total_bytes >= 0, f"sender {sender} gave more back than it had: {total_bytes}"
+        assert total_bytes >= 0, f"sender {sender} released more bytes than it held: {total_bytes}"
         if total_bytes:
             self.by_sender[sender] = total_bytes
 

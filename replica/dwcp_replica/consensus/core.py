@@ -400,9 +400,7 @@ class Core:
         # Voting after the SEAL is unsafe too, because the next epoch's start is chosen from the
         # SEALs. A later vote could make an entry final that the next epoch leaves out.
         assert self.mute is None, f"a mute replica ({self.mute}) signs nothing"
-        assert not self.phase.sealed, (
-            f"epoch {self.record.epoch} is sealed: nothing is signed in it"
-        )
+        assert not self.phase.sealed, f"epoch {self.record.epoch} is sealed: cannot sign in it"
         sig = self.signer.sign(message)
         # This replica's own votes come back in certificates. Caching the signature saves verifying
         # it.
@@ -414,7 +412,7 @@ class Core:
         # Within a view, the log only grows, so an honest member prepares only one entry per index.
         # Any two quorums share an honest member, so only one entry per index gets a certificate.
         assert self.phase.active, "no prepare outside an active view"
-        assert header.term == self.view.number, "a prepare is for the present view"
+        assert header.term == self.view.number, "a prepare must be for the current view"
         assert self.log.hash_at(header.index) == header.hash(), "I prepare only what I hold"
         sig = self.sign(vote_signing_bytes(self.membership.scope, "prepare", header))
         self.certificates.prepares.add(self.me, VerifiedVote(header, header.hash(), b"", sig))
@@ -428,7 +426,7 @@ class Core:
         prepared = self.certificates.highest_prepared
         view = self.view.number
         assert self.phase.active, "no commit outside an active view"
-        assert header.term == view, "a commit is for the present view"
+        assert header.term == view, "a commit must be for the current view"
         assert prepared is not None, "a commit needs a prepared certificate"
         assert prepared.header.term == view, "a commit needs a certificate of its own view"
         assert prepared.header.index >= header.index, "the certificate does not cover this entry"
@@ -451,7 +449,7 @@ class Core:
 
     def set_prepared(self, certificate: Certificate) -> None:
         """Keep a higher prepared certificate, and store it on disk. Its entry is in the log."""
-        assert self._is_in_log(certificate), "the prepared certificate's chain is not held"
+        assert self._is_in_log(certificate), "the prepared certificate's entry is not in the log"
         self.certificates.set_highest_prepared(certificate)
         # The certificate must be on disk before the COMMIT is sent. If the voters forgot it in a
         # crash, the next view could lose a final entry (epochs.md, On disk first).
@@ -465,7 +463,7 @@ class Core:
         """
         certificates = self.certificates
         index = certificate.header.index if upto is None else upto
-        assert index <= certificate.header.index, "a certificate covers only what is below it"
+        assert index <= certificate.header.index, "the index is above the certified entry"
         # Keep the certificate only if the certified entry is in the log, because this replica must
         # be able to show both to other members. During catch-up, that entry may still be missing.
         if self._is_in_log(certificate):

@@ -271,7 +271,7 @@ class Replica:
     def record_of(self, epoch: int) -> EpochRecord:
         """Return the record of an epoch. The shell needs it to execute that epoch's entries."""
         record = self._manager.past.chain.record(epoch)
-        assert record is not None, f"the record of epoch {epoch} stays until its entries have run"
+        assert record is not None, f"the record of epoch {epoch} was dropped before its entries ran"
         return record
 
     @property

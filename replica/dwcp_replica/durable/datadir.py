@@ -151,7 +151,7 @@ class DataDirectory:
 
     def adopt_next_key(self) -> None:
         """Switch to the member's next key, and erase the old key. Raises DiskFailure."""
-        assert self._next is not None, "a key is made before it is adopted"
+        assert self._next is not None, "there is no next key to adopt"
         with disk_errors(f"change the key in {self.path}"):
             self._member = rekey.adopt(self.path, self._member)
         self._signer = self._next

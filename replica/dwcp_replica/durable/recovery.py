@@ -155,7 +155,7 @@ def _cut_tail(log: RecoveredLog, path: Path, tail: bytes, kind: DamageKind) -> N
     where = f"from byte {log.end} of {path.name} on"
     if kind is DamageKind.UNFINISHED:
         if log.damage is None:  # don't hide more serious damage that state.json remembers
-            log.damage = Damage(kind, f"{where}, a crash has interrupted a write")
+            log.damage = Damage(kind, f"{where}, the log has an incomplete write from a crash")
     else:
         aside = path.with_name(f"{path.stem}-{log.end}.dropped")
         if tail:

@@ -77,7 +77,7 @@ def adopt(path: Path, member: MemberFile) -> MemberFile:
     Raises OSError, KeyFileError.
     """
     following = next_key(path)
-    assert following is not None, "a key is made before it is adopted"
+    assert following is not None, "there is no next key to adopt"
     # The rename in `finish` unlinks the old key file. Keep a hard link, so that we can still
     # overwrite the old key's bytes afterwards.
     if not (path / OLD).exists():

@@ -172,7 +172,7 @@ class StateDirectory:
                 shutil.rmtree(path / _COPY, ignore_errors=True)
                 directory = cls(path, _open_live(path, map_bytes))
         except lmdb.DiskError as error:
-            raise DiskFull(f"no room for the state in {path}: free some") from error
+            raise DiskFull(f"no room for the state in {path}: free some disk space") from error
         except lmdb.Error as error:
             raise DiskFailure(f"cannot open the state in {path}: {error}") from error
         try:

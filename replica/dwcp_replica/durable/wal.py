@@ -167,7 +167,7 @@ class Wal:
         if not records:
             return
         tail = self._tail
-        assert tail is not None, "an open log has a segment to write"
+        assert tail is not None, "the log has no open segment"
         # Sync the old segment before starting a new segment, because later syncs cover only the
         # new file. Otherwise a crash could leave a gap in the middle of the log.
         if tail.end >= self._segment_bytes:
@@ -270,7 +270,7 @@ class Wal:
         Raises DiskFull or DiskFailure. After DiskFull, the log's records are unchanged.
         """
         self.sync()
-        assert self._tail is not None, "an open log has a segment to write"
+        assert self._tail is not None, "the log has no open segment"
         tail = self._begin_segment(self._tail.header.segment + 1)
         self.append(records)
         self.sync()
@@ -362,7 +362,7 @@ class Wal:
             self._cut_back(tail)
             raise DiskFull(
                 f"no room for {len(data)} bytes in {self._directory}: "
-                "free some or enlarge the volume; nothing was lost"
+                "free some space or enlarge the volume; nothing was lost"
             ) from error
 
     def _cut_back(self, tail: _Tail) -> None:

@@ -131,8 +131,8 @@ class PeerLink:
     def peer_is_up(self) -> None:
         """Redial now, because the peer has connected to us and may have a new address.
 
-        If our connection to the peer is recent, we do not redial. Otherwise our redial would make
-        the peer redial, which would make us redial again, and so on forever.
+        If our connection to the peer is recent, we do not redial. Without this exception, the two
+        members would make each other redial forever.
         """
         if not self.connected or time.monotonic() - self._connected_s > FRESH_S:
             self.redial()

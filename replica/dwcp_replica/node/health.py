@@ -101,7 +101,9 @@ def illness(
     waited_ms = 0 if status.waits_since_ms is None else now_ms - status.waits_since_ms
     stalled_ms = waited_ms if commit_age_ms is None else min(waited_ms, commit_age_ms)
     if stalled_ms > patience_ms:
-        return f"{status.pending} requests wait, and none was final for {stalled_ms / 1000:.1f} s"
+        return (
+            f"{status.pending} requests wait, and none has committed for {stalled_ms / 1000:.1f} s"
+        )
     return None
 
 

@@ -33,7 +33,7 @@ _MESSAGES: Final = {
     "the record of epoch {epoch}",
     "switch-expired": "the order has expired: sign it again with a later `expires_ms`",
     "switch-members": "each member in an order needs a unique name and key",
-    "switch-count": "cannot have {n} members: use 4 to 13, or with Crash trust 1, 3 or 5",
+    "switch-count": "cannot have {n} members: use 4 to 13 (with Crash trust: 1, 3 or 5)",
     "switch-clients": "the list of clients must not be empty or larger than 96 KiB. "
     "Each client needs a unique name and key, and must not use a member's key",
     "switch-admin": "a new admin key must be unused, and both the current key and the new one "

@@ -47,7 +47,7 @@ class Readiness:
         if not status.has_state:
             return "its state is lost, and no other member has offered a checkpoint yet"
         if self._store.applied_index < self.replay_upto:
-            return f"executing its log again: {self._store.applied_index} of {self.replay_upto}"
+            return f"replaying its log: {self._store.applied_index} of {self.replay_upto}"
         if self._engine.is_disk_stalled:
             return "the disk is stalled"
         needed = quorum(len(self._standing.record.members), self._standing.record.trust) - 1

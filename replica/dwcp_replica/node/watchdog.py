@@ -94,4 +94,4 @@ def _describe(store: Store) -> str:
     setting = store.record.settings.machine
     if moment is not None and setting is not None:
         what = f"a command of the client {moment.client} to the machine {setting.name}, in {what},"
-    return f"{what} has not ended after {STUCK_S} s. The member's log has its stack"
+    return f"{what} has not ended after {STUCK_S} s. The member's log has the stack trace"

@@ -200,12 +200,12 @@ class CheckpointStore:
 
     def align(self, ranges: Sequence[StateRange]) -> list[StateRange]:
         """Divide our records into the same key ranges as another replica, to compare the hashes."""
-        assert self._records.target is not None, "bounds are moved by a checkpoint or a transfer"
+        assert self._records.target is not None, "cannot set key ranges outside a state transfer"
         return self._records.ranges().align(ranges)
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
         """Store the records that a transfer has fetched. A value of None removes a record."""
-        assert self._records.target is not None, "a state is changed by entries or by a transfer"
+        assert self._records.target is not None, "cannot store records outside a state transfer"
         for key, value in changes.items():
             if value is None:
                 self._records.remove(key)

@@ -161,7 +161,9 @@ class StateRecords(BulkRecords, Protocol):
 
 def check_record(key: bytes, value: bytes) -> None:
     """Check the size of a key and its value. An oversized record indicates a bug in the caller."""
-    assert 0 < len(key) <= KEY_BYTES_MAX, f"a key of {len(key)} bytes; 1 to {KEY_BYTES_MAX} may be"
+    assert 0 < len(key) <= KEY_BYTES_MAX, (
+        f"a key of {len(key)} bytes; allowed: 1 to {KEY_BYTES_MAX}"
+    )
     assert len(value) <= VALUE_BYTES_MAX, (
         f"a value of {len(value)} bytes; {VALUE_BYTES_MAX} at most"
     )
@@ -169,7 +171,7 @@ def check_record(key: bytes, value: bytes) -> None:
 
 def check_records(changes: Mapping[bytes, bytes | None]) -> None:
     """Like `check_record`, for several records."""
-    assert b"" not in changes, "a key has at least one byte"
+    assert b"" not in changes, "a key must have at least one byte"
     longest_key = max(changes, key=len)
     longest_value = max(filter(None, changes.values()), key=len, default=b"")
     check_record(longest_key, longest_value)

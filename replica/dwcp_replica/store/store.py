@@ -272,7 +272,7 @@ class Store:
         """
         assert not self.is_fetching_state, "the state is being fetched"
         assert index == self.applied_index + 1, f"entry {index} after {self.applied_index}"
-        assert not self.in_entry, f"entry {index} before the last one was executed to its end"
+        assert not self.in_entry, f"entry {index} began before the previous entry ran to its end"
         self.applied_index = index
         self.in_entry = True
         self._recent_work.forgive(self._limits.envelope_budget)
@@ -301,7 +301,7 @@ class Store:
         self._housekeep("modes", self.modes.end_entry, is_due=is_behind)
         if isinstance(batch.switch, AdminSwitch | SitesSwitch):
             self._audited(b"", self.trail.note_switch)
-        # Compute this flag now, so that all members get the same value. The flag depends on the
+        # Compute `_has_garbage` now, so that all members get the same value. It depends on the
         # epoch's storage quota. After the entry, one member may already use the next epoch's quota
         # while another member still uses the old quota.
         self._has_garbage = keys.compactor.has_work
@@ -375,13 +375,13 @@ class Store:
 
         Its cost depends on the changes since the last call.
         """
-        assert not self.in_entry, "the state is digested where an entry ends"
+        assert not self.in_entry, "the state can be digested only where an entry ends"
         self._save()
         return self.storage.digest()
 
     def seal(self) -> bytes:
         """Return the digest at a checkpoint, and mark the current state for saving."""
-        assert not self.in_entry, "a checkpoint is made where an entry ends"
+        assert not self.in_entry, "a checkpoint can be made only where an entry ends"
         self._save()
         return self.storage.seal(self.applied_index)
 
@@ -668,9 +668,10 @@ class Store:
     ) -> tuple[Result, ...]:
         """Execute the operations of one request, and defer those that exceed the request's budget.
 
-        The request's budget decides only whether the next operation may start. Once started, the
-        operation has a full budget of its own. So an operation cannot fail just because earlier
-        ones were expensive. This matters because the operations may come from unrelated callers.
+        There are two budgets. The request's `envelope_budget` decides only whether the next
+        operation may start. A separate `operation_budget` limits the work of each operation. So an
+        operation cannot fail just because earlier ones were expensive. This matters because the
+        operations may come from unrelated callers.
 
         If `is_small` is set, all operations share one small budget instead.
 

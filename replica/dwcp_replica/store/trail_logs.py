@@ -227,7 +227,7 @@ class Share:
     def _drop_block(self, log: Log) -> None:
         extent = self._extents[log]
         block = read_block(self._records, log, extent.first)
-        assert block, "the blocks of a log have no gap"
+        assert block, "the first block of the log is missing"
         self._records.remove(_block_key(log, extent.first))
         first = extent.first + len(block)
         self._set_extent(log, Extent(extent.start, first, max(first, extent.last), _end_of(block)))

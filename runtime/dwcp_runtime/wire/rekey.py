@@ -97,7 +97,7 @@ def next_key_fault(
     signed = next_key.signing_bytes(scope)
     # Without this check, any server at the member's address could replace the member.
     if not verifier.verify(record.members[number].identity, signed, next_key.sig):
-        return "the present key's signature on the next one does not verify"
+        return "the current key's signature on the next key does not verify"
     # Proof of possession: a member must not claim a key that belongs to somebody else.
     if not verifier.verify(next_key.identity, signed, next_key.proof):
         return "the next key's own signature does not verify"

@@ -60,7 +60,7 @@ def policy_problem(policy: Policy) -> str | None:
     if len(msgspec.msgpack.encode(policy)) > POLICY_BYTES_MAX:
         return f"the policy is larger than {POLICY_BYTES_MAX} bytes: use fewer or shorter prefixes"
     if not policy.allow_dominant_site and (problem := dominance(policy)):
-        return f"{problem}: give it fewer, add sites, or set `allowDominantSite`"
+        return f"{problem}: give that site fewer members, add sites, or set `allowDominantSite`"
     if not (policy.allow_veto or policy.allow_dominant_site) and (problem := veto(policy)):
         return f"{problem}: add a site, or set `allowVeto`"
     return _prefixes_problem(policy, names)
@@ -89,7 +89,7 @@ def _prefixes_problem(policy: Policy, names: Collection[str]) -> str | None:
     for rule in policy.prefixes:
         for writer in rule.write:
             if writer not in names:
-                return f"{writer} may write {rule.prefix!r}, but is not a site: remove it there"
+                return f"{writer} may write {rule.prefix!r}, but is not a site: remove that writer"
     if policy.quota_bytes > QUOTA_BYTES_MAX:
         return "the prefixes and their history need more than 8 GiB: lower their quotas"
     return None
@@ -257,7 +257,7 @@ def time_problem(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> str |
         burst_ms = (CHANGES_AT_ONCE - 1) * CHANGE_EVERY_MS
         wait_ms = sites.rested_ms.get(part, 0) - burst_ms - stamp_ms
         if wait_ms > 0:
-            return f"{problem}: the next is possible in {wait_ms // 60_000 + 1} min"
+            return f"{problem}: the next change is possible in {wait_ms // 60_000 + 1} min"
     return None
 
 

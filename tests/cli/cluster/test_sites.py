@@ -141,7 +141,7 @@ def test_the_founding_waits_until_mistakes_are_corrected(sites: Sites) -> None:
     policy = policy_of(three, allowVeto=True)
     assert "ohio does not answer at" in paris.apply(policy=policy)
     ohio.apply(policy=policy | {"sites": [paris.line | {"key": "ab" * 32}, *policy["sites"][1:]]})
-    ohio.wait("the key", lambda: "has another key" in ohio.problem_of("paris"))
+    ohio.wait("the key", lambda: "has a key that differs" in ohio.problem_of("paris"))
     paris.wait("the difference", lambda: "key of paris abab" in paris.problem_of("ohio"))
     paris.spec["site"]["address"] = paris.line["address"] = free_address()
     agree(three, policy_of(three, allowVeto=True))

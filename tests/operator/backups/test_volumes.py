@@ -86,7 +86,7 @@ def test_a_backup_ends_at_the_named_entry(stopped: Stopped, tmp_path: Path) -> N
     cut = take(*stopped, tmp_path / "cut", last - 2)
     assert cut.origin.index == last - 2
     assert cut.revision < PUTS + 1
-    with pytest.raises(BackupError, match=f"only up to {last}: .* --until {last}$"):
+    with pytest.raises(BackupError, match=f"only up to entry {last}: .* --until {last}$"):
         take(*stopped, tmp_path / "more", last + 1)
 
 

@@ -38,8 +38,8 @@ PATIENCE_MS = PATIENCE_TIMEOUTS * 400
         (0, 0, PATIENCE_MS + 1, 0, "without a leader that works for 1.2 s"),
         (1, 100, None, None, None),
         (1, PATIENCE_MS + 1000, None, 10, None),
-        (1, PATIENCE_MS + 1000, None, 10**9, "1 requests wait, and none was final for 2.2 s"),
-        (2, PATIENCE_MS + 1000, None, None, "2 requests wait, and none was final for 2.2 s"),
+        (1, PATIENCE_MS + 1000, None, 10**9, "1 requests wait, and none has committed for 2.2 s"),
+        (2, PATIENCE_MS + 1000, None, None, "2 requests wait, and none has committed for 2.2 s"),
     ],
     ids=[
         "idle since the start",

@@ -241,7 +241,7 @@ class Synchronizer:
     def close(self) -> None:
         """Save any unsaved operations, and close the file."""
         for name in self._only_in_memory():
-            _log.warning("edits of %r were not safe when it was closed, and may be lost", name)
+            _log.warning("edits of %r were not safe when the client closed, and may be lost", name)
         for task in self._sending:
             task.cancel()
         if self._file is not None:

@@ -148,7 +148,8 @@ class Make(Struct, frozen=True, array_like=True, tag="make"):
     """Create an empty object.
 
     This edit can also hide a field. Suppose that one `Assign` wrote the dict {"a": 1, "b": 2}.
-    To remove "a", the author makes an empty `lww` (last-write-wins) register at the path of "a".
+    That dict is a single value, and `Remove` cannot delete part of a value. So the author hides "a"
+    by creating an empty `lww` (last-write-wins) register at the path of "a".
     Readers then see {"b": 2}.
     """
 

@@ -162,7 +162,7 @@ def _quorum_alerts(subject: Subject) -> Iterator[Object]:
             f"max({spread}) < max(max_over_time({spread}[7d]))",
             "30m",
             "warning",
-            f"{where} has too many members in one zone or on one node. Losing it stops writes.",
+            f"{where} has too many members in one zone or node. An outage there stops writes.",
         )
 
 
@@ -174,7 +174,7 @@ def _consistency_alerts(subject: Subject) -> Iterator[Object]:
             "volumes back, or recover it."
         ),
         InconsistencyReason.STATES_DIFFER: "the members' states differ, so they refuse requests.",
-        InconsistencyReason.EXECUTION_STUCK: "a request does not end, and has stopped the members.",
+        InconsistencyReason.EXECUTION_STUCK: "the members are stuck executing a request.",
     }
     for reason, summary in summaries.items():
         yield _alert(
@@ -326,7 +326,7 @@ def _member_alerts(subject: Subject) -> Iterator[Object]:
         f"max(dwcp_documents_size_bytes{selector} / dwcp_documents_share_bytes{selector}) > 0.8",
         "5m",
         "warning",
-        f"{where}: documents take over 80% of their share.",
+        f"{where}: documents use more than 80% of their share.",
     )
     yield _alert(
         "DWCPInternalError",

@@ -34,7 +34,7 @@ class ErasedKey:
 
     def sign(self, message: bytes) -> bytes:
         """Always raise. A replica must not try to sign after its key has been erased."""
-        raise AssertionError(f"a key that was erased signs nothing, not {message[:32]!r}")
+        raise AssertionError(f"cannot sign {message[:32]!r} with a key that was erased")
 
 
 class Keys:
@@ -56,7 +56,7 @@ class Keys:
 
     def adopted(self) -> None:
         """Make `following` the current key. Call this after the old private key has been erased."""
-        assert self.following is not None, "a key is made before it is adopted"
+        assert self.following is not None, "there is no next key to adopt"
         self._former = (*self._former, ErasedKey(self._present.public_key))
         self._present, self.following = self.following, None
 

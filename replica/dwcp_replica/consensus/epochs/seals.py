@@ -179,7 +179,7 @@ def keep_mine(core: Core, seal: Seal) -> None:
     try:
         core.ending.add_seal(seal, statement_of(core.membership, seal, core.elections.verified))
     except InvalidError as wrong:
-        raise AssertionError(f"my own SEAL does not hold: {wrong}") from wrong
+        raise AssertionError(f"this member's own SEAL is invalid: {wrong}") from wrong
     except MissingElectionsError as missing:
         core.ending.postpone(seal)
         election_store.ask(core, core.me, missing)

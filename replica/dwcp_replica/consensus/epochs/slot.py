@@ -88,7 +88,7 @@ def may_sign(core: Core) -> bool:
 
 
 def _sign(core: Core, message: bytes) -> bytes:
-    assert may_sign(core), "nothing is signed in the slot before the epoch is sealed"
+    assert may_sign(core), "cannot sign in the slot before the epoch is sealed"
     return core.signer.sign(message)
 
 
@@ -285,8 +285,8 @@ def vote(core: Core, phase: SlotPhase, view: int, digest: bytes) -> None:
     """Sign, count and send this member's vote."""
     slot = core.ending.slot
     epoch = core.record.epoch
-    assert view == slot.view, "a slot vote is for the present view"
-    assert slot.voted == (view, digest), "I vote only for what I accepted"
+    assert view == slot.view, "a slot vote must be for the current view"
+    assert slot.voted == (view, digest), "a slot vote must be for the accepted value"
     message = slot_signing_bytes(core.membership.scope, phase, epoch, view, digest)
     mine = SlotVote(epoch, view, digest, phase, core.me, _sign(core, message))
     slot.add_vote(mine)

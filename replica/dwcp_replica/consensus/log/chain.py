@@ -115,7 +115,7 @@ class Log:
         if index == self.base.index:
             return self.base
         logged = self.at(index)
-        assert logged is not None, f"index {index} is not held (last is {self.last})"
+        assert logged is not None, f"index {index} is not in the log (last is {self.last})"
         return Point(index, logged.hash, logged.header.term)
 
     def not_above(self, index: int, term: int) -> int:

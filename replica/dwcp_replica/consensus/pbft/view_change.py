@@ -307,7 +307,7 @@ def lead(core: PbftCore) -> None:
         case adoption.InvalidEntry(header):
             exclude_changes_with(core, header)
         case adoption.InvalidTimestamp():
-            raise AssertionError("a leader makes its own first entry")
+            raise AssertionError("the leader's own first entry has an invalid timestamp")
         case adoption.MissingEntries(headers):
             adoption.ask_bodies(core, core.me, headers)
             waited_ms = core.now_ms - core.pbft.changes.elected_ms

@@ -151,10 +151,10 @@ def enter(core: RaftCore, election: AnyElection, start: Point, first: LogEntry |
     """
     term = election.view
     if first is None:
-        assert core.log.base.term == term, "a checkpoint of the term covers its start"
+        assert core.log.base.term == term, "the log must start at a checkpoint of this term"
     else:
-        assert core.log.hash_at(start.index) == start.hash, "the log is not the term's start"
-        assert first.header.term == term, "the first entry is of the term"
+        assert core.log.hash_at(start.index) == start.hash, "the log lacks the term's start"
+        assert first.header.term == term, "the first entry belongs to another term"
     core.enter_view(election, start.index + 1)
     core.raft.end_campaign()
     core.raft.drop_staged()

@@ -63,7 +63,7 @@ class StepOutput:
 
         If `early` is True, the shell may send the message before this step's records are on disk.
         """
-        assert to != self._me, "a replica does not write to itself"
+        assert to != self._me, "a replica must not send a message to itself"
         self.messages.append(Outbound(to, message, early))
 
     def broadcast(self, message: PeerMessage) -> None:

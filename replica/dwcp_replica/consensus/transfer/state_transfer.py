@@ -299,7 +299,7 @@ def remove_deleted(state: StateTree, range_: StateRange, listing: bytes) -> None
 def finish(core: Core, transfer: StateTransfer) -> None:
     """Tell the shell that all parts have arrived and that the state matches the checkpoint."""
     digest = core.execution.state.own().table().digest
-    assert digest == transfer.certificate.state, "all parts are here, the state is not"
+    assert digest == transfer.certificate.state, "the fetched state has the wrong digest"
     transfer.end_walk()
     core.out.end_transfer()
 

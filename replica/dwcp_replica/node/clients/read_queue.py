@@ -177,14 +177,17 @@ class ReadQueue:
 def read_query(query: Query) -> QueryBody | tuple[RefusalReason, str]:
     """Decode a query's body. If the body is invalid, return a reason code and a message."""
     if len(query.body) > MAX_QUERY_BYTES:
-        return RefusalReason.TOO_LARGE, f"a query has at most {MAX_QUERY_BYTES} bytes: split it"
+        return (
+            RefusalReason.TOO_LARGE,
+            f"a query may have at most {MAX_QUERY_BYTES} bytes: split it",
+        )
     try:
         body = decode_query_body(query.body)
     except msgspec.DecodeError as error:
         message = f"the body is not valid MessagePack for a QueryBody: {error}"
         return RefusalReason.MALFORMED, message
     if not 1 <= len(body.operations) <= MAX_ENVELOPE_OPERATIONS:
-        message = f"a query has 1 to {MAX_ENVELOPE_OPERATIONS} reads, not {len(body.operations)}"
+        message = f"a query needs 1 to {MAX_ENVELOPE_OPERATIONS} reads, not {len(body.operations)}"
         return RefusalReason.TOO_LARGE, message
     # A query bypasses the log. A write inside a query would be applied only here, and this member's
     # state would diverge from the rest of the cluster.

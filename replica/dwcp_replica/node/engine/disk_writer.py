@@ -66,7 +66,7 @@ class DiskPace:
 
     def end_wait(self, now_s: float) -> None:
         """Record that the write has finished."""
-        assert self._began_s is not None, "a wait ends that has not begun"
+        assert self._began_s is not None, "no write is in progress"
         self._waited_s = now_s - self._began_s
         self._ended_s = now_s
         self._began_s = None

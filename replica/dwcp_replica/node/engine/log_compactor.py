@@ -135,7 +135,7 @@ class LogCompactor:
         The state file must contain all entries up to the index `saved`. If the disk is full, the
         compaction is postponed.
         """
-        assert self._wal is not None, "only a log that is written starts over"
+        assert self._wal is not None, "cannot compact without a write-ahead log"
         self._tried_index = saved
         self._is_wanted = False
         loop = asyncio.get_running_loop()

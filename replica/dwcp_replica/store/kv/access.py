@@ -188,7 +188,7 @@ class AccessTable:
         elif type(operation) is RangeRequest:
             return caller.covers(operation.key, operation.range_end, write=False)
         used = list(intervals_used(operation))
-        assert used, "an operation without keys needs another rule"
+        assert used, "cannot check key permissions for an operation without keys"
         return all(caller.covers(key, end, write=write) for key, end, write in used)
 
     def may_read_each(self, caller: Caller, request: LastChangesRequest) -> bool:

@@ -471,7 +471,7 @@ class Mvcc:
 
     def _event(self, place: Position | Place) -> Event:
         data = self._event_log.get(place[0], place[1])
-        assert data is not None, f"the event at {place} is not compacted"
+        assert data is not None, f"the event at {place} is missing from the event log"
         self.meter.charge(LOOKUP_UNITS, len(data))
         return _decode_event(data)
 

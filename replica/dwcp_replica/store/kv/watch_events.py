@@ -141,5 +141,5 @@ def _watch_event(keys: Mvcc, pull: Pull, place: Place, event: Event) -> WatchEve
         gone = KeyValue(event.key, create_revision=0, mod_revision=revision, version=0)
         return WatchEvent("DELETE", gone, prev_kv)
     version = keys.at(event.key, revision, sub)
-    assert version is not None, f"what was put at {place} is kept"
+    assert version is not None, f"the version written at {place} is missing"
     return WatchEvent("PUT", key_value(event.key, version), prev_kv)
