@@ -4062,7 +4062,7 @@ spec:
                         rule: self.strategy != 'Custom' || has(self.resolver) != has(self.expression)
                       - message: only Custom takes a resolver or an expression
                         rule: self.strategy == 'Custom' || (!has(self.resolver) && !has(self.expression))
-                      - message: Priority needs priorities, and nothing else takes them
+                      - message: Priority needs priorities, and no other strategy takes them
                         rule: (self.strategy == 'Priority') == has(self.priorities)
                       - message: name either one document or a prefix of names
                         rule: '!has(self.document) || !has(self.prefix)'
@@ -7251,8 +7251,8 @@ spec:
             || quantity(self.spec.storage.size).compareTo(quantity(oldSelf.spec.storage.size)) >= 0 ||
             has(oldSelf.status.storageSize) && quantity(self.spec.storage.size).compareTo(quantity(oldSelf.status.storageSize))
             >= 0'
-          message: spec.storage.size cannot be reduced, because volumes cannot shrink; only an increase
-            that was refused can be undone
+          message: spec.storage.size cannot be reduced, because volumes cannot shrink; you can only undo
+            a refused increase
           reason: FieldValueForbidden
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
             || self.spec.clients[0].name == oldSelf.spec.clients[0].name'
