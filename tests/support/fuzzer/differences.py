@@ -85,6 +85,12 @@ DENIED: Final = "[27] etcdserver: permission denied"
 AT_ONCE: Final = "A call without valid credentials fails at once"
 LIMITED: Final = "(?!root)"
 REFUSALS: Final = (
+    Refusal(
+        "etcd remembers the hashes at its last ten compactions",
+        "Maintenance.HashKV",
+        ".*required revision has been compacted",
+        "ok",
+    ),
     Refusal("keys have at most 16 KiB", "KV|Lock|Election", "[23] a key has at most 16384 bytes"),
     Refusal("change members in the", "Cluster.Member(Add|Remove|Update|Promote)", "12 members"),
     Refusal("the cluster version never goes down", "Maintenance.Downgrade", "12 the cluster"),
