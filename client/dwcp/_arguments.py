@@ -75,8 +75,8 @@ def _checker(method: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str,
         parameter.name: eval(parameter.annotation, method.__globals__)  # noqa: S307
         for parameter in parameters
     }
-    # Usually the annotation names the argument's exact type, such as `str` in `str | bytes`. A set
-    # lookup accepts such an argument without calling the slower `_fits`.
+    # A fast path: `plain` holds the types that each annotation lists, such as `str` and `bytes` for
+    # `str | bytes`. An argument of one of these types skips the slower `_fits`.
     plain = {name: frozenset(_choices(hint)) for name, hint in hints.items()}
     positional = [
         parameter.name

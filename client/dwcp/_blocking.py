@@ -40,7 +40,10 @@ CHECK_S: Final = 0.25
 On Windows, Ctrl-C takes effect only when the caller wakes up.
 """
 BUSY_S_MAX: Final = 1.0
-"""How long a fork waits for the loop to pause. Also a grace period after a call's timeout."""
+"""How long a fork waits for the loop to pause.
+
+A caller also gives an unresponsive loop this much time beyond the call's timeout.
+"""
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -310,7 +313,7 @@ class ContextTwin(Twin):
         try:
             self._thread.run(enter)
         except BaseException as error:
-            # If Ctrl-C came after `__aenter__` had finished, undo the entry here. Python does not
+            # If Ctrl-C came after `__aenter__` had finished, exit the context here. Python does not
             # call `__exit__` when `__enter__` raises.
             if entered.is_set():
                 self.__exit__(type(error), error, None)

@@ -164,7 +164,7 @@ def _last_listed(chain: RecordChain, key: bytes) -> tuple[EpochRecord, str] | No
 
 
 def _successor(chain: RecordChain, key: bytes) -> ClientIdentity | None:
-    """The current client that had this key before a rotation."""
+    """If `key` was rotated, return its client's entry in the newest record."""
     if (listed := _last_listed(chain, key)) is None:
         return None
     _, name = listed
@@ -203,6 +203,6 @@ def _eviction(last_record: EpochRecord, current: EpochRecord, key: bytes) -> str
         return None
     what = "has a new key" if now.policy.site(site.name) else "was evicted"
     return (
-        f"its site {site.name} {what}. Get a new client from a site in version "
-        f"{now.policy.version} of the policy"
+        f"its site {site.name} {what}. Get a new client from a site that is still in the cluster "
+        f"(see version {now.policy.version} of the policy that lists the sites)"
     )

@@ -215,7 +215,7 @@ class Client(Calls):
         again, and a second `close` does nothing. After a fork, `close` affects only the calling
         process.
 
-        Without `documents_dir`, unsent edits of documents exist only in memory. This method then
+        Without `documents_dir`, unsent edits of documents exist only in memory. So this method
         waits up to 3 s for the members to store these edits, and logs a warning on a timeout.
 
         Raises:

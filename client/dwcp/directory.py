@@ -79,7 +79,7 @@ def no_cluster(directory: Path) -> str:
     names = {path.name for path in directory.iterdir()} if directory.is_dir() else set()
     if "site.key" in names:
         advice = (
-            "this site has not founded or joined one yet. All sites must apply the same "
+            "this site has not founded or joined a cluster yet. All sites must apply the same "
             f"spec.policy. On this site, run `dwcp up -f FILE {data_flag(directory)}`"
         )
     elif "cluster.json" in names:

@@ -275,9 +275,9 @@ class Driver:
     def close_documents(self) -> None:
         """Drop all documents from memory. The next call of `doc` behaves as after a restart.
 
-        There is no way to close a single document. Edits are numbered within an editing session,
-        which all documents share. If one document were closed and reopened, it would stay in the
-        same session, and could give a new edit the number of an earlier edit.
+        There is no way to close a single document. A reopened document could reuse the numbers of
+        earlier edits, so it needs a new editing session. All documents share one session, so they
+        must all be closed together.
         """
         self._documents.close()
 
@@ -757,9 +757,9 @@ class Driver:
         for member in sorted(before - self._usable):
             self.watches.changed(member, up=False)
             self._core.disconnected(member, self._now_ms())
-        # Add the nearest member first. A watch wants the full events from the nearest member, and
-        # only hashes from the others. But the watch asks each member as soon as it is added. So a
-        # distant member that was added first would be asked for the full events too.
+        # A watch asks the nearest usable member for full events, and the others only for hashes.
+        # So add the nearest member first. Otherwise a distant member would briefly be the only
+        # choice, and would be asked for full events too.
         for member in sorted(self._usable - before, key=self._core.sources.round_trip_ms):
             self.watches.changed(member, up=True)
             self._connections.forget_claim()

@@ -157,7 +157,7 @@ class LeaseKeeper:
         if self._why_lost:
             self._lost.set()
             name = self._lock or f"lease {self.id}"
-            message = f"{name} was lost during its block: {self._why_lost}"
+            message = f"{name} was lost during its `with` block: {self._why_lost}"
             if error is None:
                 raise errors.LockLost(f"{message}. Check the block's work before you repeat it")
             error.add_note(message)

@@ -52,8 +52,8 @@ class VerifiedReceipt(Struct, frozen=True):
             branch that ran.
         signers: The names of the members that signed.
         trusted_epoch: The newest epoch in `anchor` or `data_dir`. None if neither was given.
-        verdict: "proven" if f+1 signers are members in `trusted_epoch`. Otherwise the verdict is
-            "unproven", because an attacker could have signed with the keys of former members.
+        verdict: "proven" if f+1 signers are still members in `trusted_epoch`. Otherwise "unproven",
+            because an attacker could have signed with the keys of former members.
     """
 
     cluster: str
@@ -134,7 +134,7 @@ def check_receipt(
         chain = verified_chain(file.genesis, file.records.unpacked())
         trusted.check_chain(chain)
         signers = _signers(file, chain)
-        # Refuse a write that was signed in an epoch that had already ended at the write's index.
+        # Each epoch covers a range of log indexes. Refuse a write beyond its epoch's last index.
         # Members that were restored from old snapshots could continue an ended epoch, and accept
         # writes from a client that has since been revoked.
         #

@@ -53,7 +53,7 @@ def refusal(
     if failure.reason != Reason.PERMISSION_DENIED:
         return _explained(failure)
     if isinstance(operation, AuditRead | AuditWrite):
-        # Pass no record, so that the advice omits the sites' policy, which does not limit `audit`.
+        # The sites' policy does not limit `audit`. Pass None, so that the advice omits the policy.
         return denied("`audit`", None)
     needs = list(dict.fromkeys(_needs(operation)))
     if not needs and record and record.has_sites:

@@ -32,9 +32,9 @@ EVENTS_WAITING_MAX: Final = 1000
 BYTES_WAITING_MAX: Final = 4 * 1024 * 1024
 """A watch pauses when its queue reaches either of these two limits."""
 TICK_S: Final = 1.0
-"""How often `WatchCore.tick` runs. A member may send only so many empty pages between two ticks."""
+"""How often `WatchCore.tick` runs. Each tick renews every member's allowance of empty pages."""
 AFTER_DELETE_S: Final = 0.025
-"""How long a watch of a single key delays its next pull after the key was deleted.
+"""If a watch covers a single key and that key is deleted, the next pull waits this long.
 
 Most such watches wait for a lock to be released, and are closed right after the deletion. Without
 the delay, each member would sign another page that nobody reads.
@@ -220,8 +220,9 @@ class Subscriptions:
     def add(self, watch: Subscription, *, resumes: bool) -> None:
         """Begin a watch.
 
-        If `resumes` is True, the members may skip compacted revisions that changed no watched key.
-        See `Pull` in wire/watch.py.
+        A watch normally fails if it needs revisions that have been compacted. If `resumes` is True,
+        the watch can go on, provided that those revisions changed no watched key. See `Pull` in
+        wire/watch.py.
         """
         if self._failure is not None:
             watch.fail(self._failure)
@@ -238,9 +239,10 @@ class Subscriptions:
             self.streams.remove(watch)
 
     def has_waiter(self, prefix: bytes, newest: int = 64) -> bool:
-        """True if a recent watch is for a single key, and that key starts with `prefix`.
+        """True if a consumer seems to be waiting for the lock whose keys start with `prefix`.
 
-        `newest` says how many of the most recent watches to check.
+        Any watch of a single key with that prefix counts as a waiter. `newest` says how many of the
+        most recent watches to check.
         """
         interests = (watch.interest for watch in islice(reversed(self._watches), newest))
         return any(

@@ -227,9 +227,9 @@ class SyncDoc(Twin, of=Doc):
 
         The lock keeps other threads from seeing an unfinished edit.
         """
-        # The local copy is empty until its first sync. Suppose that we wrote a key in that empty
-        # copy. Our write would conflict with the key's existing value instead of replacing it, and
-        # the existing value could win.
+        # Wait for the first sync, because the local copy is empty until then. A write to the empty
+        # copy would not replace the value in the cluster. The two values would conflict, and the
+        # old value could win.
         if self._inner._documents.is_unread(self._inner.name):
             self.synced(self._thread.deadline_ms)
         return self._thread.using_documents()

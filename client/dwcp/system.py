@@ -39,7 +39,8 @@ Round trips between the zones of one region are faster.
 _FAR_AVERAGE_US: Final = 60_000
 """A peer is also far away if its average round trip takes at least this long.
 
-This limit is higher because the average includes delayed ACKs, which take 40 ms on any link.
+The average can include delayed ACKs, which take 40 ms even for a nearby peer. So this limit must be
+above 40 ms.
 """
 
 at_fork: Final[Callable[..., None]] = getattr(os, "register_at_fork", lambda **_hooks: None)
@@ -49,8 +50,8 @@ private_files: Final[dict[object, Callable[[], int]]] = {}
 
 Maps each owning object to a function that returns the object's descriptor, or -1 if it has none.
 
-A forked child never removes the entries that it inherits. Without these references, the child would
-garbage-collect its copies of the parent's connections and tasks, and would run their cleanup code.
+A forked child keeps all inherited entries, so that their objects are never garbage-collected.
+Otherwise the child would run the cleanup code of connections and tasks that the parent still uses.
 """
 
 _EPHEMERAL_DEFAULT: Final = 32_768  # Linux's default; the range of macOS starts at a higher port

@@ -103,7 +103,7 @@ def pytest_terminal_summary(
 
 @pytest.fixture
 def dwcp_cluster(pytestconfig: pytest.Config) -> Path:
-    """The directory of an empty DWCP cluster, for `from_directory`."""
+    """The directory of an empty DWCP cluster. Pass it to `Client.from_directory`."""
     return _empty_cluster(pytestconfig)
 
 

@@ -1,14 +1,16 @@
 """Decides whether a signed file, such as a backup, really comes from the user's cluster.
 
-The file can be a backup, the receipt of a write, an audit archive or an anchor. Each such file
-carries a chain of *epoch records*. A record is a signed list of the cluster's members during one
-period (epoch). The first record is the *genesis*. An *anchor* is a signed export of the records. In
-each epoch, up to f members may lie.
+A cluster's history is a chain of *epoch records*. A record is a signed list of the cluster's
+members during one period (epoch). The first record is the *genesis*. An *anchor* is a signed export
+of the records. In each epoch, up to f members may lie.
+
+The file to check can be a backup, the receipt of a write, an audit archive or an anchor. Each such
+file carries a chain of records.
 
 A signature does not show when it was made. An attacker may find the signing keys of former members,
 for example on old disk snapshots. With those keys, the attacker can forge a file that is consistent
 with the records inside it. To detect this, the user needs *trusted* records from another source: a
-directory, an anchor, or the running cluster. There are three verdicts:
+directory with the cluster's files, an anchor, or the running cluster. There are three verdicts:
 
     - Refuted: The file contradicts a trusted record. The `check_` methods raise RefutedError in
       this case. Check each part of a file before you act on that part.
@@ -159,8 +161,9 @@ class TrustedHistory:
                     f"its epoch {record.epoch} contradicts the records that you trust"
                 )
         # A chain may leave out epochs in which the configuration did not change. A forger could use
-        # this to hide a change. Suppose that our newest epoch is 5, and the chain jumps from 3
-        # to 7. Then the chain's epoch 3 must have the same configuration as our epoch 5.
+        # this to hide a change. Suppose that the chain jumps from epoch 3 to 7. The chain then
+        # claims that epochs 4 to 6 kept the configuration of epoch 3. If our newest record is for
+        # epoch 5, we check the claim against that record.
         in_force = chain.at(newest.epoch)
         if in_force is not None and in_force.configuration != newest.configuration:
             raise RefutedError(f"its epoch {newest.epoch} contradicts the records that you trust")

@@ -157,8 +157,8 @@ class Calls:
             prefix: Instead of `key`: read all keys that start with this. "" means all keys.
             revision: Read the keys as they were at this revision. 0 means the newest.
             serializable: Whether to accept a value that may be stale. See `range`.
-            timeout_ms: How long to wait in total, in milliseconds. None uses the client's
-                `deadline_ms` for each request. A prefix is read with one request per page of keys.
+            timeout_ms: How long to wait in total, in milliseconds. With None, each request may take
+                up to the client's `deadline_ms`. Reading a prefix can take several requests.
 
         Returns:
             The key's `KeyValue`, or None if the key does not exist. For a prefix, a list of

@@ -43,9 +43,9 @@ class Effect(Struct, frozen=True):
 class Trial(Struct, frozen=True):
     """The input of one process: the machine (as MODULE:CLASS), the steps, and how to run them.
 
-    `known_effects` are the results of an earlier, forward run. If they are given, the steps run in
-    reverse order. Each step still sees the same state as in the forward run, because that state is
-    rebuilt from `known_effects`.
+    If `known_effects` is given, the steps run in reverse order. `known_effects` holds the results
+    of an earlier run in normal order. We rebuild the state from these results, so that each step
+    sees the same state in both runs.
     """
 
     machine: str

@@ -8,9 +8,9 @@ in *rounds* until it is up to date. A round does not wait for answers, so a sile
 delay.
 
 A member that reports an epoch newer than the client's is called a *claimant*. Claimants are asked
-in every round. The other members are asked only in rounds 1, 2, 4, 8 and so on. The reason is that
-a lying claimant can report an epoch that does not exist. The rounds then never end, and would flood
-the honest members with requests. When a new claimant appears, the client starts again at round 1.
+in every round. If a claimant lies and its epoch does not exist, the rounds never end. To avoid
+flooding the other members with requests, the client asks them only in rounds 1, 2, 4, 8 and so on.
+When a new claimant appears, the client starts again at round 1.
 """
 
 from __future__ import annotations

@@ -8,8 +8,9 @@ the store's revision.
 Each request is tagged with the client's position at the time of signing. The log up to that
 position was committed before the request existed. The answer must therefore obey these rules:
 
-- A write gets a higher log index than the position, and starts from at least the position's
-  revision. We do not check a write's epoch: a member that is catching up may name an old epoch.
+- A write gets a higher log index than the position. Just before the write, the store must have at
+  least the position's revision. We do not check a write's epoch: a member that is catching up may
+  name an old epoch.
 - A linearizable read returns at least the position's revision (reads.py). We do not check a read's
   index: members need not agree on that index, so a liar could report a low value.
 - A linearizable read is answered in the position's epoch or in a later one. Each older epoch was
@@ -23,8 +24,8 @@ at least one honest member has signed every verified answer.
 
 The restored cluster accepts new writes, so its index and revision will eventually exceed the
 client's position. From then on, its answers look correct, although the old writes are still lost.
-The guard therefore never forgets a violation. If a client sends no request before the cluster has
-passed its position, only an older epoch can still reveal the loss.
+The guard therefore never forgets a violation. An idle client may miss the loss, because the cluster
+can catch up before the client's next request.
 
 This module does no I/O. Several sessions may share a guard, even across threads. At worst, a race
 loses an update. The position is then lower than it could be, which cannot cause a false alarm.
@@ -72,7 +73,7 @@ class HistoryGuard:
         self._compare("revision", seen.revision, revision)
 
     def check_epoch(self, seen: Position, epoch: int) -> None:
-        """Check that a quorum has not answered a linearizable read in an epoch before `seen`."""
+        """Check that a linearizable read was answered in `seen.epoch` or in a later epoch."""
         self._compare("epoch", seen.epoch, epoch)
 
     def check_envelope(self, seen: Position, index: int, revision_before: int) -> None:

@@ -79,7 +79,7 @@ class InFlight(Struct):
     groups: tuple[Group, ...]
     collector: Collector
     seen: Position
-    """The newest point in the cluster's history known to the client when it signed the envelope."""
+    """How much of the cluster's history the client had seen when it signed the envelope."""
     started_ms: int
     is_behind_bulk: bool
     """True if a large envelope was in flight when this one was sent."""

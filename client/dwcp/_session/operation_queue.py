@@ -92,8 +92,8 @@ class Limits(Struct, frozen=True):
         in_flight_max: How many envelopes (signed requests) may be in flight at the same time. One
             extra envelope is allowed for lease renewals. The client sends fewer envelopes while
             answers are slow.
-        window: How many envelopes the client may send, counting from the oldest unanswered one. At
-            most 64, because members keep only 64 replies for each session.
+        window: While envelope number N is unanswered, the client does not send envelope number
+            N + `window`. At most 64, because members keep only 64 replies for each session.
         envelope_operations_max: How many operations from concurrent calls may share an envelope.
         envelope_bytes_max: The same limit in encoded bytes. A larger call is sent alone.
         waiting_operations_max: How many operations may wait to be sent. Beyond this limit, new
@@ -220,7 +220,10 @@ class OperationQueue:
         self._weight_bytes = 0
         self._now_ms = 0
         self._overtaking = 0
-        """Identifies the latest request of vital calls that was sent despite a full window."""
+        """The key in `window.sent` of the latest extra request.
+
+        When the window is full, one extra request is allowed for vital calls.
+        """
         self._has_backlog = False
         """True if `fold` must pick the groups one by one, instead of taking the whole queue.
 
@@ -332,9 +335,9 @@ class OperationQueue:
         overtake the large requests in flight.
 
         The replicas execute only a few expensive operations per envelope, and defer everything
-        after those. Deferred groups return to this queue through `put_back`. Once that has
-        happened, cheap calls go first in the envelope. Otherwise a renewal behind expensive calls
-        could be deferred again and again, until its lease expires.
+        after those. Deferred groups return to this queue through `put_back`. After a `put_back`,
+        cheap calls go first in each envelope, until the queue is empty. Otherwise a renewal behind
+        expensive calls could be deferred again and again, until its lease expires.
         """
         self._now_ms = now_ms
         limits = self._limits

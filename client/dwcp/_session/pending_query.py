@@ -108,7 +108,7 @@ class PendingQuery(Struct, kw_only=True):
             return self.accepted[0].revision
         # Return a revision that an honest member has reached. Each reply reports its sender's
         # current revision, and a liar may exaggerate. At least one sender is honest, so the lowest
-        # report is safe. The page's revision is safe too, because that sender has read the page.
+        # report is safe. `page.revision` is safe too: the honest sender has read at that revision.
         lowest = min(reply.revision for reply in self.accepted)
         return max(lowest, self.page.revision)
 
@@ -197,9 +197,9 @@ class PendingQuery(Struct, kw_only=True):
         first = self.with_results(first)
         second = self.with_results(second)
         results = (*(results_of(first.results) or ()), *(results_of(second.results) or ()))
-        # If we have only a reply's hash, we must rule out that it stands for a failed read. With a
-        # single read we can, because a member sends a lone error in full, never as a hash. With
-        # several reads we cannot, so no lie is proven.
+        # If the query has several reads, a hash without results may hide a failed read, and so
+        # proves no lie. If the query has only one read, a hash means success, because members send
+        # that read's error in full.
         lacks_results = first.is_hash_only or second.is_hash_only
         has_several_reads = max(self.order) > 0
         if lacks_results and (has_several_reads or not results):

@@ -11,13 +11,13 @@ Each new record starts a new *epoch*.
 *A fast read* is linearizable. Its result must meet two conditions:
 
 - f+1 members have sent this result. One of them is honest, so the result is genuine.
-- A quorum of members have each sent either this result or an older one. This shows that the result
-  is up to date.
+- A quorum of members have each sent either this result or an older one.
 
-To see why, take any write that was visible before the read began. A quorum has voted to commit that
-write. Any two quorums overlap in an honest member, so one honest voter is among the quorum that
-replied. An honest member executes every entry that it has voted to commit before it replies. So the
-voter's reply reflects the write. The result is at least as new, so it reflects the write too.
+The second condition guarantees that the result is not stale. To see why, take any write that was
+visible before the read began. A quorum has voted to commit that write. Any two quorums overlap in
+an honest member, so one honest voter is among the quorum that replied. An honest member executes
+every entry that it has voted to commit before it replies. So the voter's reply reflects the write.
+The result is at least as new, so it reflects the write too.
 
 A cluster with *Crash trust* assumes that no member lies, so one reply is enough. The leader answers
 after a quorum has confirmed its leadership (the read index; Ongaro 2014, section 6.4). The other
@@ -30,8 +30,9 @@ replies, but the members' current revisions may differ. Lagging members cause tw
 
 - They may wrongly report that the revision does not exist yet. So after an error, the client
   repeats the read through the log.
-- They may serve a page although the revision was compacted, or the client has lost its rights. So
-  callers make a small linearizable read before they ask for pages. That read reports such errors.
+- They may serve a page that they should refuse, because they have not yet seen a compaction or a
+  change to the client's rights. So callers make a small linearizable read before they ask for
+  pages. That read reports such errors.
 
 To save traffic, only one member, the *source*, sends large results in full (sources.py). The others
 send a hash. The client *accepts* a hash when enough replies agree on it. If the source's results
@@ -284,7 +285,8 @@ class Reads:
             self._take_from_sender(asked, member, message)
         finding = self._count(asked, member, message) if request == asked.request else NOTHING
         # `download` is set if we have accepted a hash, and are only waiting for matching results.
-        # The hash alone verifies those results, so ignore any fault that `_count` has found.
+        # The hash alone verifies those results. So continue even if `_count` has refused the
+        # message, for example for a bad signature.
         if finding.refused and asked.download is not None:
             finding = NOTHING
         if asked.request in self._asked and not finding.refused:

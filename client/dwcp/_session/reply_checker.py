@@ -5,16 +5,15 @@ answers only after the request's log entry can no longer be undone. The primary'
 enough, and neither is a majority of the replies received so far. Replies with invalid signatures
 are ignored.
 
-Refusals are counted against a different number, d (`refusals_max`). Up to d members may be faulty
-or cut off. They could refuse a request that the rest of the cluster executes, so it takes d+1
-refusals to convince the client.
+Up to d members (`refusals_max`) may be faulty or cut off. They could refuse a request that the rest
+of the cluster executes. The client therefore believes a refusal only if d+1 members send it.
 
 Each version of the cluster's membership is an *epoch*, and is described by a signed *record*.
 
 Only the newest verified record determines who may sign, and how many signatures are needed. Each
-message also names an epoch, but that epoch is used only to verify the message's signature. If the
-message's epoch determined the signers, an attacker could pick an old epoch that had fewer members,
-or whose signing keys have since been stolen.
+message also names an epoch, but that epoch is used only to verify the message's signature.
+Otherwise an attacker could name an old epoch that had fewer members, or whose signing keys have
+since been stolen.
 
 A client's signed request is called an *envelope*. A member answers with one of three messages:
 
@@ -32,10 +31,10 @@ A client's signed request is called an *envelope*. A member answers with one of 
 A cluster with *Crash trust* assumes that no member lies, so one reply is enough. That reply must
 come with a certificate (`Committed`), which proves that a majority has stored the log entry.
 
-Not every difference is a lie. If an envelope is sent twice, an honest member may answer differently
-the second time. It may have discarded the results by then, or the client's session may have ended.
-Each member may therefore vote for a few different answers. An answer still needs the votes of f+1
-different members.
+If an envelope is sent twice, even an honest member may answer differently the second time. It may
+have discarded the results by then, or the client's session may have ended. Each member may
+therefore vote for a few different answers. An answer still needs the votes of f+1 different
+members.
 
 This module uses no clock, no randomness and no I/O.
 """
@@ -249,8 +248,8 @@ class ReplyChecker:
     ) -> RefusedReason | None:
         """Why this message is not a valid answer from the member, or None if it is valid.
 
-        `envelope_sig` is the client's signature on the request. It is part of the bytes that a
-        member signs in a refusal. `hashed` is the `results_hash` of a `QueryReply`, if the caller
+        `envelope_sig` is the client's signature on the request. It is needed to verify a
+        `BusyReply` or a `Rejected`. `hashed` is the `results_hash` of a `QueryReply`, if the caller
         has already computed that hash.
         """
         record = self.records.record(message.epoch)

@@ -7,9 +7,9 @@ Most callers run in a loop, and make their next call right after they get an ans
 N callers, the client therefore waits for N new calls before it sends the next request. It stops
 waiting if no call arrives for a moment. With a single caller, N is 1, so there is no delay.
 
-If most callers are reading, a caller that has just written will probably do some reads before it
-writes again. The client then waits longer for further writes, up to one round trip. This pays off
-because a write request costs several times as much as a read request.
+Writes arrive further apart if callers mostly read. The client then waits longer to collect writes,
+up to one round trip. This pays off because a write request costs several times as much as a read
+request.
 
 While a request is in flight, new operations are queued. Normally they are sent when that request is
 answered. They are sent earlier in two cases:
@@ -62,8 +62,8 @@ OVERLAP_MAX: Final = 3
 class RequestPacer:
     """Paces the requests of one kind, such as writes. All times are in milliseconds.
 
-    - `apart_ms`: the minimum time between sending a request and sending the next one, while the
-      first is unanswered. It applies if the leader is nearby. 0 turns all pacing off.
+    - `apart_ms`: an unanswered request holds back the next request for at least this long. This
+      applies if the leader is nearby. 0 turns all pacing off.
     - `full`: the number of calls that fill a request.
     """
 

@@ -25,7 +25,7 @@ While the window is fully used, it grows with each quick answer.
 QUEUED_MS: Final = 250
 """The allowed latency is twice the lowest latency seen, plus this much time for queueing."""
 QUICKEST_MS_MAX: Final = 500
-"""If even the quickest answer took longer than this, use this value as the lowest latency.
+"""A cap on the lowest latency seen.
 
 A client that starts during an overload sees only slow answers, and must not take them as normal.
 """

@@ -3,10 +3,10 @@
 Each call gets a number, its *ticket*, under which the outcome is reported. The call's operations
 form a *group*. Several groups are combined (*folded*) into one signed request, an *envelope*.
 
-Up to f members may lie, so an answer needs f+1 matching replies. The cluster can still execute a
-request that up to d members have rejected, where d is `ReplyChecker.refusals_max`. So the client
-gives up only after d+1 rejections. The current members are listed in a signed *record*, and each
-new record starts a new *epoch*.
+Up to f members may lie, so an answer needs f+1 matching replies. Up to d members may reject a
+request that the rest of the cluster still executes. So the client gives up only after d+1
+rejections (d is `ReplyChecker.refusals_max`). The current members are listed in a signed *record*,
+and each new record starts a new *epoch*.
 
     submit ──> waiting ──fold──> in flight ──f+1 matching──> Answered
                   │                  ├──d+1 rejected, never executed──> Declined
@@ -42,7 +42,8 @@ Such a member gets another copy in these cases:
 - So much time has passed that even the slowest link should have delivered the first copy.
 
 A small envelope keeps its short timeout, even if it is stuck behind large envelopes on the link to
-the primary. Its retry bypasses that link, because the other members forward it to the primary.
+the primary. An early retry helps: it goes to the other members, which forward the envelope to the
+primary over their own links.
 
 Only one member sends large results in full. The other members send a hash (large_reply.py).
 
@@ -361,7 +362,7 @@ class SessionCore:
     def connected(self, member: int) -> None:
         """Handle a new connection to a member.
 
-        Send the member all broadcast envelopes, and any envelopes that could not be sent so far.
+        The member gets each envelope in flight that is meant for all members, or is still unsent.
         """
         self._connected.add(member)
         if self.reads is not None:
@@ -652,8 +653,8 @@ class SessionCore:
             took_ms = now_ms - pending.started_ms
             self._waiting.window.remove(pending.groups[0].ticket, now_ms)
             # Each answered caller will probably make another call at once, and the pacer waits
-            # briefly to batch those calls. Count only the callers that are in a hurry: `due_ms` is
-            # 0 if the caller passed no `wait_ms` to `submit`.
+            # briefly to batch those calls. Don't count callers that allowed their call to be
+            # delayed. Their `due_ms` is not 0.
             callers = [group.due_ms for group in pending.groups].count(0)
             self._pacer.answered(callers, len(self._waiting.groups), took_ms, now_ms)
             self._pacer.note_readers(self.reads.callers if self.reads else 0, now_ms)

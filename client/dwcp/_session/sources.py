@@ -12,8 +12,8 @@ when to ask another member for the data. `read_ms` and `retry_ms` are timeouts f
     the source is silent ──after `read_ms` and two round trips────┼──> ask one more member
     the source is still sending ──after `retry_ms` or more────────┘
 
-Asking one more member does not cancel the running transfers. The bottleneck may be the client's own
-link, and then a new source would be no faster.
+Asking one more member does not cancel the running transfers, because they may still finish first.
+For example, a new source is no faster if the client's own link is the bottleneck.
 
 If a source fails to deliver, the client *avoids* it: for a while, that member is the last choice.
 So one member cannot delay every answer. If a source is merely slow, the client treats it as a bit
@@ -147,7 +147,7 @@ class Download:
         self.is_exhausted = False
         sending = sum(map(sources.is_sending, awaited))
         # Up to `faulty_max` members may have crashed in the middle of a message, and only seem to
-        # be sending. If more members than that are sending, at least one transfer really runs.
+        # be sending. If `sending` is above that limit, at least one member is really sending.
         if sending > faulty_max:  # another copy would only slow down that transfer
             return None
         is_arriving = sending > 0

@@ -271,9 +271,9 @@ class Streams:
         self._common_from: float = 0
         """The lowest position at which a new common stream may start.
 
-        After a stream has failed at some revision, this is that revision. A common stream that
-        started earlier would fail there too. If the client was denied access to the common stream,
-        the value is infinite, so that we never open a common stream again.
+        If a stream fails at revision 7, the value rises to 7, because a common stream that started
+        earlier would fail there too. If the client was denied access to the common stream, the
+        value is infinite, so that we never open a common stream again.
         """
 
     def __len__(self) -> int:

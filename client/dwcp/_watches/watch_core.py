@@ -16,9 +16,9 @@ client asks it for the events after the watch's current position.
 the hashes before the whole events have arrived, the client waits with a timeout. This wait is
 called a *download*. Each time the timeout expires, one more member is asked for the whole events.
 
-One download covers all revisions that were agreed when it began, up to a size of DOWNLOAD_BYTES.
-If each revision had its own timeout, a source could send each one at the last moment, and the watch
-would fall further and further behind.
+Several revisions share one download, and therefore one timeout. If each revision had its own
+timeout, a source could send each one at the last moment, and the watch would fall further and
+further behind. A download covers the revisions that were agreed at its start, up to DOWNLOAD_BYTES.
 
 *Previous values.* An event loses its previous value (`prev_kv`) when that value is compacted.
 Honest members answer at different times, so they may have lost different previous values. The
@@ -50,8 +50,8 @@ members report such a revision, the watch ends with an error.
 agreeing, they are asked again. If more than f members have lied, all watches end with an error.
 
 *Progress requests.* The caller can ask to be notified when a watch has reached a given revision.
-The request stays open until f+1 members have reported up to that revision. If a member already has
-a pull for a progress request, repeating the request sends no new pull to that member.
+The request stays open until f+1 members have reported up to that revision. If the caller repeats
+the request meanwhile, the client does not resend the pulls that are still unanswered.
 
 This module does no I/O. Its caller (subscription.py) sends the pulls and runs the timers.
 """
@@ -642,8 +642,8 @@ class WatchCore:
     def _settle(self, watch: _Watch, revision: int, data: bytes | None) -> None:
         """Compare each member's claims with the agreed history, to detect lies.
 
-        The agreed history has no events after the last delivery and before `revision`. `data` holds
-        the agreed, hashed events of `revision` itself. It is None if `revision` has no events.
+        The agreed history has no events between the last delivered revision and `revision`. `data`
+        holds the agreed, hashed events of `revision` itself, or None if `revision` has no events.
         """
         self._checker.history.advance(revision)
         watch.resumes = True
@@ -702,7 +702,7 @@ def _page_problem(
 ) -> str | None:
     """Describe why this page cannot come from an honest member. None if the page is plausible."""
     if page.upto < claims.after:
-        return "sent less than was requested"
+        return "sent a page that ends before the requested start position"
     after_revision, sub = claims.after
     before = after_revision + 1 if sub == LAST else after_revision
     for event in events:

@@ -47,8 +47,8 @@ class EpochAuthors:
         if (sites := sites_of(record)) is not None:
             if self.policy is None and sites.approvals:
                 # This is the cluster's first policy, so earlier authors have no site yet. Assign
-                # them to the site that founded the cluster. The founder may still have their
-                # private keys, so it could sign new edits in their names and backdate the edits.
+                # them to the site that founded the cluster. That site may still have the authors'
+                # private keys, and could use those keys to sign backdated edits.
                 founder = sites.policy.founder or sites.approvals[0].site
                 self._sites = {key: founder for earlier in self._clients for key in earlier}
             self._sites.update(sites.owners())
@@ -80,7 +80,7 @@ class EpochAuthors:
         return (_KEY_PREFIX + document).startswith(writable)
 
     def vouches(self, member: bytes, author: bytes) -> bool:
-        """True if we can accept an edit by `author` because `member` has sent it to us.
+        """True if we can trust an edit that was written by `author` and forwarded by `member`.
 
         The member and the author must belong to different sites. We assume that at most one site is
         hostile. So the edit was either written by an honest author, or checked by an honest member

@@ -117,7 +117,7 @@ class Coverage(Struct, frozen=True, array_like=True):
         """True if the image certainly contains the operation.
 
         This is stricter than `covers`. An operation at or below the author's floor is covered even
-        if it never arrived. So only stamps above the floor that is stored with the session count.
+        if it never arrived. So the stamp must also be above the `floor` in `sessions`.
         """
         floor, last = self.sessions.get(session_of(dot), (0, 0))
         return floor < stamp_of(dot) <= last

@@ -17,12 +17,13 @@ If compaction has deleted a predecessor, we skip the checks that need it. Compac
 makes an operation invalid.
 
 An operation identifies each predecessor in two ways: by hash and by *dot*. A dot consists of the
-author, the session (one run of the author's program) and a timestamp. An image drops most hashes,
-but remembers which dots it *covers*, meaning which operations it has replaced (coverage.py).
+author, the session (one run of the author's program) and a timestamp. An image drops the hashes of
+most operations that it replaces, but still recognizes their dots. We say that the image *covers*
+those dots (coverage.py).
 
 Dots are less reliable than hashes, because a lying author can give two operations the same dot. So
-validation relies only on the predecessors that we can find by hash. Once an edit has passed
-validation, merging it also uses the predecessors that we can find only by dot.
+validation relies only on the predecessors that we can find by hash. When we then merge a valid
+edit, we look up the remaining predecessors by dot.
 
 If a bug raises an exception while an operation is merged, the document is computed again without
 that operation. The operation has no effect, and is not retried until the document is next loaded.
@@ -161,7 +162,10 @@ class ImageInput:
 
 
 class _Unseen:
-    """The numbers of the operations that an author had not seen when it made operation `number`."""
+    """The operations that an author had not seen when making the given operation.
+
+    Use it like a set of operation numbers.
+    """
 
     def __init__(self, graph: Graph, number: int, body: OperationHeader) -> None:
         self._graph = graph
@@ -373,9 +377,9 @@ class Document:
             number = graph.numbers.get(name)
             if number is None or graph.dot(number) != dot:
                 # Either we don't know this hash, or the author has stated a false dot for it. We
-                # must treat both cases alike. Otherwise we could refuse a false dot that another
-                # replica accepts, because that replica's image has dropped the hash. In both cases,
-                # the predecessor counts as deleted by compaction if the image covers the dot.
+                # must treat both cases alike, so that all replicas accept the same operations. (A
+                # replica whose image has dropped the hash cannot tell that the dot is false.) If
+                # our image covers the dot, the predecessor counts as deleted by compaction.
                 if name != NO_HASH and not graph.coverage.covers(dot):
                     raise OperationRefused("links", "a predecessor's dot does not match its hash")
                 number = FORGOTTEN

@@ -3,10 +3,10 @@
 Authors group their edits into signed *operations*. Each replica numbers the operations locally, so
 an operation may have different numbers on different replicas.
 
-The caller passes in the edits of one operation at a time, together with `names`, a list of
-operation numbers. `names[0]` is the current operation. The other entries are its predecessors: the
-operations that it builds on. An edit points to an operation with a *reference*, which is an index
-into `names`.
+The caller passes in the edits of one operation at a time, together with the list `names`.
+`names[0]` is the number of the current operation. The other entries are the numbers of its
+predecessors: the operations that it builds on. An edit points to an operation with a *reference*,
+which is an index into `names`.
 
 `check` depends only on the edits and on these predecessors, so every replica reaches the same
 result. After a successful `check`, `apply` cannot fail.
@@ -182,10 +182,9 @@ class DocumentState:
                 count = sequence.elements.count_of(names[reference])
             if not count and names[reference] < self._floor:
                 return
-        # Suppose that an operation has inserted 3 elements, and an edit refers to a fourth. A
-        # replica stores elements in their order of arrival, so the edit would hit an element of
-        # whichever operation arrived next. That order differs between replicas, so they would
-        # diverge.
+        # Suppose that an operation has inserted 3 elements, and an edit refers to a fourth. Without
+        # this check, the edit would hit an element of the next operation that arrived. The order of
+        # arrival differs between replicas, so the replicas would diverge.
         if count < needed:
             raise BadEdit(f"an edit refers to element {needed - 1}, but only {count} were inserted")
 

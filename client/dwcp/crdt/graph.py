@@ -13,8 +13,8 @@ Each operation also has two counters. `counter` counts the operations of its aut
 Lamport clock: it is higher than the `lamport` of every predecessor.
 
 Compaction replaces old operations with an *image*, a snapshot of the document. If new edits can
-still refer to an old operation, the image keeps a *row* with that operation's author and counters.
-All other old operations are FORGOTTEN. In the graph, the rows get the lowest numbers, and
+still refer to an old operation, the image keeps that operation's author and counters as a *row* in
+a table. All other old operations are FORGOTTEN. In the graph, the rows get the lowest numbers, and
 `Graph.floor` is the first number after them. Rows have no predecessors, so searches stop there.
 
 Most rows omit the operation's hash, because a hash is much larger than a typical edit (one
@@ -42,7 +42,7 @@ from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, digest
 
 NO_AUTHOR: Final = bytes(32)
 _FOLLOWED_STAMP_MAX: Final = STAMP_MAX // 4 * 3
-"""The highest stamp that a session can inherit from its author's other sessions.
+"""A cap on how far one session can push up the stamps of the same author's other sessions.
 
 A new session continues after the highest stamp of its author (`Graph.last_stamp`). Without this
 cap, one bogus stamp near STAMP_MAX would leave no stamps for later sessions. No real clock reaches
@@ -182,7 +182,7 @@ class Graph:
 
     @property
     def equivocations(self) -> dict[tuple[bytes, int], list[bytes]]:
-        """For each (author, counter) that several operations have used, their hashes."""
+        """The hashes of operations that share an author and a counter, by (author, counter)."""
         return self._authors.equivocations
 
     # The next two columns are decoded on first use. They are the slowest to decode, and are not
@@ -261,10 +261,10 @@ class Graph:
     def last_stamp(self, dot: bytes) -> int:
         """The stamp that the next operation of this dot's session must exceed, or -1.
 
-        The result also takes the author's other sessions into account. Suppose that an old session
-        reached stamp 100, and the author's clock now shows only 90. An image may record just "I
-        contain all edits of this author up to stamp 100". A new edit with stamp 90 would then be
-        dropped as a duplicate.
+        A new stamp must also exceed the stamps of the author's other sessions. Suppose that an old
+        session reached stamp 100, and the author's clock now shows only 90. An image may record
+        just "I contain all edits of this author up to stamp 100". A new edit with stamp 90 would
+        then be dropped as a duplicate.
         """
         newest = self.newest_in_session(dot)
         stamp = -1 if newest is None else self._stamp[newest]

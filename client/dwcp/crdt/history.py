@@ -32,8 +32,8 @@ KNOWN_MAX: Final = 256
 """A limit for custom strategies, which run user code and may be slow. It has two uses:
 
 - `Resolutions` caches at most this many results of custom strategies.
-- `show` uses custom strategies for at most this many conflicts in a document. If more conflicts
-  have a custom strategy, `show` displays their last write, and counts them as "failed".
+- `show` uses custom strategies for at most this many conflicts in a document. For each conflict
+  beyond this limit, `show` displays the last write and records the outcome "failed".
 """
 
 Outcome = Literal["resolved", "failed", "waiting"]

@@ -161,8 +161,8 @@ def bytes_by_payer(data: bytes, payer_of: Callable[[bytes], str]) -> Tally[str]:
     """Estimate how much of an image's memory to charge to each payer.
 
     A payer is a group of authors that share a storage quota. If several payers have changed an
-    object, each pays the object's full overhead. If they split the overhead, one payer's edits
-    could change another payer's total.
+    object, each pays the object's full overhead. The overhead is not split, because one payer's
+    edits must not change another payer's total.
     """
     image = _decode(decompress_image(data))
     table = image.table

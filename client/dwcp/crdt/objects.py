@@ -6,8 +6,8 @@ operation's *contribution*. Operations are identified by numbers that are local 
 
 All replicas drop a contribution in the same three cases:
 
-- A later edit names the contribution. This is how edits overwrite a register's value, delete an
-  element of a sequence, or remove a value from an observed-remove set (or-set).
+- A later edit explicitly cancels the contribution. This is how edits overwrite a register's value,
+  delete an element of a sequence, or remove a value from an observed-remove set (or-set).
 - A value is removed from a two-phase set (2P-set), where removal is permanent.
 - A map key is removed. This drops all contributions under the key that the removal's author had
   seen. Concurrent contributions are kept (`retain`).
@@ -104,8 +104,8 @@ class Object:
     def _retain(self, operations: Container[int]) -> bool:
         """Do the type-specific part of `retain`.
 
-        Return True to make `retain` report remaining content even if `touched` becomes empty.
-        Return False to let `touched` alone decide.
+        Return True if any content remains. A subclass may instead always return False. In that
+        case, `retain` assumes that content remains as long as `touched` is not empty.
         """
         raise NotImplementedError
 
@@ -138,7 +138,10 @@ class Register(Object):
         self.kind = kind
         self.writes: dict[int, Value] = {}
         self.history: dict[int, tuple[Value, set[int]]] = {}
-        """All writes, including replaced ones: (value, the operations whose writes it replaced)."""
+        """All writes, including overwritten ones.
+
+        Maps each operation to (the value that it wrote, the operations that it overwrote).
+        """
 
     @property
     def present(self) -> bool:
@@ -153,11 +156,10 @@ class Register(Object):
 
     def assign(self, operation: int, value: Value, over: Collection[int]) -> None:
         """Write a value and drop the writes of the operations in `over`."""
-        # One operation can contain two writes to this register. There are two cases:
-        # - The first write is still in `writes`. Then `history` lists what both writes replaced.
-        # - The operation removed the register's key between the writes. Then `history` lists only
-        #   what the second write replaced. Other replicas skip the first write (document_state.py),
-        #   and our history must equal theirs.
+        # One operation can write to this register twice. Normally, `history` lists what both writes
+        # replaced. But if the operation removes the register's key between the two writes, other
+        # replicas skip the first write (document_state.py). Our history must equal theirs, so in
+        # that case we list only what the second write replaced.
         earlier = self.history[operation][1] if operation in self.writes else set()
         for replaced in over:
             self.writes.pop(replaced, None)

@@ -6,7 +6,7 @@ assigns the incarnation number when it creates the document. A client must sign 
 - The client edited the document before it knew the incarnation.
 - The cluster was restored from a backup, which gives it a new identity.
 
-No member accepts the old signatures, so no edit is applied twice.
+Members reject the old signatures, so they cannot apply both the old and the new copy of an edit.
 
 The content of the edits stays the same. But signing again can change an operation's hash and its
 *dot*, an id made of author, session and timestamp. Each operation refers to its predecessors by
@@ -41,8 +41,8 @@ def resign(
     timestamp than the author's earlier operations, even if our clock is behind. With a lower
     timestamp, the operation could be mistaken for a duplicate and ignored.
 
-    An operation from an earlier run keeps its timestamp, because it may really be a duplicate. Such
-    an operation was loaded from a file, and a client with a copy of that file may have sent it too.
+    An operation from an earlier run keeps its timestamp, so that a real duplicate is still ignored.
+    Duplicates arise if two clients start from copies of the same saved edits.
     """
     renamed: dict[bytes, tuple[bytes, bytes]] = {}  # the new hash and dot, by the old hash
     applied = []

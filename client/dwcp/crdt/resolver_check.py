@@ -35,7 +35,7 @@ class Violation:
 
 
 def check_resolver(resolver: Resolver, samples: Sequence[Value]) -> list[Violation]:
-    """Test a resolver against the three laws, and also check that it is total.
+    """Test that a resolver obeys the three laws and always returns a value.
 
     Returns one example for each property that the resolver violates:
 

@@ -18,9 +18,9 @@ operation. A deleted element keeps its number and loses its content.
 To insert an element after a sibling, we must find the end of the sibling's subtree. We never walk
 the tree, because a hostile author could make it very deep. Instead, each element has a depth called
 `rights`: the number of right turns on the path from the root. Suppose that the sibling has
-`rights == 3`. Reading on from the sibling, the first element with `rights <= 3` is outside the
-sibling's subtree. In the same way, `lefts` counts the left turns, and is used to find the start of
-a subtree. The class `Spans` does both searches in logarithmic time.
+`rights == 3`. Then the sibling's subtree ends just before the next element with `rights <= 3`. In
+the same way, `lefts` counts the left turns, and is used to find the start of a subtree. The class
+`Spans` does both searches in logarithmic time.
 
 An *image* is a snapshot of the sequence. To save space, it should leave out deleted elements. But a
 deleted element may be the parent of a visible element. So the image rearranges the tree:
@@ -51,7 +51,7 @@ from dwcp.wire.constants import SPAN_ELEMENTS_MAX
 from dwcp.wire.signing import Count
 
 Ranker = Callable[[int], Any]
-"""Maps an operation's local number to the sort key of its elements among siblings."""
+"""Maps an operation's local number to its rank, by which siblings are sorted."""
 ROOT_ELEMENT = 0
 # The flags of a span in an image.
 _VISIBLE = 1
@@ -283,7 +283,7 @@ class ElementSequence:
     # undoing the edits of a transaction, from the last to the first
 
     def undelete(self, element: int, content: Content) -> None:
-        """Restore deleted elements. The arguments come from a call of `runs` before deleting."""
+        """Restore deleted elements. Pass a run that `runs` returned before they were deleted."""
         while content:
             span = self._replace(element, element + len(content), content)
             element = span.end
@@ -511,10 +511,9 @@ class ElementSequence:
         For a right child, that is the previous sibling. For a left child, it is the next sibling.
         The result is None if there is no such sibling.
 
-        Siblings from the same operation have the same rank, so they form a block that a new child
-        never splits. The result is therefore always the last sibling in a block of right children,
-        or the first in a block of left children. `_siblings` stores only that one sibling per
-        block.
+        Siblings from the same operation have the same rank, so they form a block. A new child is
+        never inserted inside a block, so `_siblings` needs only one sibling per block. For right
+        children, it stores the block's last sibling. For left children, it stores the first.
         """
         place = self._parents[child] = (parent, right)
         siblings = self._siblings.get(place)

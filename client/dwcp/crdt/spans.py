@@ -157,9 +157,9 @@ class Spans:
         return None if leaf.before is None else leaf.before.spans[-1]
 
     def last_deeper(self, span: Span, rights: int) -> Span:
-        """Return the last span in the unbroken run of deeper spans that follows `span`.
+        """Walk forward from `span` for as long as the next span `s` has `s.rights > rights`.
 
-        A span `s` is *deeper* if `s.rights > rights`. If the run is empty, return `span` itself.
+        Such spans are called *deeper*. Return the span where the walk stops, which may be `span`.
         """
         node: Any = span
         parent: Any = span.leaf

@@ -68,8 +68,8 @@ class DocumentStore:
         """Store a document that `find` has returned. Returns True if it is in the store afterwards.
 
         A new document is stored only if there is room, and if it has an operation from an author
-        who is known to be authorized. The author's rights depend on the operation's *epoch* (a
-        version of the cluster's configuration), so we must already have that epoch.
+        who is known to be authorized. Each operation names an *epoch*, a version of the cluster's
+        configuration. Until we receive that version, we cannot check the author's rights.
         """
         if document.name in self._documents:
             return True
@@ -101,8 +101,8 @@ class DocumentStore:
     def reset(self, name: str, incarnation: int) -> Document:
         """Replace a document by an empty one, and return the empty one.
 
-        `incarnation` is the number that the cluster assigned when it created the document. If this
-        number is 0, the document does not exist in the cluster, and is removed from the store.
+        `incarnation` is the number that the cluster assigned when it created the document. Pass 0
+        if the cluster has no such document. The document is then removed from the store.
         """
         document = Document(name, self.rules, incarnation)
         if incarnation:

@@ -155,9 +155,9 @@ class Transaction:
 
         Args:
             path: The value's path.
-            value: Any JSON value. Concurrent writes to one path form a conflict. Some values can
-                be edited afterwards: an integer with `increment`, a dict by changing its fields,
-                and an empty string or empty list with `insert`.
+            value: Any JSON value. Concurrent writes to one path form a conflict. After `set`, you
+                can `increment` an integer, change the fields of a dict, or `insert` into an empty
+                string or an empty list.
             kind: How to show concurrent writes. `"lww"` (last write wins) shows the last value.
                 `"mv"` (multi-value) shows a list of all values.
 
@@ -484,8 +484,8 @@ class Transaction:
         objects, _ = self._at(keys)
         numbers = {number for layer in objects for number in layer.contributors()} - {self._number}
         # "Newest" means the highest timestamp, because other replicas compare timestamps when they
-        # apply the removal. A *dot* is a session plus a timestamp. Sorting by arrival would be
-        # wrong: a lying author can give a later operation a lower timestamp.
+        # apply the removal. Sorting by arrival would be wrong: a lying author can give a later
+        # operation a lower timestamp. So sort by *dot*, an operation's session and timestamp.
         dots = sorted((self._graph.dot(number), number) for number in numbers)
         newest_by_session = {session_of(dot): number for dot, number in dots}
         for number in newest_by_session.values():
@@ -562,7 +562,10 @@ class Transaction:
         return self._reference(operation), offset
 
     def _cut(self, sequence: SequenceObject, cut: _Cut, first: int, count: int) -> None:
-        """Delete `count` elements. Add a range to `cut` for each operation that inserted some."""
+        """Delete `count` elements, and record them in `cut`.
+
+        Elements that were inserted by different operations go into separate ranges.
+        """
         sequence.elements.delete(first, count)
         while count:
             operation, offset = sequence.elements.name(first)

@@ -165,7 +165,7 @@ class _Metered(Evaluator):  # type: ignore[misc, unused-ignore]
         """For `all` and `exists`: report only the first error.
 
         The library would quote each error in the next one, doubling the message's length each time.
-        So later errors are replaced by a value without effect: true for `all`, false for `exists`.
+        So later errors are replaced by a neutral value: true for `all`, false for `exists`.
         """
         condition = super().build_ss_macro_eval(child)
         neutral = celtypes.BoolType(child.children[1] == "all")

@@ -109,8 +109,8 @@ class Doc:
             kind: Its type, such as `"lww"`, `"text"`, `"list"`, `"or-set"` or `"pn-counter"`.
 
         Returns:
-            The object as JSON, or None if the path has no object of this type. The result includes
-            edits made on top of a value. For example, `set` to 5 and then `increment` gives 6.
+            The object as JSON, or None if the path has no object of this type. Different kinds of
+            edits are combined. For example, `set` to 5 and then `increment` gives 6.
 
         Raises:
             DocumentDeleted: If the document was deleted.
@@ -129,7 +129,7 @@ class Doc:
 
         Returns:
             A `dwcp.crdt.Conflict` for each such path. Its `candidates` are the conflicting writes,
-            ending with the last write. Each has a `value`, and the writer's name in `client`.
+            with the latest write last. Each has a `value`, and the writer's name in `client`.
 
         Raises:
             DocumentDeleted: If the document was deleted.
@@ -175,9 +175,8 @@ class Doc:
         raises an exception, the document stays unchanged.
 
         Call `synced` before the first edit. Otherwise you may write to a path whose old value has
-        not arrived yet. Your value then conflicts with the old value instead of replacing it. If
-        this client wrote the old value in an earlier run, your value wins. If another client wrote
-        the old value, your value may lose.
+        not arrived yet. Your value then conflicts with the old value instead of replacing it. Your
+        value may lose that conflict if another client wrote the old value.
 
         A `SyncClient` without `documents_dir` calls `synced` for you.
 
@@ -327,10 +326,9 @@ class Doc:
         Raises:
             NotEnoughReplies: If that does not happen in time. The client keeps sending the edits,
                 so don't repeat them. Call `safe` again.
-            Indeterminate: If some edits are too old to merge, and may be lost. A document remembers
-                the last 1,024 program runs that edited it with the same signing key. An unconfirmed
-                edit from an earlier run is too old. Check the document's content before you repeat
-                the edits.
+            Indeterminate: If some edits are too old to merge, and may be lost. This can happen if
+                an edit stays unconfirmed while 1,024 newer program runs edit the document with the
+                same signing key. Check the document's content before you repeat the edits.
             DocumentDeleted: If the document was deleted.
 
         Example:

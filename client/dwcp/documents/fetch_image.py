@@ -8,8 +8,8 @@ We ask all sources for the first part in parallel, so that an unresponsive sourc
 The fastest source gets the *turn*: it sends the remaining parts while the other downloads wait.
 
 A lying source could answer first, and then send a huge false image slowly. The other downloads
-therefore wait only for a limited time, and then continue in parallel. Each download estimates from
-its first part how long the whole image would take, and waits about that long for the turn.
+therefore wait only for a limited time, and then continue in parallel. The limit is roughly the
+time needed to download the whole image, estimated from the speed of the first part.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ two processes would replace each other's rows. The tables are:
   operations. The *incarnation* is a number that changes if the document is deleted and recreated.
 - `ages`: the arrival times of operations. A member uses them to decide when to compact.
 - `waiting`: a client's *outbox*. It lists the operations that the cluster has not confirmed yet.
-- `clusters`: which cluster the documents came from. One row has an empty name, and identifies the
-  current cluster. Each document from an earlier cluster has a row of its own. Such documents exist
+- `clusters`: which cluster the documents came from. The row with `name = ''` holds the current
+  cluster. Each document from an earlier cluster has a row of its own. Such documents exist
   after a cluster is restored from a backup, because the restored cluster has a new identity.
 """
 
@@ -111,8 +111,8 @@ class DocumentFile:
         """Record that the file now belongs to the cluster `genesis`. Raises DocumentFileError.
 
         `genesis` is the hash that identifies the cluster. `names` must list all documents in the
-        file. Returns the names of the documents that came from another cluster. A document counts
-        as another cluster's until `replace` is called for that document.
+        file. Returns the names of the documents that came from another cluster. Calling `replace`
+        for such a document assigns it to the current cluster.
         """
         with self._transaction() as db:
             last = db.execute("SELECT genesis FROM clusters WHERE name = ''").fetchone()

@@ -1,7 +1,7 @@
 """Loads custom conflict resolvers for shared documents.
 
 If several authors write the same field concurrently, a resolver chooses the value to show. It gets
-a list of the conflicting values, which ends with the last write. There are two kinds of resolvers:
+a list of the conflicting values, with the last write at the end. There are two kinds of resolvers:
 
 - A Python function that an installed package offers in the entry point group `dwcp.resolvers`.
 - An expression in CEL (Common Expression Language), which reads the variable `values`.

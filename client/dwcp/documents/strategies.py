@@ -4,8 +4,8 @@ If several authors write the same field of a document concurrently, a *strategy*
 to show. Each *rule* assigns a strategy to a set of documents and paths.
 
 A custom strategy runs the user's Python function (a *resolver*) or CEL expression. The function may
-be missing on this machine, or the expression may be invalid. Each conflict under that rule is then
-counted as failed, and the last write wins. `ChosenStrategies.problems` gives the reason.
+be missing on this machine, or the expression may be invalid. The strategy then fails on every
+conflict, and the last write wins. `ChosenStrategies.problems` gives the reason.
 """
 
 from __future__ import annotations

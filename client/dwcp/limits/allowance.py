@@ -25,8 +25,8 @@ class Allowance(Generic[K]):
     With `is_shared`, all recently active owners share `per_s` and `burst` equally.
     No owner has to wait longer than `wait_ms_max`: any further debt is forgiven.
 
-    To save memory, an owner is forgotten `idle_ms` after its usage was paid off. If `idle_ms` is
-    shorter than `burst / per_s` seconds, the longer time is used.
+    To save memory, an owner is forgotten `idle_ms` after its usage was paid off. This delay is
+    always at least `burst / per_s` seconds.
     """
 
     def __init__(

@@ -84,7 +84,7 @@ class Channel:
         self._frame = b""
         self._offset = 0
         self._parts: deque[tuple[float, int, bytes]] = deque()
-        """A tuple (send time, `_sent_bytes` at that time, head) for each unconfirmed part.
+        """For each unconfirmed part: when it was sent, the total bytes sent by then, and a head.
 
         Only the last part of a frame has the frame's head. Earlier parts have b"" instead.
         """
@@ -130,9 +130,10 @@ class Channel:
         window = self._window_bytes
         self._round_trip_ms = min(self._round_trip_ms, took_ms)
         # Shrink the window if it exceeds its target (see BUFFERED_MS). The link's rate is estimated
-        # as `window / took_ms`. The target includes a fixed PART_BYTES, which is a bigger boost for
-        # a small window than for a large one. So if connections share a link, the slow ones catch
-        # up until all have the same rate, as in TCP Vegas.
+        # as `window / took_ms`.
+        #
+        # Connections that share a link should get equal rates. So every target includes the same
+        # extra PART_BYTES, which lets slow connections catch up, as in TCP Vegas.
         if (window - PART_BYTES) * took_ms > window * (self._round_trip_ms + BUFFERED_MS):
             self._window_bytes = max(2 * PART_BYTES, window - self._part_bytes // 2)
         elif 2 * (self._sent_bytes - self._confirmed_bytes + PART_BYTES) >= window:
@@ -236,8 +237,8 @@ class Assembler:
         if mark == LAST_OF_QUEUE:
             self.busy_until_ms = -inf
         else:
-            # Each part extends `busy_until_ms` by the time that a part takes on the slowest link.
-            # A fast sender thus saves up time for a later pause, but at most PAUSE_MS_MAX.
+            # Extend the deadline by the time that one part takes on the slowest link. If parts
+            # arrive faster, the extensions add up. Keep the deadline at most PAUSE_MS_MAX from now.
             earned_ms = max(self.busy_until_ms, now_ms) + transfer_ms(PART_BYTES)
             self.busy_until_ms = min(earned_ms, now_ms + PAUSE_MS_MAX)
         if mark == PART:

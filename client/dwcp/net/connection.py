@@ -205,7 +205,7 @@ class Connection(Generic[MessageT]):
 
     def _confirm(self) -> None:
         self._receipts += 1
-        # Close the connection if the parts average less than half of PART_BYTES. Otherwise a
+        # Close the connection if the average part is smaller than half of PART_BYTES. Otherwise a
         # malicious member could send millions of tiny parts, and never read our receipts. The
         # unsent receipts would fill our memory.
         if self._socket and self._receipts * PART_BYTES > 2 * self._socket.received_bytes:

@@ -157,7 +157,7 @@ class _Handler(ResponseHandler):
 
 
 def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.ClientSession:
-    """Open an aiohttp session that follows no redirects, also in WebSocket handshakes.
+    """Open an aiohttp session that follows no redirects, not even in WebSocket handshakes.
 
     `options` are those of `aiohttp.ClientSession`. A redirect raises `aiohttp.ClientError`.
     """

@@ -46,7 +46,7 @@ ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
 BRIEF_BYTES_MAX: Final = 64 * 1024
 """The size limit for a status, a confirmation or an error.
 
-Every received byte extends a request's timeout, so a small limit also keeps the request short.
+Every received byte extends a request's timeout, so this also limits how long a request can take.
 """
 PROOFS_MAX: Final = 256
 """An honest member keeps at most this many proofs. A liar could send thousands to slow us down."""

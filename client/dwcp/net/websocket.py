@@ -34,7 +34,7 @@ can buffer the same amount again, so a connection can hold twice the limit.
 """
 UNREAD_BYTES_MAX: Final = 256 * 1024
 SLICE_BYTES: Final = 16 * 1024
-"""This much is parsed at once, so that a flood of tiny frames cannot stall the event loop."""
+"""Input is parsed in slices of this size, so a flood of tiny frames cannot stall the event loop."""
 
 
 class WebSocket(asyncio.Protocol):

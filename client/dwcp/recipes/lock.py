@@ -208,7 +208,7 @@ class Lock:
     async def _release(self) -> None:
         """Revoke the lease, which deletes our key.
 
-        If the request that creates the key is still in transit, it will fail without the lease.
+        A delayed request cannot create the key afterwards, because the key needs the lease.
         """
         if self._monitor is not None:
             self._monitor.cancel()

@@ -110,7 +110,7 @@ async def observe(store: QueueBackend, name: bytes) -> AsyncIterator[tuple[int, 
 async def wait_for_change(
     store: QueueBackend, key: bytes, range_end: bytes = b"", *, after: int
 ) -> bool:
-    """Wait for a change to the keys after the revision `after`. Returns True for a deletion.
+    """Wait until a key changes at a revision higher than `after`. Returns True for a deletion.
 
     Returns False early if the watch fails temporarily or its events were compacted.
     If the result is False, the caller must therefore read the keys to learn what has happened.

@@ -288,7 +288,7 @@ class Mirror:
     async def _follow(self) -> None:
         if self._watch is None:
             await self._load()
-        assert self._watch is not None, "loaded"
+        assert self._watch is not None, "the keys were loaded, but there is no watch"
         try:
             async with self._watch as watch:
                 async for response in watch:

@@ -43,8 +43,9 @@ async def update(
         keys = [keys]
     names = {key: as_bytes(key) for key in keys}
     guards = () if guard is None else (guard,)
-    # A guard is the condition that a lock is still held. The write can fail because the lock was
-    # lost, or because a key has changed. To tell which, the failure branch tests the guard again.
+    # A caller that holds a lock may pass a guard: a condition that is true while the lock is held.
+    # The write can then fail because the lock was lost, or because a key has changed. To tell
+    # which, the failure branch tests the guard again.
     check_guard = [Txn(guards)] if guards else []
     left_ms = countdown(timeout_ms)
     for attempt in range(attempts):

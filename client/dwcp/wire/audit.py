@@ -46,7 +46,7 @@ ATTEMPTS: Final = 1
 OK: Final = "ok"
 """The outcome of a TrailChange that took effect."""
 SITE_OWNER: Final = b"site:"
-"""The prefix in `TrailChange.owner` if a lease's owner is a site (an organization), not a client.
+"""`TrailChange.owner` starts with this prefix if the lease belongs to a site (an organization).
 
 Client names cannot contain a colon, so a client is never mistaken for a site.
 """
@@ -176,7 +176,7 @@ class Cursor(Struct, frozen=True, array_like=True):
 class TrailPosition(Struct, frozen=True, array_like=True):
     """A reader's position in the whole trail.
 
-    Up to `revision`, every change to a key has either been read or been reported in a `Gap`.
+    The reader has seen all changes to keys up to `revision`, except those reported in a `Gap`.
     `wall_ms` is the time of the last row.
     """
 
@@ -257,8 +257,8 @@ class Archive(Struct, frozen=True, array_like=True):
     """The state that the members keep for an archive.
 
     - `owner`: the name of the client that may add parts.
-    - `holder`: whose quota of archives this archive counts towards. In a cluster with sites, that
-      is the owner's site. In any other cluster, it is the owner.
+    - `holder`: the owner's site, or the owner itself if the cluster has no sites. Each holder may
+      have only a limited number of archives.
     - `gaps`: the number of gaps. Rows that were dropped before archiving began are not counted.
     - `is_new`: true until the auditor's first run.
     """

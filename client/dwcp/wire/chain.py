@@ -1,6 +1,6 @@
 """The headers of the log's entries, and the votes and certificates for them.
 
-A log entry consists of a header and a body. The leader signs the header (epochs.md: APPEND).
+A log entry consists of a header and a body. The leader signs the header (docs/design/epochs.md).
 Clients use headers to verify replies, and never need the bodies. A vote identifies an entry by its
 hash. The hash covers all earlier entries too, so a vote for one entry is a vote for the whole log
 up to that entry.

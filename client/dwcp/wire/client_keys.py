@@ -15,8 +15,8 @@ from dwcp.wire.records import EpochRecord
 def keys_of_client(records: Sequence[EpochRecord], key: bytes) -> set[bytes]:
     """Return a client's current `key` and all its earlier keys. `records` are sorted oldest first.
 
-    The search goes backwards, and stops at a record that does not list the client. Even older
-    records may list a client with the same name, but that was a different client.
+    The search goes backwards, and stops at a record that does not list the client. If the same name
+    appears in an older record, it belonged to a different client.
     """
     keys: set[bytes] = set()
     name = None

@@ -93,8 +93,8 @@ MEMBER_REQUEST_BYTES_MAX: Final = 64 * 1024
 AHEAD_MS: Final = 40_000
 """How far a proposal's time may be ahead of a follower's clock.
 
-Members keep a special clock for these times. That clock also pauses when it is this far ahead of
-the last final entry's time.
+This clock is separate from the wall clock (cluster_clock.py). It pauses at the last final entry's
+time plus AHEAD_MS.
 """
 BEHIND_MS: Final = 20_000
 """How far a proposal's time may be behind a follower's clock."""
@@ -170,9 +170,9 @@ CHECKPOINT_PART: Final = 64
 CHECKPOINT_BYTES_MAX: Final = 8 * 1024**2
 """A checkpoint is due when new entries reach this size, or 1/CHECKPOINT_PART of the quota."""
 REPLACED_PER_LOG_BYTE: Final = 4
-"""When deciding if a checkpoint is due, this many bytes of new history count as one byte of log.
+"""New history can also trigger a checkpoint. Its size threshold is this many times the log's.
 
-An ordinary write adds less than 4 bytes of history per byte of log. So the log reaches the
+An ordinary write adds less than 4 bytes of history per byte of log. So the log reaches its
 threshold first, and the history causes no extra checkpoints.
 """
 PENDING_KEYS_STEP: Final = 16_384
@@ -217,7 +217,7 @@ ENVELOPE_BUDGET: Final = 70_000
 """After this much work, the remaining operations of an envelope are deferred."""
 ENTRY_BUDGET: Final = 200_000
 SMALL_BUDGET: Final = 256
-"""While a client's recent work exceeds ENTRY_BUDGET, each of its requests gets only this budget."""
+"""While a client's recent work exceeds ENTRY_BUDGET, each request gets only SMALL_BUDGET."""
 
 # --- Costs, in units of work ----------------------------------------------------------------------
 
@@ -315,9 +315,10 @@ SESSIONS_PER_CLIENT: Final = 1024
 """If a client has this many sessions, a new session replaces an unprotected session."""
 SESSION_REPLY_BYTES: Final = 1024 * 1024
 SHORT_REPLY_PART: Final = 8
-"""Sessions store their answers in case a request is repeated, and shorten the large answers.
+"""Sessions store their answers in case a request is repeated.
 
-A shortened answer takes at most this fraction of the session's size limit.
+To save space, the store may drop an answer's largest results. The remaining results take at most
+this fraction of SESSION_REPLY_BYTES.
 """
 SESSION_BYTES: Final = 512
 """The size that each session adds to the total, not counting its answers."""
@@ -383,9 +384,9 @@ BLOCK_EVENT_BYTES_MAX: Final = 1024
 An event above this size gets its own record. Otherwise each access to a block would copy too much.
 """
 BLOCK_PLACE_MIN: Final = 4
-"""A revision needs more than this many events to get its own block.
+"""After this many events in one revision, further small events go into blocks for that revision.
 
-For fewer events, a block would be no cheaper than separate records.
+A block with very few events would be no cheaper than separate records.
 """
 EVENTS_PER_SLICE: Final = 512
 IDLE_EVENTS_PER_SLICE: Final = 2048
@@ -395,7 +396,10 @@ The number is high so that a compaction needs fewer such entries. Agreeing on on
 much as deleting hundreds of events.
 """
 SLICES_PER_REQUEST: Final = 512
-"""Enough to free QUOTA_EXCESS_BYTES, even if the history consists of the smallest events."""
+"""The maximum number of slices of history that are deleted after one request.
+
+That is enough to free QUOTA_EXCESS_BYTES, even if all events are tiny.
+"""
 URGENT_SLICES_MAX: Final = 32
 """In a nearly full store, one entry processes up to this many slices of a large delete.
 
@@ -494,7 +498,7 @@ Each client has one log of changes and one of failed attempts. The limit applies
 separately. At the limit, starting a new log deletes the log of a removed client.
 """
 TRAIL_PAGE_BYTES: Final = 768 * 1024
-"""A page of the trail ends after this many bytes, but not amid the rows of one audited request."""
+"""The normal size of a page of the trail. A page may grow to keep one request's rows together."""
 TRAIL_PAGE_BYTES_MAX: Final = 896 * 1024
 """The hard limit for a page of the trail. The page must fit into a session's stored answers."""
 ARCHIVES_MAX: Final = 64
@@ -516,7 +520,7 @@ REPORTS_LIVE: Final = 12
 """A member's report on its network stays valid for this many measuring intervals."""
 HAND_OVER_GAP_MS_MIN: Final = 30_000
 HAND_OVER_GAP_TIMEOUTS: Final = 15
-"""The minimum time between two requested leader changes, in request timeouts.
+"""The minimum time between two manual leader changes, as a multiple of the request timeout.
 
 If the new leader is faulty, each such change stops the service for a few request timeouts.
 """

@@ -46,8 +46,7 @@ SAMPLE_MS: Final = 250
 """The interval between *samples*, which are requests that a client sends to all members.
 
 A client may send most requests only to the leader. Samples let the other members see how long the
-leader takes. The interval is measured with a stopwatch that runs only while the client is waiting
-for the leader.
+leader takes. Only time spent waiting for the leader counts towards the interval.
 """
 SAMPLE_EVERY_MIN: Final = 3
 """Limits samples to every third request, even if each request takes longer than SAMPLE_MS."""
@@ -59,10 +58,10 @@ class EnvelopeBody(Struct, frozen=True, array_like=True):
     The sequence numbers of a session start at 1. `acked` is a sequence number: the client has
     received all replies up to that number, so replicas can forget those replies.
 
-    `time_ms` is the latest timestamp that the client has received from the cluster. It can show
-    that an envelope is safe to retry after the replicas have deleted its session. Suppose that the
-    session was deleted at time 100, and `time_ms` is 120. The session was already gone when the
-    envelope was created, so the envelope cannot have been executed.
+    `time_ms` is the latest timestamp that the client has received from the cluster. When replicas
+    delete a session, they forget which of its envelopes they have executed. But if `time_ms` is
+    later than the deletion, the envelope was created too late to be executed. The client can then
+    safely retry the operations in a new session.
 
     A gateway is a client that acts for many users. It lists the user of each operation in `users`.
     This field is only for the audit trail.

@@ -1,7 +1,7 @@
 """The chain of epoch records, which proves who the members are without trusting any replica.
 
-An *epoch* is a part of the log with fixed members and settings. They are listed in the epoch's
-*record*. The first record is the *genesis*. When an epoch ends, its members agree on the next
+An *epoch* is a part of the log with fixed members and settings. The epoch's *record* lists
+both. The first record is the *genesis*. When an epoch ends, its members agree on the next
 record in a single instance of PBFT, called the *slot*. A quorum signs that record, so anyone who
 trusts one record can verify all later ones (epochs.md, Changing members).
 

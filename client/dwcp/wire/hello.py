@@ -88,7 +88,7 @@ class RefusalNote(Struct, frozen=True, array_like=True, tag="refusal"):
 class GatewayNote(Struct, frozen=True, array_like=True, tag="gateway"):
     """Tells a replica that this client is a gateway.
 
-    Gateways send the same `group` if they can replace each other. `url` is this gateway's address.
+    Interchangeable gateways have the same `group`. `url` is this gateway's address.
     The replica sends a `GatewayNotice` immediately, and then every GATEWAY_NOTICE_S seconds.
     """
 

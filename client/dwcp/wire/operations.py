@@ -101,7 +101,8 @@ class PageRequest(Struct, frozen=True, array_like=True, tag="page"):
 
     `size_bytes` is capped at MAX_PAGE_BYTES. The first key is returned even if it does not fit.
 
-    `small` sets a strict limit of 16 KiB instead. If the first key does not fit, the page is empty.
+    With `small`, `size_bytes` is ignored and the page has a strict limit of 16 KiB. If the first
+    key exceeds that limit, the page is empty.
 
     `count` asks for the number of keys in the whole range. That number is returned only if `limit`
     cuts the page short.
@@ -282,8 +283,8 @@ class DocumentRequest(Struct, frozen=True, array_like=True, tag="document"):
     """Send edits of a document (a CRDT) to every member through the log.
 
     `operations` are the encoded edits (see wire/documents). The store checks only that the sender
-    is their author. The edits are fully validated later, when each member applies them to its copy
-    of the document. All members accept the same edits.
+    wrote these edits. The edits are fully validated later, when each member applies them to its
+    copy of the document. All members accept the same edits.
     """
 
     document: Annotated[str, Meta(min_length=1, max_length=256)]
@@ -458,7 +459,7 @@ class HistoryResponse(Struct, frozen=True, array_like=True, tag="history"):
 class LastChange(Struct, frozen=True, array_like=True):
     """A key's last change. `value_hash` is the value's SHA-256, or empty if the key does not exist.
 
-    `revision` is 0 if the key never existed, or its deletion is compacted.
+    `revision` is 0 if the key never existed, or if the key was deleted and then compacted away.
     """
 
     revision: Int64 = 0
@@ -560,7 +561,7 @@ class LeaseTimeToLiveResponse(Struct, frozen=True, array_like=True, tag="lease_t
 
 
 class LeaseLeasesResponse(Struct, frozen=True, array_like=True, tag="lease_leases"):
-    """The ids of all leases. The first to expire comes first."""
+    """The ids of all leases, in the order in which the leases will expire."""
 
     leases: tuple[Int64, ...] = ()
 

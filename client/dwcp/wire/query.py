@@ -19,7 +19,7 @@ from dwcp.wire.operations import KeyOperation, Nonce, Operation, TxnRequest, nes
 from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
 
 SMALL_RESULTS_BYTES: Final = 4096
-"""Every member sends results up to this size in full, even if asked for only their hash.
+"""Results up to this size are always sent in full, even if the client asks only for a hash.
 
 The client can thus take a small result from any reply, without waiting for one particular member.
 """

@@ -137,7 +137,7 @@ class ModePolicy(Struct, frozen=True, array_like=True):
 
     @property
     def protocol(self) -> Protocol:
-        """The protocol of the mode `first`."""
+        """The protocol of the initial mode."""
         return protocol_of(self.first)
 
 
@@ -217,9 +217,9 @@ def settings_problem(data: bytes, version: int = CLUSTER_VERSION) -> str | None:
 
     CLUSTER_VERSION is the newest version that this release knows.
 
-    - Up to that version, a setting that does not exist in `version` is refused. So old and new
-      releases agree on what is valid.
-    - Above that version, unknown settings are accepted, so that an old client can use a newer
+    - If `version` is at most CLUSTER_VERSION, only the settings that exist in `version` are
+      accepted. So old and new releases agree on what is valid.
+    - If `version` is higher, unknown settings are accepted, so that an old client can use a newer
       cluster. An old member never runs with such settings: it stops at an unsupported version.
     """
     with suppress(msgspec.DecodeError):
@@ -324,7 +324,7 @@ class EpochRecord(Struct, frozen=True, array_like=True):
         return 0 if self.admin_change is None else self.admin_change.epoch
 
     def hash(self) -> bytes:
-        """The hash that identifies the record: 32 bytes over its canonical encoding."""
+        """The 32-byte hash of the record's canonical encoding. It identifies the record."""
         return digest("epoch-record", msgspec.msgpack.encode(self))
 
     def primary(self, view: int) -> int:
@@ -497,7 +497,7 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
         return "a genesis record must not refer to SEALs, bar members or change the admin key"
     # The origin has no signature of its own. Only this hash protects it from being replaced.
     if record.previous != (ZERO_HASH if signed.origin is None else signed.origin.hash()):
-        return "a genesis record must not follow another record, except its own origin"
+        return "a genesis record's `previous` must be zero, or its origin's hash after a restore"
     if record.start_hash != start_hash(record.cluster_id):
         return "the genesis record's start hash does not match its cluster id"
     # If two members shared a key, the holder of that key would have two votes.

@@ -30,17 +30,17 @@ Renewals = Annotated[tuple[Renewal, ...], Meta(max_length=RENEWALS_PER_VOTE)]
 Step = tuple[Count, Count, Count]
 """One step in the execution of a log entry: (log index, place, operation).
 
-An entry's execution consists of envelopes and housekeeping tasks. `place` identifies one of them.
-`operation` is 1 for an envelope's first operation, and so on. It is 0 if the step is the whole
-envelope or task.
+To execute an entry, a replica runs the entry's envelopes and some housekeeping tasks. `place`
+identifies the envelope or task. `operation` is 1 for an envelope's first operation, and so on. It
+is 0 if the step is the whole envelope or task.
 """
 
 
 class NetworkReport(Struct, frozen=True, array_like=True, tag="network_report"):
     """A member's measurements of the network.
 
-    The member measures only the links to its nearest peers. For example, if a quorum is 3 members,
-    the report covers the 2 nearest peers.
+    The report covers only as many peers as the member needs for a quorum. For example, if a quorum
+    is 3 members, the report covers the 2 nearest peers.
 
     A measurement that is None is unknown, and is ignored. `stamp_ms` is the member's estimate of
     the cluster's time, and must be higher than in its last report. Round trip and jitter are in
@@ -76,9 +76,9 @@ class LeaseVote(Struct, frozen=True, array_like=True, tag="lease_vote"):
     a lease is renewed, the earlier votes about that lease no longer apply.
 
     - `sequence` must be higher than in the member's last vote.
-    - `first` is the `sequence` of the member's first vote since it last restarted its lease timers,
-      for example after an outage. All its earlier votes are cancelled.
-    - `running_ms` is the time since that restart.
+    - `first`: the member cancels all its votes with a `sequence` below this number. The member
+      raises `first` whenever it restarts its lease timers, for example after an outage.
+    - `running_ms` is the time since the timers were restarted.
     - `expired` lists the renewals whose time to live has run out.
     - `halfway` lists the renewals whose time to live is half over. These are used only to estimate
       the remaining time that clients see.

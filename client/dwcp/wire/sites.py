@@ -188,7 +188,10 @@ class SiteMember(Struct, frozen=True, array_like=True):
 
 
 class SiteClient(Struct, frozen=True, array_like=True):
-    """A client, with the rights granted by its site. `proof` is its signature on `client_claim`."""
+    """A client, with the rights granted by its site.
+
+    `proof` is the client's signature on the bytes from `client_claim`.
+    """
 
     name: Name
     key: PublicKey
@@ -244,8 +247,7 @@ class Sites(Struct, frozen=True, omit_defaults=True):
     `rested_ms` and `changes` limit how often a site may change its list. Each dict has up to two
     entries per site: one for changes to the site's members, and one for changes to its clients.
 
-    - `rested_ms`: a token bucket limits the rate of changes. This is the time at which that bucket
-      will be full again.
+    - `rested_ms`: the time at which the rate limiter's token bucket will be full again.
     - `changes`: the number of changes under the current policy.
     """
 
@@ -292,8 +294,8 @@ _decode_newer: Callable[[bytes], Sites] = lru_cache(maxsize=64)(decoder_of(Sites
 def sites_of(record: EpochRecord) -> Sites | None:
     """The sites of a verified record, or None if the cluster has no sites."""
     # A record from a newer cluster version may have unknown fields. Ignore them, so that old
-    # clients keep working. This affects only clients: a member that is too old for a record stops
-    # before it gets here.
+    # clients keep working. Members never get here with such a record, because a member stops if
+    # its software does not support the record's version.
     decode = _decode if record.version <= CLUSTER_VERSION else _decode_newer
     return decode(record.encoded_sites) if record.has_sites else None
 

@@ -138,7 +138,7 @@ class ModesView(Struct, frozen=True, rename="camel"):
 
     - `fixed`: the user has chosen the mode, so the measurements don't change it
     - `network`: the median of the members' reports
-    - `reach`: the measurements of the links that this member needs to reach a quorum
+    - `reach`: the quality of this member's links to the nearest quorum
     - `asked`: a mode that fits the network better than `decided`. The members wait a while before
       they switch to it.
     - `reports`: the number of members whose reports are stored
@@ -241,7 +241,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
 
     - `record`: the hash of the current epoch's record (its configuration)
     - `members`: the names of the current members, by number. `id` is this replica's number.
-    - `settled`: a quorum of the members has the log up to the start of the epoch
+    - `settled`: true if a quorum of the members has all log entries of earlier epochs
     - `documents_behind`: since starting, this replica has not yet synced its documents (CRDTs) with
       a quorum
     - `disk_free_bytes`: the free space on the disk of the data directory
@@ -262,8 +262,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
       that the client "web" keeps hitting the limit on leases.
     - `clock_ms`: this replica's reading of the cluster's clock
     - `leader_changes`: the number of new terms, views and epochs in this process, by reason
-    - `entry_hashes`: the hashes of some executed entries, by index. These are the entry that a
-      `HistoryQuery` asked for (if the replica has it), and a few recent entries.
+    - `entry_hashes`: the hashes of a few recently executed entries, by index. Also includes the
+      entry that a `HistoryQuery` asked for, if the replica has that entry.
     - `record_hashes`: the hash of the record that a `HistoryQuery` asked for, keyed by its epoch.
       Empty if the replica does not have that record.
     - `started_at`: UTC, in the format of RFC 3339

@@ -56,9 +56,9 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
     watch. A replica keeps only the newest pull of each watch. If `prompt_at` is above 0, the
     replica answers as soon as it has executed that revision, even without events.
 
-    `resumes` is True if this pull continues an existing watch. It matters only if `after` has been
-    compacted. A new watch then fails, as in etcd. An existing watch goes on if the replica knows
-    that the compacted revisions changed no watched key.
+    `resumes` is True if this pull continues an existing watch. The flag matters only if the
+    requested position has been compacted. A new watch then fails, as in etcd. An existing watch
+    goes on if the replica knows that the compacted revisions changed no watched key.
 
     With `hash_only`, the replica sends hashes in place of long keys and values (`hashed_events`).
     """

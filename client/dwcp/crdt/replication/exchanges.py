@@ -149,7 +149,7 @@ class Exchanges:
 
     @property
     def is_waiting(self) -> bool:
-        """True if a retry timer is running. If not, the caller can wait RETRY_MS before `tick`."""
+        """True if a retry timer is running. If not, the next call to `tick` can wait RETRY_MS."""
         return any(outflow.retrying for outflow in self._links.values())
 
     def find(self, link: Link, name: str) -> Exchange | None:

@@ -106,10 +106,10 @@ class Outbox:
     def compacted(self, coverage: Coverage) -> None:
         """Remove the operations that are obsolete after the cluster has compacted the document.
 
-        Compaction replaces old operations with a snapshot. `coverage.covers` says that members now
-        ignore an operation, so resending it is useless. `coverage.proves` says that the snapshot
-        really contains the operation. A very old operation can be covered but not proven. It may
-        have been lost, so we count it in `doubtful`.
+        Compaction replaces old operations with a snapshot. If `coverage.covers` is true for an
+        operation, members now ignore that operation, so resending it is useless. If
+        `coverage.proves` is also true, the snapshot certainly contains the operation. Otherwise the
+        operation may have been lost, so we count it in `doubtful`.
         """
         for name, waiting in list(self._waiting.items()):
             dot = dot_of(waiting.operation.author, decode_operation_header(waiting.operation.body))

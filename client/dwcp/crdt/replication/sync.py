@@ -13,15 +13,15 @@ If we have only a few new operations, we send them immediately. If we have many,
 partition, the peer may already have received them from other replicas. We then send a summary
 first, and the peer's answer shows which operations it still needs.
 
-We send a summary whenever our version has changed, and after each stream of operations. The peer
-acknowledges our summary in the field `seen` of its own summary. Until then, we regard the stream's
+We send a summary whenever our version has changed, and when we finish sending operations. The peer
+acknowledges our summary in the field `seen` of its own summary. Until then, we regard the sent
 operations as *in flight*, and do not resend them.
 
 `SyncState.again` makes the next `generate` send a summary even if nothing has changed. Call it
 periodically, and when a message was lost. A `SyncState` lasts for one connection.
 
-Silence does not prove that the versions are equal. The exchange also stops if a replica has
-received operations that it cannot validate yet.
+The exchange can stop while the two versions still differ. That happens if a replica has received
+operations that it cannot validate yet.
 
 A lying peer can make us send operations that it already has, or make us ask for nonexistent
 ones. It cannot make us accept an invalid operation, because `Document.receive` validates each one.
@@ -54,7 +54,7 @@ PUSH_MAX: Final = 64
 class Flight:
     """Operations that we have sent, and that may still be in flight.
 
-    After these operations, we sent a summary. `version` is our version in that summary.
+    When the peer acknowledges our `version`, we know that these operations are no longer in flight.
     """
 
     version: bytes

@@ -42,7 +42,8 @@ class ClientFile(DocumentFile):
         """Write the client's own operations now, and mark them as not confirmed by the cluster."""
         own = [(name, operation) for operation in operations]
         hashes = [operation.hash() for operation in operations]
-        # Write the received operations too. Our own may depend on them, and would not load alone.
+        # Write the received operations too. Our own operations may depend on them, and an
+        # operation cannot be loaded without its dependencies.
         self.append([*self._saving, *self._queued, *own], hashes)
         self._saving = []
         self._queued = []

@@ -28,7 +28,7 @@ class TrackedDocument:
     is_behind: bool = False
     """We must ask the cluster whether the document has been created, compacted or deleted."""
     is_without_log: bool = False
-    """Our last request about this document to the cluster's consensus log got no usable answer."""
+    """The consensus log gave no usable answer when we last asked about this document."""
     is_foreign: bool = False
     """The local copy dates from before the cluster was restored from a backup.
 

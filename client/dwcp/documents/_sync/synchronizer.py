@@ -278,10 +278,9 @@ class Synchronizer:
     def members_in_sync(self, name: str) -> Iterator[int]:
         """The members whose copy of the document matches ours.
 
-        A member must have the same operations as we do. While the log is available, the member's
-        image must also be no newer than ours, because the same operations can give a different
-        text on top of a different image. Without the log, we could not verify a newer image, so
-        waiting for it would be pointless.
+        A member must have the same operations as we do. A member with a newer image does not match,
+        because that image may change the document's content. We skip the image check while the log
+        is unavailable, because we need the log to verify a newer image.
         """
         document = self.store.find(name)
         for member in self.connected_members():
@@ -362,7 +361,9 @@ class Synchronizer:
         This matters for a `SyncClient`, whose event loop keeps running on another thread.
         """
         if self.is_unread(name) and not len(self.store.find(name).graph):
-            _log.warning("older values of %r may hide this edit: await doc.synced() first", name)
+            _log.warning(
+                "existing values of %r may override this edit: await doc.synced() first", name
+            )
         self.edits.begin(name)
         try:
             yield
@@ -534,9 +535,10 @@ class Synchronizer:
     def _sign_again(self, draft: Document, document: Document) -> None:
         """Repeat a draft's unconfirmed edits in the document that replaces the draft."""
         tracked = self._track(document.name)
-        # Edits from this run of the program were never sent, so they are always missing. Don't ask
-        # `document.has` about them. It assumes that edits with old timestamps are in the image, and
-        # would be wrong if our clock is behind.
+        # Find the edits that `document` lacks. These include all edits from this run of the
+        # program, which were never sent. Don't ask `document.has` about those edits. It assumes
+        # that edits with old timestamps are in the image, and would be wrong if our clock is
+        # behind.
         missing = [
             edit
             for edit in tracked.outbox.unsafe()
@@ -547,8 +549,8 @@ class Synchronizer:
         if lost_count:
             _log.warning("the cluster's backup lacked %d edits of %r", lost_count, document.name)
         signer, epoch = self.author()
-        # Each edit names the epoch in which it was signed. Use the current epoch instead if our key
-        # has changed or the cluster was restored, because the old epoch may not list our key.
+        # A repeated edit normally keeps its original epoch. But if our key has changed or the
+        # cluster was restored, that epoch may not list our key. We then use the current epoch.
         is_same_key = all(edit.author == signer.public_key for edit in missing)
         keeps_epochs = is_same_key and not tracked.is_foreign
         new_epoch = None if keeps_epochs else epoch

@@ -24,7 +24,8 @@ from dwcp.wire.signing import Count, Hash, digest
 class Frontier(Struct, frozen=True, array_like=True):
     """The version of a document up to which an image replaces the operations.
 
-    Besides the content, an image lists the editing sessions whose operations it contains.
+    An image holds the document's content, and a list of the *sessions* that have edited the
+    document. A session is one run of a client program.
 
     - `heads`: the hashes of the version's newest operations, sorted. It is empty if the new image
       contains the same operations as the previous image, and only tidies up the list of sessions.

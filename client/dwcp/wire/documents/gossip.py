@@ -44,7 +44,7 @@ AnyName = Annotated[str, Meta(max_length=256)]
 
 
 class Processed(Struct, frozen=True, array_like=True, tag="doc-taken"):
-    """Tells the sender of sync messages how many of its bytes were processed on this connection.
+    """Reports how many bytes of sync messages the receiver has processed on this connection.
 
     The sender keeps only a limited number of unprocessed bytes in flight. A large backlog therefore
     waits at the sender and doesn't fill the receiver's memory.

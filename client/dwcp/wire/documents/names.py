@@ -18,7 +18,10 @@ NAMES_MAX: Final = 1000
 
 
 class DocumentCreateRequest(Struct, frozen=True, array_like=True, tag="document_create"):
-    """Create a document, or do nothing if it exists. The answer is always a `FrontierResponse`."""
+    """Create a document, or do nothing if it exists.
+
+    In both cases, the answer is a `FrontierResponse`, which describes the document's last snapshot.
+    """
 
     document: DocumentName
 

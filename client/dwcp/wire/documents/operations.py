@@ -116,9 +116,9 @@ class Insert(Struct, frozen=True, array_like=True, tag="ins"):
     right child of the previous element. `content` is a string for text, and a tuple of values for a
     list.
 
-    A compaction may have removed `parent`, so there are two fallbacks. The first is `after`: the
-    element that the author saw to the left of the run. If that element exists, the run goes
-    directly to its right. Otherwise the run is inserted at the index `position`.
+    If a compaction has removed `parent`, the run goes directly to the right of the element `after`.
+    That element was the run's left neighbour when the author made the edit. If `after` is missing
+    too, the run is inserted at the index `position`.
     """
 
     path: Path
@@ -147,10 +147,9 @@ class Remove(Struct, frozen=True, array_like=True, tag="remove"):
 class Make(Struct, frozen=True, array_like=True, tag="make"):
     """Create an empty object.
 
-    This edit can also hide a field. Suppose that one `Assign` wrote the dict {"a": 1, "b": 2}.
-    That dict is a single value, and `Remove` cannot delete part of a value. So the author hides "a"
-    by creating an empty `lww` (last-write-wins) register at the path of "a".
-    Readers then see {"b": 2}.
+    An empty `lww` (last-write-wins) register marks a field as removed. Suppose that one `Assign`
+    wrote the dict {"a": 1, "b": 2}. That dict is a single value, and `Remove` cannot delete part of
+    a value. So the author creates an empty register at the path of "a". Readers then see {"b": 2}.
     """
 
     path: Path
@@ -167,7 +166,8 @@ class OperationHeader(Struct, frozen=True, array_like=True):
     - `previous` refers to the author's own previous operation in this document (0: none).
     - `counter` is 1 in the author's first operation, and increases by one with each operation.
     - `lamport` is a Lamport clock: the highest `lamport` of the predecessors, plus one.
-    - `session` and `stamp` form a short id of the operation, called its *dot*. A replica uses dots
+    - `session` identifies one run of the author's program, and `stamp` is a timestamp. Together
+      with the author, they form a short id of the operation, called its *dot*. A replica uses dots
       to tell whether its image contains an operation (dwcp.crdt.coverage).
     - `dots` has the dots of the predecessors in `heads + names`.
     """
