@@ -195,7 +195,7 @@ class TlsMonitor(Collector):
         )
         deadline = GaugeMetricFamily(
             "dwcp_certificate_renew_by_timestamp_seconds",
-            "When the renewal of a certificate is overdue.",
+            "The deadline for renewing a certificate.",
             labels=("certificate",),
         )
         self.problem()  # called only to log an invalid certificate

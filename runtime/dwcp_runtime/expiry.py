@@ -67,7 +67,7 @@ def validity_of(pem: bytes, now_s: float, *, is_authority: bool = False) -> Vali
 def _current_authorities(authorities: list[_Certificate], now_s: float) -> list[_Certificate]:
     """For each subject, return the certificate that expires last.
 
-    Choose among the certificates that are valid now. If the list has none, choose among all.
+    Certificates that are invalid now are ignored, unless all of `authorities` are invalid.
     """
     valid = [authority for authority in authorities if authority.validity.problem(now_s) is None]
     by_expiry = sorted(valid or authorities, key=lambda authority: authority.validity.end_s)

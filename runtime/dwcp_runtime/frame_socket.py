@@ -5,8 +5,8 @@ of our rules need to see the bytes as they arrive:
 
 - The first frame (the "hello") authenticates the sender, and must be small. aiohttp cannot enforce
   this, because it applies the same size limit to all messages.
-- An unfinished message must count towards the memory limits, and must not consist of endless empty
-  fragments.
+- Every byte of an unfinished message counts towards the memory limits. This also stops an endless
+  series of empty fragments.
 - A connection is alive as long as bytes arrive. aiohttp's own heartbeat would close a connection
   that is slowly sending a large message, because the ping waits behind that message.
 
@@ -50,8 +50,8 @@ class FrameSocket(asyncio.Protocol):
     `receive_hello` returns the first frame, and `serve` delivers all later frames.
 
     Each end sends a ping or pong every `heartbeat_s`, without being asked. Answering pings would
-    not be enough. While the other side sends us a large message, its ping waits behind that
-    message. We would send nothing in that time, and the other side would consider us dead.
+    not be enough. Suppose that the other side sends a large message, and its ping waits behind that
+    message. With no ping to answer, we would stay silent and appear to be dead.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Runs an aiohttp application on a `Listener`, a port that limits what its connections can use.
+"""Runs an aiohttp application on a `Listener`: a port with resource limits for its connections.
 
 The listener shares processor time and memory fairly among connections, but knows nothing about
 HTTP. This module therefore adds a middleware. It makes each request wait for its connection's turn,
@@ -109,8 +109,8 @@ def doubt(request: web.BaseRequest, *, is_doubted: bool) -> None:
     Doubt has two effects:
 
     - `trust` does not raise the connection's limits. (`exempt` still works.)
-    - The connection's handshake stays charged to the processor budget that all strangers share.
-      For other connections, that charge is refunded after authentication.
+    - The connection gets no refund. All strangers share one budget of processor time. Normally,
+      the time that a connection has used is refunded to that budget after authentication.
     """
     if isinstance(connection := request.transport, Accepted):
         connection.is_doubted = is_doubted

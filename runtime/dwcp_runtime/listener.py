@@ -107,10 +107,9 @@ class _Waiter:
     def __init__(self) -> None:
         self.used_s = 0.0
         self._settled_s = _HANDSHAKE_S
-        """`join` charges the waiter's line only for the part of `used_s` above this mark.
+        """How much of this waiter's processor time (`used_s`) the queue has already counted.
 
-        The mark starts at `_HANDSHAKE_S`, so the handshake is free. `join` then raises the mark, so
-        that no time is charged twice.
+        The value starts at `_HANDSHAKE_S`, so that the queue never counts the handshake.
         """
         self._number = next(self._numbers)
         self._line: int | None = None
@@ -330,7 +329,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     def hold(self, size_bytes: int) -> None:
         """Set how much memory the server's protocol holds for this connection.
 
-        Between calls, we assume that the protocol also keeps every byte that we pass to it.
+        Until the next call to `hold`, every byte passed to the protocol is added to this amount.
         """
         self._request_bytes = size_bytes
         if (pool := self._pool) is not None:
@@ -369,7 +368,11 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     # --- inside ----------------------------------------------------------------------------------
 
     def step(self) -> float:
-        """Do one turn's work. If a request is woken up, return its estimated running time."""
+        """Do one turn's work.
+
+        If this wakes a request that waits in `turn`, return the request's estimated running time.
+        Otherwise return 0.
+        """
         assert self._pool is not None, "only a pool calls this"
         expected_s = 0.0
         size = self._pool.limits.slice_bytes

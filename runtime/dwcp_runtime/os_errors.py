@@ -50,8 +50,8 @@ def describe(error: OSError) -> str:
 def explain(message: object) -> str:
     """Return `message` as text. If it quotes an OSError, reword that part with `describe`.
 
-    If `message` is an exception, look for OSErrors among its causes. Otherwise look among the
-    causes of the exception that is being handled.
+    To find the quoted OSError, this function follows a chain of exceptions (`__context__`). The
+    chain starts at `message` if that is an exception, and otherwise at the exception being handled.
     """
     text = str(message)
     cause = message if isinstance(message, BaseException) else sys.exception()

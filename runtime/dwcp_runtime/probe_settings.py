@@ -7,4 +7,7 @@ QUERY: Final = "kubelet"
 PERIOD_S: Final = 5
 """The time between two readiness probes."""
 WAIT_S_MAX: Final = 3600
-"""After this long, a server passes the startup probe just by answering. It need not be ready."""
+"""How long the startup probe waits for a server to become ready.
+
+After that time, the probe passes if the server answers at all.
+"""

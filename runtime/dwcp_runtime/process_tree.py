@@ -1,8 +1,8 @@
 """Ends a process together with all its descendants.
 
 `dwcp lock` runs a user's command while it holds a lock. It uses this module to make sure that no
-part of the command keeps running without the lock. Running the command in its own process group
-would make it easier to kill, but the command could then not read from the terminal.
+part of the command keeps running without the lock. We do not put the command in its own process
+group, because the command could then not read from the terminal.
 """
 
 from __future__ import annotations

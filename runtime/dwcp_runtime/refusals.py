@@ -65,7 +65,7 @@ class Refusals:
         """
 
     def count(self, limit: Limit, owner: Owner | None = None) -> None:
-        """Count one refusal. Do not pass an owner whose identity is merely claimed."""
+        """Count one refusal. Pass `owner` only if you have verified its identity."""
         owner_label = str(owner) if self._try_to_name(owner) else "other"
         self.counter.labels(limit, owner_label).inc()
         # "too-large" never counts as lasting, because the owner's smaller requests still succeed.

@@ -25,8 +25,8 @@ The limit is generous: even a full trail has fewer than 128 pages.
 _ON_KEYS: Final = ("put", "delete", "lease_revoke", "lease_expire")
 """The operations that change keys.
 
-The trail also has rows for edits of documents (CRDTs). Those edits change no key and create no
-revision. Their rows could match a key and a revision by accident, so this list leaves them out.
+Other operations also fill in a row's `key` field. For example, creating the document "d" gives a
+row with the key "documents/d". Such a row must not be mistaken for a change to that key.
 """
 
 _decode_records: Final = msgspec.msgpack.Decoder(list[Record]).decode

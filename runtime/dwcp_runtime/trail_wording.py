@@ -32,7 +32,8 @@ def owner_text(owner: bytes) -> str:
 def client_text(client: str) -> str:
     """Return the text to show for a client name in the trail.
 
-    Some names are placeholders. They stand for former clients, or for an owner's expired leases.
+    Some names are placeholders. One stands for all former clients. When a lease expires, no client
+    is acting, so the trail uses a placeholder that names the lease's owner.
     """
     if client == FORGOTTEN:
         return "former clients"

@@ -33,8 +33,8 @@ async def give_way(began_s: float, slice_s: float = 0.01) -> None:
     """Let other tasks run after a slice of work that began at `began_s` (`time.monotonic`).
 
     A slice should take about `slice_s`. If it took at least twice as long, sleep for the excess
-    time. A client request needs many iterations of the event loop, and the sleep lets them run
-    quickly. Without the sleep, the request would wait for one long slice in every iteration.
+    time. A client request needs many iterations of the event loop. Without the sleep, the request
+    would wait for one long slice in every iteration.
     """
     excess_s = min(time.monotonic() - began_s - slice_s, REST_S_MAX)
     await asyncio.sleep(excess_s if excess_s >= slice_s else 0)

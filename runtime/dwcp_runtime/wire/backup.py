@@ -190,14 +190,16 @@ class Witness(Struct, frozen=True, array_like=True):
 class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesses"):
     """The first part of DOCUMENTS. The backup includes every edit that these witnesses had.
 
-    Several organizations (*sites*) may run the cluster. A site that takes a backup first collects
-    signed statements from the other sites' members. Then it copies the edits from its own members.
-    `witnesses[:others]` belong to the other sites, and the remaining witnesses supplied the edits.
+    If several organizations (*sites*) run the cluster, a site copies the edits only from its own
+    members. Witnesses from the other sites help to show that no edits are missing. These witnesses
+    come first in the list, and `others` says how many there are.
 
     `is_unmerged` marks an incremental backup whose edits were not checked against the documents of
     the earlier backups. A restore is then lenient: it ignores invalid edits, and any witness whose
-    document versions cannot be rebuilt. A forger could set this flag to get a witness ignored. That
-    adds no risk, because the forger could just as well delete the witness from the list.
+    document versions cannot be rebuilt.
+
+    Forging this flag gains an attacker nothing. The flag can make a restore ignore a witness, but
+    the attacker could also simply delete that witness from the list.
     """
 
     witnesses: tuple[Witness, ...]
@@ -213,9 +215,9 @@ class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesse
 class HeldVersion(Struct, frozen=True, array_like=True):
     """The version of a document that a witness holds.
 
-    `compactions` is the image's sequence number, `image` is its digest, and `heads` has the hashes
-    of the newest operations. Without an image, `compactions` is 0, and `image` is the digest of an
-    empty byte string.
+    `compactions` counts how often the document was compacted into a new image. `image` is the
+    digest of the latest image, or of an empty byte string if there is no image yet. `heads` has the
+    hashes of the newest operations.
     """
 
     compactions: Count

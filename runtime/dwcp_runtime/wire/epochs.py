@@ -201,8 +201,8 @@ class History(Struct, frozen=True, array_like=True, tag="history"):
     """Consecutive log entries of one past epoch.
 
     `links` is a chain of headers that proves the entries genuine. The chain leads from the last of
-    `entries` to the entry that `certificate` certifies. If `certificate` is None, the chain leads
-    to the entry at which the next epoch starts.
+    `entries` to the entry named in `certificate`. If `certificate` is None, the chain leads to the
+    entry at which the next epoch starts.
     """
 
     epoch: Count

@@ -57,7 +57,7 @@ def decode_batch(body: bytes) -> Batch:
 
 
 def batch_digest(body: bytes) -> bytes:
-    """The digest of an entry's body, over its exact bytes (32 bytes).
+    """The 32-byte digest of an entry's encoded body.
 
     The entry's header contains this digest.
     """

@@ -292,8 +292,8 @@ class Appended(Struct, frozen=True, array_like=True, tag="appended"):
 class Forward(Struct, frozen=True, array_like=True, tag="forward"):
     """A backup passes its clients' requests, or its own requests, on to the primary.
 
-    `overdue` is the number of requests, at the front of `envelopes`, that have already waited for a
-    while. The backup measures how long the primary takes to put these requests into the log.
+    The first `overdue` requests in `envelopes` have already waited for a while. The backup measures
+    how long the primary takes to put these requests into the log.
     """
 
     envelopes: tuple[Envelope, ...]
@@ -318,7 +318,7 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
 
     - `last`, `prepared`, `final` and `stable` are log indexes.
     - `mute`: the replica has stopped signing, so it cannot act as a primary.
-    - `proven`: the number of members that the replica can prove to have lied in this epoch.
+    - `proven`: how many members have lied in this epoch, according to the replica's proofs.
     - `suspect`: the leader that the replica wants to replace, if any.
     - `is_echo`: the replica has no complaint of its own about that leader, and only supports the
       complaints of other members.

@@ -311,7 +311,7 @@ def approvals_problem(
     step = (current.hash(), order.policy.hash())
     missing = approvals_missing(current, [approval.site for approval in order.approvals])
     if missing:
-        return f"the policy needs the approval of sites with {missing} more members"
+        return f"too few sites approve the policy: a quorum needs {missing} more members"
     for approval in order.approvals:
         site = current.site(approval.site)
         if (approval.current, approval.policy) != step:
@@ -377,9 +377,9 @@ def succession_problem(sites: Sites | None, policy: Policy, listed: SiteList) ->
     site = policy.site(listed.site)
     if before is None or site is None:
         return None
-    # Skip the checks below if the policy gives the site a new signing key. Suppose that a thief has
-    # the old key, and keeps submitting lists with higher member numbers. To replace the key, the
-    # real site must submit a list too. Its numbers would always be too low to pass the checks.
+    # Skip the checks below if the policy gives the site a new signing key. The old key may be
+    # stolen. The thief could use that key to submit a list with the highest possible member number.
+    # The checks would then reject the real site's new list, and so block the change of key.
     has_new_key = all(current.key != site.key for current in sites.policy.sites)
     if has_new_key:
         return None

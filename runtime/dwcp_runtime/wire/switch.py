@@ -28,8 +28,8 @@ MEMBERS_MAX = 1024
 class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):
     """A member asks to end `epoch` and to continue with `protocol` and the same members.
 
-    A member keeps signed messages from the current epoch as evidence. It sets `frees_evidence` if
-    it wants a new epoch because those messages take too much disk space.
+    A member keeps signed log headers as evidence against lying leaders, and cannot delete them
+    until the epoch ends. `frees_evidence` means that the member wants to free that disk space.
     """
 
     epoch: Count

@@ -49,7 +49,7 @@ def trail_bytes(quota_bytes: int) -> tuple[int, int]:
 
 
 def checkpoint_bytes(quota_bytes: int) -> int:
-    """How many bytes of new log entries trigger a checkpoint, however few the entries are."""
+    """How many bytes of new log entries trigger a checkpoint."""
     return max(1, min(quota_bytes // CHECKPOINT_PART, CHECKPOINT_BYTES_MAX))
 
 
@@ -59,8 +59,8 @@ class Shares:
 
     - `log_growth_bytes`: the log is truncated when it has grown by this much.
     - `log_bytes`: the space that the log needs, including temporary space for truncating it.
-    - `evidence_bytes`: with this much evidence in the archive, the member asks for a new *epoch* (a
-      new section of the log), so that the old evidence can be deleted.
+    - `evidence_bytes`: evidence must be kept until the current section of the log (*epoch*) ends.
+      When the evidence reaches this size, the member asks to end the epoch.
     - `view_bytes`: keeping old snapshots of the state open makes the state's file grow. If the file
       grows beyond this size, the snapshots are closed.
     - `reserve_bytes`: a safety margin. Space counts as low if less than `log_bytes + reserve_bytes`
