@@ -122,7 +122,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     "--log-retention-bytes",
     type=click.IntRange(min=0),
     default=0,
-    help="How much truncated log to keep for incremental backups.",
+    help="How many bytes of old log entries to keep for incremental backups.",
 )
 @click.option("--restore", metavar="SOURCE", help="Path or https URL of the backup to restore.")
 @click.option(
@@ -145,7 +145,8 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     callback=_require,
     is_eager=True,
     expose_value=False,
-    help="Start only if this custom state machine (MODULE:CLASS) supports this version number.",
+    help="A custom state machine (MODULE:CLASS) and a version number. The replica starts only if "
+    "the state machine supports that version.",
 )
 def _command(
     token_file: Path | None,

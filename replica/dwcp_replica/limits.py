@@ -36,7 +36,7 @@ class NodeLimits:
     can pile up if the client stops reading.
     """
     witness_s_max: float = 10.0
-    """How long another site may take to download our list of documents (the *witness*).
+    """How long another site may take to download our list of shared documents.
 
     A large list gets extra time.
     """
@@ -87,9 +87,9 @@ class NodeLimits:
     doc_queue_bytes: int = 4 * WINDOW_BYTES
     """The maximum size of one sender's queued messages about shared documents.
 
-    A sender is a member, an owner of client connections, or the replicated log, which can carry
-    edits too. An honest sender never reaches this limit: it sends at most WINDOW_BYTES, and then
-    waits for us to catch up.
+    Each member and each owner is one sender. Edits from the replicated log count as one more
+    sender. An honest sender never reaches this limit: it sends at most WINDOW_BYTES, and then waits
+    for us to catch up.
     """
     frontier_check_s: float = 5.0
     """How often a member checks whether old edits of documents can be deleted."""

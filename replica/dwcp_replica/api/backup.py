@@ -3,8 +3,8 @@
     GET  /dwcp/v1/backup                the replica's state, with the signatures that prove it
     GET  /dwcp/v1/backup?after=INDEX    an incremental backup: the log entries above that index
     GET  /dwcp/v1/backup/documents      the shared documents, which can differ between members
-    POST /dwcp/v1/backup/documents      the same, except for versions that the caller already has
-    GET  /dwcp/v1/backup/witness        the *witness*: a signed list of document names and versions
+    POST /dwcp/v1/backup/documents      only the document versions that the caller lacks
+    GET  /dwcp/v1/backup/witness        the *witness*: this member's signed list of its documents
 
 Each request needs a *permit*, a short-lived signed token. Normally the admin signs it. If several
 independent organizations (*sites*) run the cluster, a site signs it instead. Any site may read the

@@ -4,9 +4,9 @@ The operator first reads the replica's *identity*: its public key and its certif
 new cluster, the operator then offers the *genesis* (the cluster's first configuration) for the
 replica to sign. To add the replica to a running cluster, the operator sends an invitation instead.
 
-A new replica cannot verify the operator's signature, because it lacks the public key. So offers
-and invitations carry a MAC. The MAC's key is a secret token that the replica received at startup.
-node/genesis.py checks the MAC.
+A new replica does not know the operator's public key, and so cannot verify a signature. Offers and
+invitations therefore carry a MAC. The MAC's key is a secret token that the replica received at
+startup. node/genesis.py checks the MAC.
 """
 
 from __future__ import annotations

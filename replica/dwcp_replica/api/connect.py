@@ -231,14 +231,17 @@ class _AnswerWriter:
         return self._queued_bytes + self.unsent_bytes < BACKLOG_BYTES
 
     def put(self, frame: bytes, answer: Answer | None = None) -> None:
-        """Queue a frame. `answer` is its content, if the frame answers a request."""
+        """Queue a frame. If the frame encodes an answer to a request, also pass that `answer`."""
         if not self._frames:
             asyncio.get_running_loop().call_soon(self._flush)
         self._frames.append((frame, answer))
         self._queued_bytes += len(frame)
 
     def answer(self, answer: Answer) -> None:
-        """Send an answer. If we are withholding a reply to the same request, send only its hash."""
+        """Send an answer to a request.
+
+        If the request already has a withheld reply, send that reply's hash instead of `answer`.
+        """
         if hashed := self._withheld.hash_for(answer.request):
             self.put(encode_answer(hashed))
         else:
@@ -313,7 +316,8 @@ class ConnectHandler:
         self._gateways: dict[_AnswerWriter, tuple[bytes, str]] = {}
         """The (group, URL) for each gateway.
 
-        We prefix the group with the gateway's client key, so that other clients cannot join it.
+        The group's name is prefixed with the public key that the gateway authenticated with. So a
+        client with a different key cannot join the group.
         """
         self._listed: Any = SortedDict()
         """The number of connections for each (group, URL). It is sorted to find a group quickly."""

@@ -1,4 +1,4 @@
-"""Limits a client's connections, and the memory for its frames that the server has not read yet.
+"""Limits how many connections a client may open, and how much of its input the server buffers.
 
 This keeps one client from locking out the others. Usage is counted for each *owner*. Normally, each
 client is an owner. If several independent organizations (*sites*) run the cluster, each site is an

@@ -2,7 +2,7 @@
 
 A document is a CRDT: its authors sign their edits (*operations*), which merge without consensus.
 A *receipt* is a member's signed confirmation that it has stored edits. This module checks
-permissions and quotas, and passes the work to the documents' own thread.
+permissions and quotas, and passes the work to the thread that handles all documents.
 
     GET  connect         a client's WebSocket, with the same handshake as in connect.py; the client
                          then syncs the documents that it opens, and asks for receipts
@@ -207,9 +207,9 @@ class DocumentsHandler:
                 if name not in opened:
                     return self._deny(socket, name, "not-open", "open the document first")
                 # Clients may forward each other's edits, so check the permissions of each edit's
-                # author. `own_keys` holds the connected client's current and former keys. An edit
-                # signed with any of these keys gets that client's current permissions. But an edit
-                # signed with another client's former key is refused: that key may have been stolen.
+                # author. An author's former key may have been stolen. So we accept an edit signed
+                # with a former key only if the author sends the edit directly. `own_keys` holds the
+                # connected client's current and former keys.
                 authors = (
                     client if operation.author in own_keys else operation.author
                     for operation in message.operations

@@ -262,7 +262,7 @@ class Host(Protocol):
         ...
 
     def results(self, after: int) -> ResultMarks:
-        """The hashes of the results that a user-defined state machine gave after this log index."""
+        """Return hashes of the custom state machine's results, for log indexes above `after`."""
         ...
 
     def backup(self) -> tuple[Outline, View | None] | None:

@@ -176,7 +176,7 @@ class ReplicaMetrics:
         )
         self.panics = self._counter(
             "panics",
-            "Raft terms in which this replica wanted PBFT instead, by reason.",
+            "Raft terms in which this replica asked for a switch to PBFT, by reason.",
             ("reason",),
         )
         self.evidence = self._counter(
@@ -213,7 +213,7 @@ class ReplicaMetrics:
         )
         self.peer_pauses = self._counter(
             "peer_reads_paused",
-            "Times a member was throttled for sending too much without progress.",
+            "Times a member was throttled for using too much of this replica's processor time.",
         )
         self.peer_failures = self._counter(
             "peer_dials_failed", "Connections to peers that failed to open or broke.", ("reason",)
@@ -305,8 +305,9 @@ class ReplicaMetrics:
         )
         self._unarchived = self._gauge(
             "audit_unarchived_ratio",
-            "Fraction of the audit trail's space that is used by unarchived rows. Near 1, such "
-            "rows are dropped. The label `none` stands for an archive that is still empty.",
+            "Fraction of the audit trail's space that is used by unarchived rows. When the value "
+            "nears 1, the oldest rows are dropped. The series whose `archive` is `none` shows the "
+            "value for a new, empty archive.",
             ("archive",),
         )
         self._rows_lost = self._gauge(

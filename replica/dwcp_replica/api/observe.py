@@ -39,7 +39,7 @@ class ObserveHandler:
         return web.json_response({"status": "ok"})
 
     async def readyz(self, request: web.Request) -> web.Response:
-        """200 while this replica votes, else 503 with the reason."""
+        """Return 200 if this replica takes part in voting, or else 503 with the reason."""
 
         async def why_not() -> str | None:
             return self._host.readiness()
@@ -62,7 +62,7 @@ class ObserveHandler:
         except ValueError:
             raise RequestError(400, "nonce", "nonce must be hexadecimal") from None
         if len(nonce) > NONCE_BYTES_MAX:
-            message = f"nonce has at most {NONCE_BYTES_MAX} bytes"
+            message = f"nonce must have at most {NONCE_BYTES_MAX} bytes"
             raise RequestError(400, "nonce", message)
         body = msgspec.json.encode(self._host.status(_history_query(request)))
         signature = self._host.sign_status(nonce + body)
@@ -73,7 +73,7 @@ class ObserveHandler:
         return as_delta(request, whole, self._recent)
 
     async def evidence(self, _request: web.Request) -> web.Response:
-        """Proofs against members, as a JSON list."""
+        """The proofs that members have lied, as a JSON list."""
         body = msgspec.json.encode(self._host.evidence())
         return web.Response(body=body, content_type="application/json")
 

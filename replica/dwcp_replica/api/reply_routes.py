@@ -61,7 +61,7 @@ class Receiver(Protocol):
         ...
 
     def withhold(self, reply: Reply) -> bool:
-        """Try to send only a large reply's hash. If False, the caller must send the whole reply."""
+        """Try to send only a large reply's hash. Returns False if the whole reply must be sent."""
         ...
 
     def end(self) -> None:

@@ -97,7 +97,7 @@ class ApiServer:
             own_host, *_ = request.get_extra_info("sockname") or ("",)
             if request.path == "/metrics" and not is_same_host(request.remote, own_host):
                 message = (
-                    "a site's member shows its metrics only on its own host: scrape them there"
+                    "in a cluster with sites, metrics must be scraped from the member's own host"
                 )
                 raise RequestError(403, "permission", message)
         return await handler(request)

@@ -26,24 +26,24 @@ class Part:
 
 
 PARTS: Final = {
-    "engine": Part("voting: steps the protocol, writes the log, executes", vital=True),
+    "engine": Part("voting: runs the protocol, writes the log, executes entries", vital=True),
     "signatures": Part("voting: checks the signatures on messages", vital=True),
     "connections": Part("voting: keeps the connections to the other members", vital=True),
     "sync": Part("voting: makes the state durable, so that the log can be cut", vital=True),
     "volume": Part("watching the free space, and giving unused space back"),
     "genesis": Part("asking other members for the genesis, before the first start"),
     "farewells": Part("closing the connections of former members"),
-    "proofs": Part("keeping the proofs against members after their replacement"),
+    "proofs": Part("saving proofs that members have lied"),
     "answers": Part("answering clients' requests"),
     "failures": Part("reporting operations that failed because of a bug"),
     "comparison": Part("comparing the state with the other members"),
-    "reads": Part("answering reads beside the log"),
+    "reads": Part("answering reads that need no log entry"),
     "watches": Part("telling clients about changes"),
     "documents": Part("storing and synchronizing documents"),
     "collection": Part("removing old edits from documents"),
     "leases": Part("voting that leases have expired"),
     "links": Part("measuring the network to the other members"),
-    "modes": Part("reporting the network and asking for another protocol"),
+    "modes": Part("reporting network quality and asking for another protocol or leader"),
     "health": Part("noticing that this member does not commit"),
 }
 

@@ -3,8 +3,8 @@
 Suppose that the operating system pauses this process for two seconds. The process then wakes up,
 and reads the clock before it reads the leader's waiting heartbeats. With an ordinary clock, it
 would conclude that the leader has been silent for two seconds. On a busy machine, members would
-replace one good leader after another. So if this clock is read later than planned, it skips the
-delay.
+replace one good leader after another. So the caller tells this clock when the process was due to
+wake up. If the process woke up late, the clock skips the delay.
 
 The clock must not skip every delay. On a machine that is always busy, the clock would then barely
 advance, and a dead leader would be replaced far too late. So for each second that the clock skips,

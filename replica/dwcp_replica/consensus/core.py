@@ -236,7 +236,7 @@ class Core:
             timers.allow_for_transfer(passed_ms if is_busy else 0, self.now_ms)
 
     def awaits(self, peer: int, since_ms: int, patience_ms: int) -> bool:
-        """True if it is too early to ask again. A peer whose data is arriving gets more time."""
+        """True if the peer still has time to answer. It gets longer while its data is arriving."""
         extra_ms = self.timers.transfer_ms_max if self.peers.is_arriving(peer, self.now_ms) else 0
         return self.now_ms - since_ms < patience_ms + extra_ms
 
@@ -246,8 +246,8 @@ class Core:
         When this replica starts, it needs a while to connect. The primary must not be blamed for
         that delay, so the first message from the primary restarts the timers.
         """
-        # `heard_ms` starts with a future time for each member, and each message overwrites that
-        # time. So a future time means that this is the member's first message. If later messages
+        # To give members time to connect, `heard_ms` is initially set to a time in the future. If
+        # that time is still in the future, this is the member's first message. If later messages
         # restarted the timers too, a primary could ignore all requests and never time out.
         if member == self.view.primary and self.peers.heard_ms.get(member, 0) > self.now_ms:
             self.timers.restart(self.now_ms)
@@ -277,8 +277,9 @@ class Core:
         """True if the peer's rate limit allows a large answer now. If so, deduct its size."""
         if is_granted := self.peers.afford(peer, size_bytes, self.now_ms):
             # The network layer has a second limit, for peers that send many useless messages. This
-            # request has passed our limit, so tell the network layer that it was useful. A small
-            # answer counts as only slightly useful, so a flood of tiny requests is still throttled.
+            # request has passed our limit, so tell the network layer that it was useful. The peer
+            # gets credit in proportion to the answer's size, so a flood of requests for tiny
+            # answers is still throttled.
             self.out.note_progress(size_bytes / ANSWER_BYTES_PER_MS)
         return is_granted
 
@@ -448,7 +449,7 @@ class Core:
     # --- certificates ----------------------------------------------------------------------------
 
     def set_prepared(self, certificate: Certificate) -> None:
-        """Keep a higher prepared certificate, and store it on disk. Its entry is in the log."""
+        """Keep and persist a higher prepared certificate. Its entry must be in the log."""
         assert self._is_in_log(certificate), "the prepared certificate's entry is not in the log"
         self.certificates.set_highest_prepared(certificate)
         # The certificate must be on disk before the COMMIT is sent. If the voters forgot it in a
@@ -482,10 +483,11 @@ class Core:
     def save_final(self) -> None:
         """Write the latest final certificate to disk, if it is not there yet.
 
-        Callers may postpone this write to avoid a disk sync, but the certificate on disk may be at
-        most one entry behind. Suppose that executing entry 10 crashes every member. The user then
-        makes a backup from the disks, and a backup includes only entries that a certificate proves
-        final. The certificate for entry 9 is on disk, so entries 1 to 9 are rescued.
+        Callers may postpone this write to avoid a disk sync. But the certificate on disk must cover
+        every final entry except the newest. Suppose that executing entry 10 crashes every member.
+        The user then makes a backup from the disks, and a backup includes only entries that a
+        certificate proves final. The certificate for entry 9 is on disk, so entries 1 to 9 are
+        rescued.
         """
         certificate = self.certificates.take_unsaved_final()
         if certificate is not None:

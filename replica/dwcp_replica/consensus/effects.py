@@ -14,7 +14,7 @@ Terms used here:
   determines the log entry from which the new leader continues.
 - A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
 - A *SEAL* is a signed description of a member's log. Each member sends one when an epoch ends.
-- The *slot* is the single instance of PBFT that decides the next epoch record.
+- The *slot* is a separate run of PBFT that decides just one value: the next epoch record.
 
 Inputs and outputs are Structs, because creating a frozen dataclass takes several times as long.
 """
@@ -128,8 +128,9 @@ class TermRecord(Struct, frozen=True, array_like=True, tag="term"):
 
     The replica signs nothing in a lower term.
 
-    The leader of term 1 is appointed, so that term has no votes to store. Its leader writes this
-    record anyway, to avoid leading term 1 a second time after a restart.
+    The leader of term 1 is appointed, so that term has no votes to store. The leader writes this
+    record anyway. After a restart, the record tells the replica that it has already led term 1 and
+    must not lead that term again.
     """
 
     term: View
@@ -417,9 +418,9 @@ class Ready(Struct):
     - `send`: send these messages. Messages at the front of the list may be marked `early`. They
       need not wait for this step's `persist`, but must wait for the `persist` of earlier steps.
     - `apply`: execute these entries.
-    - `transfer`: prepare the local state for a state transfer, and answer with `TransferBegun`. The
-      value is the index and the state digest of the checkpoint to fetch. The engine then writes the
-      fetched data into the local state.
+    - `transfer`: the (index, state digest) of a checkpoint to fetch. Prepare the local state for a
+      state transfer, and answer with `TransferBegun`. The engine then writes the fetched data into
+      the local state.
     - `transferred`: the transfer is complete. Answer with `Restored`.
     - `progress`: how useful this step's incoming message was. 0 means useless, and 1 or more means
       fully useful. The shell throttles peers that cause much useless work (net/throttle.py).
@@ -504,7 +505,7 @@ class FromPeer(Struct, frozen=True):
 
 
 class Timing(Struct, frozen=True):
-    """A precise time for measuring the leader's speed (state/judge.py). A `Tick` is too coarse."""
+    """A clock reading, more precise than a `Tick`. Used to time the leader (state/judge.py)."""
 
     now_ms: float
     own_ms: float

@@ -1,4 +1,4 @@
-"""Collects the log entries and proofs for a backup. The caller adds the state's data.
+"""Collects the log entries and proofs for a backup. The caller adds a snapshot of the store.
 
 A backup starts from a saved state, which is either a stable checkpoint or the cluster's initial
 state. The log entries after that state come next. They may span several *epochs*, which are periods

@@ -239,8 +239,8 @@ class Replica:
 
         The shell normally ticks at regular intervals, because `deadline_ms` does not cover every
         timeout. It may skip these ticks while there is no pending work and heartbeats keep
-        arriving. The pause ends two heartbeat periods after we last heard from the leader or from
-        a quorum, whichever was longer ago.
+        arriving. Ticks resume if we do not hear from the leader for two heartbeat periods. They
+        also resume if we do not hear from a quorum for that long.
         """
         core = self._core
         if not core.is_quiet:
@@ -251,7 +251,7 @@ class Replica:
 
     @property
     def peers(self) -> tuple[Member, ...]:
-        """The replicas by place, as in `FromPeer` and `Outbound`. Includes former members."""
+        """All known replicas, including former members. A replica's index here is its place."""
         return tuple(self._manager.directory.members)
 
     @property
@@ -284,7 +284,7 @@ class Replica:
         return catchup.proof_of(self._core, index)
 
     def outline(self, saved: int) -> Outline | None:
-        """Collect data for a backup: a proof of the state at `saved`, and later final entries."""
+        """Collect the log entries and proofs for a backup that starts at the log index `saved`."""
         return outline(self._core, self._manager.past, saved)
 
     @property
@@ -344,7 +344,7 @@ class Replica:
 
     @property
     def clocks_disagree(self) -> bool:
-        """True if the members' wall clocks differ, and too few agree to tell which are wrong."""
+        """True if the members' wall clocks differ, and we cannot tell which are wrong."""
         return self._core.clock.is_disputed(self._core.n, self._core.now_ms)
 
     def final_hash(self, index: int) -> bytes | None:
@@ -405,9 +405,9 @@ class Replica:
                 self._note_time(event)
                 self._tick()
             case Submit(envelope, timing) if core.execution.has_state:
-                # Accept requests only while the state is usable, because the state tells which
-                # requests were already executed. The leader ignores such a request. If we accepted
-                # it, we would wait in vain for a proposal, and wrongly blame the leader.
+                # Accept requests only while we have the state machine's data. Without that data, we
+                # might accept a request that was already executed. The leader would not propose
+                # that request again, and we would wrongly blame the leader.
                 self._submit(envelope, timing)
             case Applied(index, state, saved, has_garbage):
                 core.execution.note_garbage(is_left=has_garbage)

@@ -95,10 +95,10 @@ def replay(
 def replay_entry(core: Core, entry: Entry) -> None:
     """Restore an entry. Ignore it if it is below the base or already in the log.
 
-    Restoring an entry truncates the log at its index, so duplicates must be ignored. They occur
-    because a new log file begins with copies of the old file's entries. Suppose that the old file
-    has entries 1 to 9, and a crash stopped the copying after entry 5. Restoring the copies would
-    then lose entries 6 to 9.
+    An entry can be on disk twice, because a new log file begins with copies of the old file's
+    entries. Suppose that the old file has entries 1 to 9, and a crash stopped the copying after
+    entry 5. Restoring an entry removes all entries with a higher index, so restoring the copies
+    would lose entries 6 to 9.
     """
     index = entry.header.index
     is_in_log = core.log.hash_at(index) == entry.header.hash()
@@ -112,9 +112,9 @@ def replay_base(
 ) -> None:
     """Restore the base of the log. Later entries are kept if they continue from this base.
 
-    `applied` is the last entry that the saved state includes. If the state has reached the base,
-    the entries up to the base are dropped. After a power failure, the state may be older than the
-    base. Those entries are then kept, because they must be executed again.
+    The entries up to the base are normally dropped. But after a power failure, the saved state may
+    lack some of these entries. In that case we keep the entries, so that they can be executed
+    again. `applied` is the last entry that the saved state includes.
     """
     point = Point(record.index, record.hash, record.term)
     if core.log.hash_at(point.index) == point.hash:

@@ -41,7 +41,7 @@ class StateTree(Protocol):
         ...
 
     def align(self, ranges: Sequence[StateRange]) -> list[StateRange]:
-        """Split the local state into ranges with the same bounds as a peer's consecutive `ranges`.
+        """Split the local state at the bounds of a peer's `ranges`, which must be consecutive.
 
         Returns the resulting local ranges, which can then be compared with the peer's ranges.
         """

@@ -18,14 +18,15 @@ class EngineStatus(Struct, frozen=True, kw_only=True):
 
     - `record` is the newest epoch record. `me` is this replica's member number in that record, or
       None if it is not a member.
-    - `peers` has the last heartbeat of each member, by member number. `outsiders` has the same for
-      learners and former members, which get their numbers from epochs/directory.py.
+    - `peers` has the last heartbeat of each member, by member number.
+    - `outsiders` has the last heartbeat of each learner and former member. These replicas are
+      numbered by epochs/directory.py.
     - `history_base`: the replica keeps entries of earlier epochs, but only above this index.
     - `read_index`: a linearizable read that arrives now waits until this entry is executed.
     - `sealed` is True if this replica has stopped voting in the epoch, and waits for the next
       epoch.
-    - `waits_since_ms`: pending requests have timers, as in PBFT. This is when the oldest running
-      timer started, on the engine's clock.
+    - `waits_since_ms`: the start time of the oldest request timer, on the engine's clock. As in
+      PBFT, such a timer runs while a request is pending.
     - `unchecked_bytes`: the size of messages that are stored until they can be checked.
     """
 

@@ -4,9 +4,10 @@ This module implements `dwcp evidence`. A proof consists of two contradicting st
 signed by the same member.
 
 Verifying a proof requires the public keys that the members had at the time. The keys are fixed for
-a period called an *epoch*, and are listed in that epoch's *record*. The records form a signed
-*chain* that starts at the cluster's first record, the *genesis*. An exported file includes the
-chain, so its reader needs to trust only the genesis.
+a period called an *epoch*. Each epoch has a *record* that lists these keys.
+
+The cluster's first record is the *genesis*. Signatures link all later records to the genesis, in a
+*chain*. An exported file includes the chain, so its reader needs to trust only the genesis.
 """
 
 from __future__ import annotations

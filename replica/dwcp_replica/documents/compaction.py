@@ -1,9 +1,9 @@
 """Decides when to compact a document's history, and how much of it. This module does no I/O.
 
 Compaction frees memory by replacing old operations (signed edits) with a snapshot, the *image*. The
-cut-off point is called the *frontier*. It is given by its *heads*: the newest operations to be
-replaced. Members propose frontiers and vote on them in rounds (see `frontier_voter`). Any operation
-can be merged into any image, so compaction never has to wait for an author who is offline.
+cut-off point is called the *frontier*. The last operations before the cut-off are its *heads*.
+Members propose frontiers and vote on them in rounds (see `frontier_voter`). Any operation can be
+merged into any image, so compaction never has to wait for an author who is offline.
 
 Each member decides from its own measurements which operations are *due* for compaction. It votes
 for another member's frontier only if two conditions hold:
@@ -26,12 +26,12 @@ from dwcp_runtime.wire.volume import MIB
 RETENTION_S: Final = 7 * 86_400
 """The default age at which operations are due."""
 WORTH_BYTES: Final = 1_048_576
-"""The memory use (about 750 edits) at which a small document's operations are due at any age."""
+"""Compact a small document as soon as its operations use this much memory (about 750 edits)."""
 IDLE_WORTH_BYTES: Final = WORTH_BYTES // 8
 """A lower threshold for idle documents: about 100 small operations."""
 IDLE_S: Final = 60.0
 IDLE_S_PER_MIB: Final = 10.0
-"""A document is idle after this many seconds without edits per MiB of its image.
+"""How long a document must stay unchanged to count as idle, in seconds per MiB of its image.
 
 The wait is at least IDLE_S. A large document waits longer, because compacting it costs more.
 """

@@ -3,7 +3,7 @@
 A member checks each incoming operation (a signed edit) against two limits. Each client has its own
 quota. In addition, all documents together have a memory budget, called the *share*.
 
-An operation that exceeds a limit is only refused for now, and the sender retries until there is
+An operation that exceeds a limit is refused temporarily, and the sender retries until there is
 room. The member must not declare the operation invalid: another member may have room for it, and
 all members must agree on which operations are valid.
 
@@ -46,8 +46,9 @@ FULL: Final = (
 
 def share_bytes(quota_bytes: int) -> int:
     """Compute the share, which limits the sum of `Document.size_bytes` over all documents."""
-    # The share is a third of the disk space for the documents' SQLite file. So even at 150% of the
-    # share, the documents fill only half of that space. The rest is for SQLite's overhead and WAL.
+    # The documents must also fit on disk, in a SQLite file. So the share is at most a third of the
+    # space for that file. Even at 150% of the share, half of the space remains for SQLite's
+    # overhead and WAL.
     return min(documents_file_bytes(quota_bytes) // 3, SHARE_BYTES_MAX)
 
 

@@ -63,8 +63,8 @@ class SiteQuotas(Quotas):
     """Used instead of `Quotas` in a cluster with sites. The cluster's *policy* lists the sites."""
 
     refusal = (
-        "the author's site has used up its share of the documents, or may no longer write this "
-        "one: remove content that the site wrote, or change the policy's prefixes"
+        "the author's site has used up its share of the memory, or may no longer write this "
+        "document: remove content that the site wrote, or change the policy's prefixes"
     )
 
     def __init__(self, store: DocumentStore, authors: EpochAuthors) -> None:
@@ -77,7 +77,9 @@ class SiteQuotas(Quotas):
     def site_bytes(self) -> int:
         """The size of one site's share.
 
-        `share_bytes` is the memory for all sites together. It must suffice if one site is hostile.
+        The total memory for documents must suffice even if one site is hostile. (The base class
+        calls this total `share_bytes`.)
+
         Suppose that there are 4 members (`policy.size`) and 4 sites. The hostile site can send a
         full share of different edits to each member, and the members forward those edits to each
         other. Each member then holds 4 shares for that site, plus 3 for the honest sites. So one

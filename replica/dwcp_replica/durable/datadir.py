@@ -183,7 +183,7 @@ class DataDirectory:
         return self.path / _WAL
 
     def note_log_opened(self) -> None:
-        """Remember that the log has files, so that their loss is noticed. Raises DiskFailure."""
+        """Create `log-opened`. From now on, an empty log means data loss. Raises DiskFailure."""
         self._mark(_LOG_OPENED)
 
     def note_version(self, version: int) -> None:

@@ -28,7 +28,7 @@ def disk_errors(action: str, *, can_wait: bool = False) -> Iterator[None]:
         yield
     except OSError as error:
         if can_wait and error.errno in NO_SPACE:
-            raise DiskFull(f"no room to {action}: free some") from error
+            raise DiskFull(f"no room to {action}: free some disk space") from error
         raise DiskFailure(f"cannot {action}: {error}") from error
 
 

@@ -57,7 +57,7 @@ class CommitGuard(Protocol):
 
     @property
     def allows_commit(self) -> bool:
-        """True if `write` may start a commit now. The method `commit` does not ask."""
+        """True if a commit may start now. Only `LmdbRecords.write` checks this property."""
         ...
 
     def before_commit(self) -> None:
@@ -127,7 +127,7 @@ class LmdbRecords:
         self.view_bytes_max = sys.maxsize
         """If a commit makes the file grow beyond this size, all views (snapshots) are closed."""
         self.history_bytes_max = sys.maxsize
-        """The limit for the history (old versions of keys) that one write may add.
+        """How many bytes of history (old versions of keys) one write may add.
 
         Above the limit, `write` fails as if the disk were full.
         """

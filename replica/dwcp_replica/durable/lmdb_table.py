@@ -4,7 +4,7 @@ The replicated state (lmdb_file.py) is stored in such tables.
 
 A key of up to 510 bytes is stored as it is. A longer key is cut into segments, like a path in a
 directory tree. The first segment is stored among the short keys. Each later segment is stored in a
-second database, prefixed with the SHA-256 of all earlier segments. Entries with the same prefix
+second database, prefixed with the SHA-256 hash of all earlier segments. Entries with the same hash
 form a *level*, like the files in one directory. The value is stored under the last segment. The
 other segments are stored as *markers*, which end with an extra zero byte and have no value.
 For example, a key with three segments is stored like this:
@@ -81,9 +81,9 @@ class LmdbTable:
         level = hashed.digest() if prefix else b""
         skip = len(level)
         size = SHORT_BYTES_MAX - skip
-        # This level stores only one segment of each key, so cut a longer bound to its first segment
-        # S. The walk must still visit the marker S + 00, which may lead to keys in the range. So a
-        # long `low` becomes S + 00 (inclusive), and a long `high` becomes S + 01 (exclusive).
+        # A level stores single segments. If a bound has several segments, use only the first one.
+        # That segment's marker may lead to keys in the range, so the walk must include the marker.
+        # Markers end with the byte 00, so we append 00 to `low` and 01 to the exclusive `high`.
         start = level + (low if len(low) <= size else low[:size] + b"\0")
         if high is None:
             end = level + b"\xff" * (size + 1)

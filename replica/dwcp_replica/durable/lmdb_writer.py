@@ -19,7 +19,10 @@ import lmdb
 from dwcp_replica.durable.lmdb_table import LmdbTable
 
 STEPS_MAX: Final = 32
-"""The approximate limit on a write's steps. Until the write ends, new changes pile up in memory."""
+"""Roughly the maximum number of steps in one write.
+
+A write must not take too long, because new changes pile up in memory until the write ends.
+"""
 KEY_BYTES_PER_RECORD: Final = 128
 """Long keys are slower to write. This many bytes of key cost as much time as one extra record."""
 VALUE_BYTES_PER_RECORD: Final = 512
@@ -43,8 +46,8 @@ class LmdbWriter:
         """The log index of the checkpoint that is being written."""
         self._env = env
         self._remaining: list[tuple[LmdbTable, list[bytes], Mapping[bytes, Any]]] = []
-        # Append a table's removals last, because `_fill` takes the last list first. The removals
-        # then free pages that the table's new values can reuse.
+        # A table's removals run first, so that its new values can reuse the freed pages. `_fill`
+        # goes through `_remaining` backwards, so the removals are appended last.
         for table, values in changes.items():
             kept = [key for key, value in values.items() if value is not None]
             removed = [key for key, value in values.items() if value is None]

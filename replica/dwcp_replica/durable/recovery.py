@@ -127,7 +127,9 @@ def _read_segment(log: RecoveredLog, path: Path, number: int, binding: bytes) ->
     if number == log.state.first:
         log.next_ordinal = header.first
     if header.segment != number or header.first != log.next_ordinal:
-        raise SegmentError(f"it is not segment {number}, beginning with record {log.next_ordinal}")
+        raise SegmentError(
+            f"it should be segment {number}, beginning with record {log.next_ordinal}"
+        )
     is_last = number == log.state.segment
     scan = scan_segment(header, data, read_sync_mark(path.parent) if is_last else 0)
     log.payloads += scan.payloads
@@ -160,7 +162,7 @@ def _cut_tail(log: RecoveredLog, path: Path, tail: bytes, kind: DamageKind) -> N
         aside = path.with_name(f"{path.stem}-{log.end}.dropped")
         if tail:
             replace_file(aside, tail)
-        log.damage = Damage(kind, f"{where}, records are lost that may have been synced votes")
+        log.damage = Damage(kind, f"{where}, records are lost: they may have been synced votes")
         log.state = msgspec.structs.replace(log.state, damage=log.damage)
         # Record the damage in state.json before truncating. Suppose that we truncated first and
         # then crashed. The log would look intact, and the member would vote again.

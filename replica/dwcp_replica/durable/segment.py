@@ -15,11 +15,11 @@ record was written. Suppose that record 10 has `unsynced=2`. Then records 8 and 
 records 1 to 7 were safely on disk. So a crash can explain damage to record 8, but not damage to
 record 7 (wal.py).
 
-In this layout, sizes are in bytes. All numbers are big-endian.
+In this layout, sizes are in bytes. All numbers are big-endian. Each field named just "CRC" covers
+all fields to its left.
 
-    header: magic 8 | segment 8 | first ordinal 8 | binding 32 | salt 16 | CRC of all before 4
-    record: marker 4 | length 4 | ordinal 8 | unsynced 4 | payload CRC 4 | CRC of all before 4 |
-            payload
+    header: magic 8 | segment 8 | first ordinal 8 | binding 32 | salt 16 | CRC 4
+    record: marker 4 | length 4 | ordinal 8 | unsynced 4 | payload CRC 4 | CRC 4 | payload
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ before it updates the header page, but that would block the event loop. So we tu
 syncing, and do this instead:
 
 1. After a commit, another thread syncs the file, and then saves the header pages in a second file.
-2. The next commit waits until step 1 is done. Its changes stay in memory meanwhile.
+2. The next commit waits until step 1 is done. Meanwhile, new changes stay in memory.
 3. At startup, the saved header pages are copied back into the LMDB file. This undoes any unsynced
    commit, which could be incomplete after a power failure. The undone changes are replayed from
    the write-ahead log.
@@ -204,9 +204,8 @@ class StateDirectory:
             _log.error("state-damaged", extra={"detail": detail})
             for range_ in scrubber.damaged:
                 self.records.ranges().repair(range_)
-            # Make the replica download the correct records from other members. It does so if it
-            # finds a stored `target`, which normally names the checkpoint of an interrupted
-            # download. A dummy target is enough.
+            # Pretend that a state transfer was interrupted, by storing a dummy target checkpoint.
+            # The replica then starts a transfer, which fetches the correct records.
             self.records.set_target(self.records.target or (0, bytes(_HASH_BYTES)))
             self.sync()
             scrubber.damaged.clear()
@@ -231,7 +230,7 @@ class StateDirectory:
 
     @property
     def allows_commit(self) -> bool:
-        """True if a commit can start without waiting for a sync or cancelling a defragmentation."""
+        """False if a commit should wait for a background sync or a defragmentation to finish."""
         return not self.is_copying and (self._is_synced or self.on_commit is None)
 
     def before_commit(self) -> None:
@@ -312,8 +311,8 @@ class StateDirectory:
             with self._syncing:
                 if self.is_copying:
                     # Invalidate the saved header pages. They belong to the old file, and must not
-                    # be restored into the copy after a crash. We can do without them: the old file
-                    # and the copy are both synced, so there is no unsynced commit to undo.
+                    # be restored into the copy after a crash. The old file and the copy are both
+                    # synced, so a crash now leaves no commit to undo.
                     self._is_synced = False
                     self._is_copied = True
                     self._write_header(bytes(_HASH_BYTES))

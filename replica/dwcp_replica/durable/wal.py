@@ -18,9 +18,9 @@ the synced records (sync_mark.py). Also, each record says which earlier records 
 - `tail`: a synced record is missing at the end, or the last record is corrupted in a way that a
   crash cannot cause. The end of the log is saved in a separate file and cut off. The replica
   becomes *mute*: it signs nothing, even after a restart (epochs.md, Damaged tail). It stays mute
-  until a new *epoch* (a period with a fixed configuration) begins after the loss. Votes in the new
+  until a new *epoch* begins. An epoch is a period with a fixed configuration. Votes in the new
   epoch cannot contradict the lost votes, because each vote is valid for only one epoch.
-- `middle`: like `tail`, but more records come after the damage. A missing segment, or a segment of
+- `middle`: a record is corrupted, and more records follow it. A missing segment, or a segment of
   another member, also counts as `middle`. Cutting the log would lose even more promises, so the
   log becomes read-only. The records before the damage can be read, and `append` raises LogDamaged.
   The replica then either refuses to start, or runs mute without a log.
@@ -205,7 +205,7 @@ class Wal:
             self._sync()
 
     def _sync(self) -> None:
-        assert self._tail is not None, "there was something to append to"
+        assert self._tail is not None, "the log has no open segment"
         try:
             system.sync_data(self._tail.fd)
         except OSError as error:
@@ -285,8 +285,8 @@ class Wal:
 
         The caller must first save the evidence that these segments contain (archive.py).
 
-        Incremental backups need old segments. So the newest of these segments are moved to the
-        directory `archive` instead of being deleted, up to a total size of `retention_bytes`.
+        Incremental backups need old segments. So the newest of these segments are kept, up to a
+        total size of `retention_bytes`. They are moved to `archive`, the evidence directory.
 
         Raises DiskFull or DiskFailure. After DiskFull, nothing has been deleted.
         """

@@ -205,10 +205,9 @@ class PeerLink:
     def _answer(self, challenge: bytes) -> bytes:
         try:
             # The peer opens the handshake with a challenge. Answer only if the challenge is from
-            # the member that we meant to dial. Suppose that a hostile member X is registered with
-            # the address and certificate of an honest member Y. When we dial X, we reach Y. Y keeps
-            # only one connection per peer, so completing this handshake would make Y close the
-            # connection that we already have to Y.
+            # the member that we meant to dial. A hostile member could register an honest member's
+            # address and certificate as its own. We would then connect to the honest member twice,
+            # and the second connection would replace the first.
             if not is_from(self._roster.members[self._number].identity, challenge):
                 raise FrameError("another-member")
             return answer(self._roster.local, self._peer.certificate, challenge)

@@ -47,7 +47,7 @@ FIRST_ROUND_S: Final = 1.0
 PROBE_ROUNDS: Final = 3
 TRIAL_BYTES: Final = 64 * 1024
 TRIAL_US_MAX: Final = 20_000
-"""The time limit for the first TRIAL_BYTES of a probe.
+"""The time limit for the trial: a ping of TRIAL_BYTES that is the first part of a large probe.
 
 The rest of the probe is sent only if this trial was fast enough. On a slow link, a full probe would
 delay the votes that are queued behind it.

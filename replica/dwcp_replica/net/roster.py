@@ -85,7 +85,7 @@ class Roster:
         return True
 
     def _find_aliases(self) -> None:
-        """Find the aliases. An alias has a current member's name and certificate, not its key."""
+        """Find the aliases: non-members with the same name and certificate as a current member."""
         current = {
             (self.members[number].name, self.members[number].certificate)
             for number in self._current
@@ -97,7 +97,7 @@ class Roster:
         )
 
     def _find_accounts(self) -> None:
-        """Give each site's non-members one account. Its number is their lowest peer number."""
+        """Give each site's non-members one account, identified by their lowest peer number."""
         first_of_site: dict[str, int] = {}
         accounts = {}
         for number, member in enumerate(self.members):
@@ -153,8 +153,8 @@ class Roster:
         # - A Status, because our answer tells the sender that it was removed.
         # - Messages about shared documents, while it is leaving.
         # - Answers to our requests, until it is retired.
-        # Its requests for data are always denied. Denying them only to retired members would not
-        # be enough, because `_retired` is empty for a moment after we restart.
+        # Requests for data are denied whether or not the sender is retired. After a restart, we
+        # briefly do not know who is retired, and a retired member must not get data in that time.
         if number not in self._former or isinstance(message, Status):
             return False
         if isinstance(message, SyncMessage | Claim | ImagePart):

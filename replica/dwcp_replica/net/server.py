@@ -134,9 +134,10 @@ class PeerServer:
     async def _converse(self, request: web.Request, socket: FrameSocket) -> None:
         try:
             member = await self._authenticate(socket)
-            # The peer is authenticated now, so `exempt` lifts the limits for anonymous callers. If
-            # several organizations (sites) share the cluster, the peer may still be hostile.
-            # `doubt` then keeps its handshake charged to the anonymous callers' processor budget.
+            # The peer is authenticated now, so `exempt` lifts the limits for anonymous callers.
+            # Anonymous callers share a budget of processor time, and the cost of a successful
+            # handshake is normally refunded to that budget. `doubt` prevents the refund if several
+            # organizations (sites) share the cluster, because such a peer may be hostile.
             doubt(request, is_doubted=self._roster.local.has_sites)
             exempt(request)
             await self._serve(member, socket)

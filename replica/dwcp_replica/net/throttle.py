@@ -47,7 +47,7 @@ class Throttle:
     def __init__(self, allowance: Allowance[int] | None = None) -> None:
         self._allowance = peer_allowance() if allowance is None else allowance
         self._earned_ms = 0.0
-        """The sum of all refunds, expressed as refill time.
+        """How far the refunds have moved the allowances' clock forward.
 
         Allowances refill as time passes. So we add this value to the clock that the allowances see,
         and all members get the refund at once.

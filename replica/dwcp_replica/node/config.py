@@ -16,7 +16,7 @@ from dwcp_runtime.certificates import TlsFiles
 
 EXIT_STOPPED: Final = 0
 EXIT_MACHINE: Final = 69
-"""The code of the user's custom state machine is missing or wrong. The volume is intact."""
+"""The Python code for the user's state machine is missing or wrong. The volume is intact."""
 EXIT_FAULT: Final = 70
 """An invariant was violated or the disk failed, so the process cannot continue."""
 EXIT_STUCK: Final = 71

@@ -96,7 +96,7 @@ def illness(
         return f"halted: {status.halted}"
     patience_ms = PATIENCE_TIMEOUTS * status.record.settings.request_timeout_ms
     if unable_ms is not None and unable_ms > patience_ms:
-        missing = f"an epoch after {status.epoch}" if status.sealed else "a leader that works"
+        missing = f"a successor to epoch {status.epoch}" if status.sealed else "a leader that works"
         return f"without {missing} for {unable_ms / 1000:.1f} s"
     waited_ms = 0 if status.waits_since_ms is None else now_ms - status.waits_since_ms
     stalled_ms = waited_ms if commit_age_ms is None else min(waited_ms, commit_age_ms)

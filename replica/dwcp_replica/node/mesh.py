@@ -52,7 +52,7 @@ class PeerDocuments(LowPriorityFrames, Protocol):
 class _DocumentFrames:
     """Passes the dialer's calls on to `PeerDocuments`.
 
-    It does not report new connections to former members whose time for leaving is over.
+    If the peer is a former member, `connected` is passed on only while that peer is still leaving.
     """
 
     def __init__(
@@ -196,7 +196,8 @@ class Mesh:
     def _has_found_us(self, number: int) -> bool:
         # True if the peer is connected to us, or has been before. Our outgoing connection is not
         # enough: a new Pod can dial at once, but receives nothing until its peers find it in DNS.
-        # A past connection counts so that our Pod stays ready while a peer reconnects.
+        # A past connection counts too. Otherwise our Pod could fail its readiness probe while a
+        # peer reconnects.
         return number in self.server.inbound or self.server.silence_ms(number) is not None
 
     def _follow(self) -> None:

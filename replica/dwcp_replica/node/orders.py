@@ -28,7 +28,7 @@ Refusal = tuple[str, str]
 
 _MESSAGES: Final = {
     "switch-epoch": "the order is for epoch {order}, and this replica is in epoch {epoch}: "
-    "sign it for the current record",
+    "sign it for the current epoch",
     "switch-signature": "the order does not carry the signature of the cluster's admin key for "
     "the record of epoch {epoch}",
     "switch-expired": "the order has expired: sign it again with a later `expires_ms`",
@@ -37,19 +37,19 @@ _MESSAGES: Final = {
     "switch-clients": "the list of clients must not be empty or larger than 96 KiB. "
     "Each client needs a unique name and key, and must not use a member's key",
     "switch-admin": "a new admin key must be unused, and both the current key and the new one "
-    "must sign the change for the epoch after {epoch}",
+    "must sign the change. The change's `epoch` must be {epoch} + 1",
     "switch-settings": "the settings must not remove, rename or downgrade the state machine, and "
     "must be valid in this cluster version: correct `machine`, or update all members",
 }
 _KEY_MESSAGES: Final = {
     "key-epoch": "the request is for epoch {asked}, and this replica is in epoch {epoch}: sign it "
-    "for the current record",
+    "for the current epoch",
     "key-signature": "the request does not carry the signature of the cluster's admin key for "
     "the record of epoch {epoch}",
     "key-member": "the request is for {member}, and this replica is {me}",
-    "key-settling": "the last change of this key is not finished: a quorum is not ready in epoch "
-    "{epoch} yet",
-    "key-mute": "this replica signs nothing ({mute}): its key can change when it votes again",
+    "key-settling": "the last change of this key is not finished: try again when a quorum has "
+    "started epoch {epoch}",
+    "key-mute": "this replica has stopped voting ({mute}): its key can change when it votes again",
 }
 
 
@@ -120,9 +120,8 @@ def key_refusal(
     reason = request_fault(record, scope, request, Ed25519Verifier())
     if reason is None and name != request.member:
         reason = "key-member"
-    # A member answers a key request with the key in its next-key file, if that file exists. Until
-    # the previous rotation has finished, the file still holds that rotation's key. So refuse the
-    # request, because it would not get a new key.
+    # A member keeps its next key in a file until the rotation has finished. A second request during
+    # that time would get the same key instead of a new one, so refuse the request.
     if reason is None and settling:
         reason = "key-settling"
     if reason is None and mute is not None:

@@ -6,7 +6,7 @@
 A new replica waits until the operator gives it the *genesis*, which is the cluster's initial
 configuration (genesis.py). The genesis is *complete* when all initial members have signed it. The
 replica then reads its log and its state, and runs (running_replica.py). Each later configuration is
-called an *epoch record*.
+called an *epoch record*. A replica that joins an existing cluster waits to be *invited* instead.
 
 The diagram shows the replica's *phases*. The replica saves its progress before it enters a new
 phase, so a restart does not send it back to an earlier phase.
@@ -173,7 +173,7 @@ class ReplicaProcess:
         # is true even if the copy runs in another namespace.
         if config.is_copy:
             raise ForeignDirectory(
-                "this Pod was restored from a backup, so its volume may have forgotten votes: "
+                "this Pod was restored from a backup, so the member may have forgotten votes: "
                 "the status of the DWCPCluster says how to recover the data"
             )
         self._directory = DataDirectory.open(config.data, name=config.name, cluster=config.cluster)

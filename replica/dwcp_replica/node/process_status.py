@@ -2,7 +2,7 @@
 
 process.py calls `status` when the operator or the CLI asks for the status. It calls `refresh` when
 the metrics are scraped. Both functions collect their figures from the components of the running
-replica. Until the replica runs, the status only says who the replica is and why it is not voting.
+replica. During startup, the status only says who the replica is and why it is not voting.
 
 `StatusView` (dwcp/wire/status.py) explains the fields, and api/metrics.py explains the gauges.
 """

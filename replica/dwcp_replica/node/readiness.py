@@ -4,8 +4,10 @@ Readiness to vote is shown in the replica's status. To answer a read by itself, 
 local state, and adds no entry to the replicated log.
 
 Both decisions depend on the length of the log at startup, because a restarted replica must first
-execute those entries again. A *mute* member is never ready. Such a member may have lost some of its
-votes from its disk. It has stopped signing, so that it cannot contradict those votes.
+execute those entries again.
+
+A member that may have lost votes from its disk stops signing, so that it cannot contradict those
+votes. Such a member is called *mute*, and is never ready.
 """
 
 from __future__ import annotations
@@ -43,7 +45,10 @@ class Readiness:
         if len(self._standing.record.members) == 1 and (status.transfer or not status.has_state):
             return "its state is lost, and there is no other member: restore a backup"
         if status.transfer is not None:
-            return f"fetching the state at {status.transfer}: {status.transfer_left} parts known"
+            return (
+                f"fetching the state at log index {status.transfer}: "
+                f"{status.transfer_left} parts known to be missing"
+            )
         if not status.has_state:
             return "its state is lost, and no other member has offered a checkpoint yet"
         if self._store.applied_index < self.replay_upto:
@@ -79,5 +84,8 @@ class Readiness:
         """The status message of a replica that is not a member."""
         epoch = self._standing.record.epoch
         if self._standing.was_member:
-            return f"removed: it is not a member of epoch {epoch}, which is not ready yet"
+            return (
+                f"removed: it is not a member of epoch {epoch}, "
+                "but keeps running because that epoch is not ready yet"
+            )
         return f"a learner: it fetches the state, and is not a member of epoch {epoch} yet"

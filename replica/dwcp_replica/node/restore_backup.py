@@ -84,7 +84,7 @@ def read_source(source: str, tls: Path | None) -> Iterator[bytes]:
     if tls is None or source.startswith("http://"):
         raise RestoreError(f"{source} is refused: use an https URL with --restore-tls, or a file")
     files = TlsFiles.in_directory(tls)
-    assert files.authority is not None, "a directory has one"
+    assert files.authority is not None, "in_directory always sets the path of ca.crt"
     context = pinning_context(files.authority.read_bytes())
     context.load_cert_chain(files.certificate, files.key, password="")
     request = Request(source)  # noqa: S310 - it only splits the URL
@@ -136,6 +136,6 @@ def _check_origin(wanted: Origin, actual: Origin | None) -> None:
     assert actual is not None, "a whole backup was read"
     if actual != msgspec.structs.replace(wanted, loss=""):
         raise BackupFaultError(
-            f"it ends at entry {actual.index} of genesis {actual.genesis.hex()[:16]}, but this "
-            f"cluster begins from entry {wanted.index} of {wanted.genesis.hex()[:16]}"
+            f"the backup ends at entry {actual.index} (genesis {actual.genesis.hex()[:16]}), but "
+            f"this cluster begins from entry {wanted.index} (genesis {wanted.genesis.hex()[:16]})"
         )

@@ -396,7 +396,7 @@ class RunningReplica:
             _log.info("handed-over" if moved() else "hand-over-timed-out")
 
     async def leave(self) -> None:
-        """Wait until this member has been removed and has sent its documents to the others."""
+        """Wait until this member is removed and has sent its shared documents (CRDTs) to peers."""
         await self.standing.removed.wait()
         # The other members wait LEAVING_S_MAX for our documents. After that, the operator may stop
         # this process. Finish 5 s earlier, so that there is time to erase our signing key.
@@ -455,8 +455,8 @@ class RunningReplica:
         They are the connected peers, the peers that are sending us a large message, and the peers
         that are receiving a large message from us.
         """
-        # Tell the mesh about new peers. `send` does that too, but a cluster's only member never
-        # calls `send`. Without this call, its mesh would never hear of new learners.
+        # Tell the mesh about new peers. `send` does that too, but `send` is never called in a
+        # one-member cluster. Without this call, the mesh would never hear of new learners.
         self._follow_peers()
         return self.mesh.present, self.mesh.server.arriving, self.mesh.dialer.leaving
 

@@ -135,9 +135,10 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
 
 
 def _look_ahead(store: Store, core: Replica, records: list[Record]) -> None:
-    """Let the store scan the log for reports of operations that once raised an exception.
+    """Let the store scan the log for failure reports.
 
-    The store must skip those operations when it replays the log (store/failed_steps.py).
+    If a quorum has reported that an operation raised an exception, the store must skip that
+    operation when it replays the log (store/failed_steps.py).
     """
     entries: list[Entry] = []
     for record in records:

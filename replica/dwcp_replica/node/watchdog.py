@@ -50,8 +50,8 @@ class Watchdog:
         """Postpone the alarm until cancelled. Must run on the main thread."""
         with suppress(OSError, ValueError):
             self._excused_upto = int(self._note.read_text())
-            # Delete the note, so that it lifts the time limit for this process only. If a later Pod
-            # hangs on the same entry, it must exit too, or its status would not show the problem.
+            # Delete the note, so that it lifts the time limit for this process only. A Pod's status
+            # shows a hang only after an exit, so a later Pod needs the time limit again.
             self._note.unlink()
         signal.signal(signal.SIGALRM, self._ring)
         try:

@@ -48,7 +48,7 @@ class Verdict(Enum):
     BUSY = "tell the client to send it again later"
     BEHIND = "the same, but no limit is reached: this member has to catch up"
     SUBMIT = "pass it to the engine"
-    WAIT = "nothing: the engine has just got it, or has executed it"
+    WAIT = "do nothing: the envelope was submitted recently, or has already been executed"
 
 
 class AdmissionRules:
@@ -105,9 +105,8 @@ class AdmissionRules:
         if known is not None:
             return known
         # The same request can reach us twice: directly from the client, and forwarded by somebody
-        # else. Only the direct copy is timed, so track the two copies separately. Otherwise a liar
-        # could forward its copy first. We would skip the direct copy as a repeat, and never time
-        # the leader.
+        # else. Only the direct copy is timed, so it must not be skipped as a repeat of the other
+        # copy. Otherwise a liar could prevent the timing by forwarding the request first.
         request = envelope.digest(), is_timed
         first_s, last_s = self._submitted_s.get(request, (now_s, -inf))
         if now_s - last_s < SUBMIT_AGAIN_S:

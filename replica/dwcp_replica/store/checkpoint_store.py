@@ -67,9 +67,9 @@ class CheckpointStore:
     def executed(self, body_bytes: int) -> bytes | None:
         """Count an executed entry. If a checkpoint is due, make it and return its digest.
 
-        Checkpoints normally come at a fixed interval. But only a checkpoint lets a member truncate
-        its log and save its state. So an extra checkpoint is due after large changes, and after a
-        request to defragment.
+        Checkpoints normally come after a fixed number of entries. An extra checkpoint is due after
+        large changes, and after a request to defragment. The extra checkpoint lets the member save
+        its state and truncate its log sooner.
 
         All members must make their checkpoints at the same entries, or their digests could differ
         (see digest.py). That holds for extra checkpoints too: all members count the same changes
@@ -199,7 +199,7 @@ class CheckpointStore:
         return self._records.ranges()
 
     def align(self, ranges: Sequence[StateRange]) -> list[StateRange]:
-        """Divide our records into the same key ranges as another replica, to compare the hashes."""
+        """Split our records into another replica's key ranges, so the ranges can be compared."""
         assert self._records.target is not None, "cannot set key ranges outside a state transfer"
         return self._records.ranges().align(ranges)
 

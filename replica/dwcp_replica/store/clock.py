@@ -18,7 +18,7 @@ class StoreClock:
     stamp_ms: int = 0
     """The agreed time: how long the cluster has run. A restore continues from the backup's time."""
     start_ms: int = 0
-    """The backup's agreed time, or 0 without a restore. It is added to each entry's timestamp."""
+    """An offset added to each entry's timestamp: 0, or the agreed time of a restored backup."""
     wall_ms: int = 0
     """The leader's wall clock. Nobody checks it, so it is only for people to read."""
 

@@ -2,8 +2,8 @@
 
 A log entry holds signed requests (*envelopes*), and each envelope holds one or more operations. A
 *step* is a unit of work that can fail: an operation, a whole envelope, or a housekeeping task such
-as compaction. A step is identified by (log index, place, operation number). The *place* is the
-position of the envelope or task within the entry.
+as compaction. The position of an envelope or task within its entry is called its *place*. A step is
+identified by (log index, place, operation number).
 
 If a step raises an exception, the store undoes the step, and the client gets an error. But a later
 release may fix the bug. When that release replays the log, the step would succeed, although the
@@ -17,8 +17,8 @@ While a step is pending, a member cannot know whether the step failed on the oth
 member goes on executing, but holds back all answers that may depend on the step.
 
 A member that replays the log looks ahead for reports, and skips each step whose failure was
-confirmed. If the member receives the reports only after it has executed the step successfully, its
-state is wrong. The member then stops with OverruledError.
+confirmed. But the reports may arrive too late, after the step has succeeded on this member. The
+member's state is then wrong, so the member stops with OverruledError.
 """
 
 from __future__ import annotations

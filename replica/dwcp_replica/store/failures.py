@@ -55,7 +55,7 @@ def too_many_site_leases(share: int) -> Failure:
 
 
 def too_many_leases(owned: int) -> Failure:
-    """Refuse a new lease, because neither a shared nor a reserved lease is left for the client."""
+    """Refuse a new lease, because the cluster has too many. `owned` counts the client's leases."""
     return Failure(Code.RESOURCE_EXHAUSTED, Reason.TOO_MANY_LEASES, (owned,))
 
 

@@ -20,8 +20,8 @@ The first byte of a record key tells the kind of record. Bytes are shown in hex.
     17    02, archive id              the next, uncommitted version of that `Archive`
     18    (nothing)                   the settings for shared documents
     19    (nothing)                   `Registry`: counters of documents (kv/frontiers.py)
-    19    document name               the document's `Frontier`, which identifies its snapshot
-    1a    member's public key         `Votes`: the member's votes for new frontiers
+    19    document name               `Frontier`: identifies the document's snapshot
+    1a    member's public key         `Votes`: the member's votes for new document snapshots
     1b    revision, position          a list of deleted keys (kv/pending_deletes.py)
     1c    (nothing)                   `Usage`: the size of each prefix (sites/prefix_usage.py)
     1d    (nothing)                   `Disks`: the members' disk reports (kv/disks.py)
@@ -153,8 +153,8 @@ class Newest(Struct, array_like=True, gc=False):
 class Event(Struct, frozen=True, array_like=True, gc=False):
     """A change of one key. `previous` is the replaced version.
 
-    `earlier` points to the key's previous event, and `jump` is the jump pointer. `history` is set
-    only in the first event of a revision. It is the hash of all earlier changes in the store.
+    `earlier` points to the key's previous event, and `jump` is the jump pointer. `history` is the
+    hash of all earlier changes in the store. Only the first event of a revision has that hash.
     """
 
     key: bytes
@@ -171,8 +171,9 @@ class StoredLease(Struct, frozen=True, array_like=True):
     - `owner`: the client or site that created the lease.
     - `renewal`: the serial number of the latest renewal. Creating the lease counts as a renewal.
     - `stamp_ms`: the cluster's time at that renewal.
-    - `votes`: each member's latest vote since that renewal, as (sequence number, expired). A member
-      votes "halfway" (False) after half of `ttl`, and "expired" (True) after the full `ttl`.
+    - `votes`: each member's latest vote since that renewal. A member votes "halfway" after half of
+      `ttl`, and "expired" after the full `ttl`. A vote is stored as a sequence number and a flag,
+      which is True for "expired".
     """
 
     ttl: int

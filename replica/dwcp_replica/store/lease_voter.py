@@ -23,7 +23,7 @@ idle for a while, a member sends an empty vote, just to create an entry.
 
 *Limits.* Each member has at most one vote in flight. A vote is treated like a client's request: if
 the leader ignores it, the leader is replaced. One vote can list only a limited number of leases.
-The places in that list are divided equally among the clients whose leases are due for a vote.
+That number is divided equally among the clients whose leases are due for a vote.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ GAP_MS: Final = 100
 GIVE_UP_MS: Final = 10_000
 """If a vote has not been counted after this long, it may have failed, so we send a new vote."""
 OUTAGE_MS_MIN: Final = 3000
-"""The lower bound for how long a loss of contact must last to count as an outage."""
+"""A loss of contact that is shorter than this never counts as an outage."""
 IDLE_MS: Final = AHEAD_MS // 2
 """After this long without an entry, a member sends a vote."""
 RENEWALS_PER_POLL: Final = 4096

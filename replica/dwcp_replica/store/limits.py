@@ -31,9 +31,9 @@ class StoreLimits:
     - `envelope_budget`: when an envelope has caused this much work (meter.py), its remaining
       operations are deferred. This matters because a replica can do nothing else while it executes
       an envelope.
-    - `entry_budget`: the limit on a client's recent work. The store counts each client's work.
-      Every log entry lowers each counter by `envelope_budget`, so that old work is forgotten. If
-      several organizations run the cluster, all clients of one organization share a counter.
+    - `entry_budget`: the limit on a client's recent work. The store adds each client's work to a
+      counter. The counter shrinks with every log entry, so that old work is forgotten. If several
+      organizations run the cluster, all clients of one organization share a counter.
     - `small_budget`: the budget for each envelope of a client that has exceeded `entry_budget`.
       Operations that need more work are deferred.
     - `answer_bytes`: the maximum size of one operation's result.

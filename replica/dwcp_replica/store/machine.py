@@ -16,9 +16,9 @@ entry, and the recovery skips all commands in that entry and in later entries. I
 other operations, such as puts.
 
 Those puts should have the same outcome as the first time. But the machine and the keys share one
-quota, so the machine's size can decide whether a put succeeds. A mark therefore also stores that
-size. When the recovery skips a command, the quota uses the size in the mark, as if the command had
-run.
+quota, so the size of the machine's records can decide whether a put succeeds. A mark therefore also
+stores that size. When the recovery skips a command, it counts the stored size towards the quota, as
+if the command had run.
 
 The size in the mark is not always exact, because an entry has one mark, but may contain several
 commands. A put between two of these commands can therefore still get a different outcome. To detect
@@ -118,7 +118,7 @@ class ResultMarks:
     def skip_command(self, quota: Quota) -> None:
         """Skip a command. Copy the machine's size and `is_full` from the mark into the quota."""
         if self.expected is None:
-            return  # no mark: this member never sent the entry's results, so they may change
+            return  # no mark: we never sent this entry's results, so we need not reproduce them
         if self._kept_bytes is None:
             self._kept_bytes = quota.head.machine_bytes
         quota.head.set_machine_size(self.expected.machine_bytes)

@@ -75,8 +75,9 @@ class MemberOperations:
     def look_ahead(self, batch: Batch, record: EpochRecord, applied_index: int) -> None:
         """Count the failure reports in a batch that is not executed yet.
 
-        A replica that replays the log thus learns in advance which operations raised an exception
-        on a quorum. The replica skips those operations (failed_steps.py).
+        If a quorum has reported that a request raised an exception, a replay of the log must skip
+        the part that failed (failed_steps.py). The reports come later in the log than the request,
+        so the replica has to read ahead.
         """
         for envelope in batch.envelopes:
             if record.member_with(envelope.client) is None:

@@ -150,8 +150,8 @@ class ModeTable:
         If automatic detection is enabled later, it then starts from this mode.
 
         Call this only as part of executing a log entry. All replicas execute an entry under the
-        same policy, so they store the same mode. Between two entries, their policies can differ,
-        because some replicas may already have entered the next epoch.
+        same policy, so they store the same mode. At other times, replicas can have different
+        policies, because some may already have entered the next epoch.
         """
         if self.state.mode is not self.mode:
             self.state = msgspec.structs.replace(self.state, mode=self.mode, asked=None)
@@ -159,9 +159,8 @@ class ModeTable:
     def save(self) -> None:
         """Write `state` to storage. The initial state is represented by storing nothing.
 
-        If the state returns to its initial value, the stored record is removed. Members call `save`
-        at different times, so another member may never have stored the state in between. Both
-        members must end up with the same records, because they compare them (comparison.py).
+        If the state returns to its initial value, the stored record is removed. Equal states must
+        be stored identically, because the members compare their stored records (comparison.py).
         """
         data = None if self.state == self._first else encode(self.state)
         if data == self._saved:

@@ -12,9 +12,10 @@ reading and writing:
 - *Views*, which are read-only snapshots of the state at a checkpoint.
 - *State transfer*, in which a replica catches up by copying the differing records from others.
 
-`seal` marks a checkpoint in memory. When the checkpoint is stable, `write` saves it to disk. So the
-checkpoint that a member loads after a restart is signed by a quorum, and other replicas can copy it
-at once. During a state transfer, `commit` saves the records that have been copied so far.
+`seal` marks a checkpoint in memory. When the checkpoint is stable, `write` saves it to disk. So a
+member restarts from a stable checkpoint, which other replicas can copy at once.
+
+During a state transfer, `commit` saves the records that have been copied so far.
 
 If the disk is too full to save a checkpoint, nothing is lost. After a restart, the member loads the
 last saved checkpoint, and executes the later log entries again.
@@ -68,7 +69,7 @@ class WritableRecords(ReadableRecords, Protocol):
 
 
 class BulkRecords(WritableRecords, Protocol):
-    """The underlying records, which can also write many keys at once and compute a digest."""
+    """Adds two methods to `WritableRecords`: writing many keys at once, and computing a digest."""
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> None:
         """Change several keys at once. `changes` must not be empty.

@@ -48,7 +48,8 @@ replacing its clients.
 
 - A client with many sessions opens another one. We evict that client's least recently used session.
 - A client opens a session, but the budget is used up. We evict an idle session from the same site,
-  and prefer the client with the most sessions. No client loses a session to a client that has more.
+  and prefer the client with the most sessions. The victim must have at least as many sessions as
+  the requesting client.
 - A session has executed no new request for `idle_ms`. The session then expires.
 
 *Forgotten sessions.* If a request arrives for an evicted or expired session, the client needs to
@@ -112,8 +113,7 @@ class SessionLimits:
 
     - `protected_ms`: after each request, a session is protected from eviction for this long,
       because its client may still be waiting for the answer. Without this protection, clients could
-      keep evicting each other's sessions, and none would complete a request. The protection also
-      keeps `known_from_ms` in the past (see "Forgotten sessions" above).
+      keep evicting each other's sessions, and none would complete a request.
     - `per_client`: if a client has this many sessions, a new session evicts an unprotected old one.
     """
 

@@ -12,16 +12,15 @@ compaction come first, and then each envelope is one step. For each envelope, th
 
 If a step raises an exception, the step is undone and the other steps go on. See failed_steps.py.
 
-An *epoch* is a part of the log with fixed members, clients and settings. They are listed in the
-epoch's `EpochRecord`. The *agreed time* comes from timestamps in the log, not from a local clock.
+An *epoch* is a part of the log with fixed members, clients and settings. An `EpochRecord` holds
+this configuration. The *agreed time* comes from timestamps in the log, not from a local clock.
 
 Results must depend only on the log, even if members run different versions of Python or of this
 program. Two rules ensure this:
 
 - A result never contains the text of a library's exception.
-- An envelope with unknown fields is invalid. Suppose that the decoder skipped such fields instead.
-  Skipping a deeply nested field could succeed on one Python version, and overflow the stack on
-  another.
+- An envelope with unknown fields is invalid. Skipping those fields would be unsafe, because a
+  deeply nested field can overflow the stack on some Python versions but not on others.
 
 An envelope is valid only if decoding and re-encoding it gives the same bytes. So if you add a field
 to an operation, the encoder must omit that field when it is unset. Otherwise older envelopes would
@@ -635,6 +634,7 @@ class Store:
         limits = self._limits
         payer = self._sessions.site_of.get(client, client)
         used_before = meter.used
+        # A client that has recently caused a lot of work gets only a small budget.
         is_small = self._recent_work.of(payer) > limits.entry_budget
         revision = self.revision
         self._keys.quota.begin_request()
@@ -642,8 +642,7 @@ class Store:
         self.trail.users = body.users
         results = self._run_all(body.operations, client, is_small=is_small, failing=failing)
         self._keys.compactor.make_room()
-        # `is_small` means that the client has recently caused much work, so this request got only a
-        # small budget. Such a request does not count as recent work. If it did, a client that keeps
+        # A request with a small budget does not count as recent work. Otherwise a client that keeps
         # resending its deferred operations might never get its full budget back.
         cost = 0 if is_small else meter.used - used_before
         if failing := _first_failed(results):
@@ -668,10 +667,9 @@ class Store:
     ) -> tuple[Result, ...]:
         """Execute the operations of one request, and defer those that exceed the request's budget.
 
-        There are two budgets. The request's `envelope_budget` decides only whether the next
-        operation may start. A separate `operation_budget` limits the work of each operation. So an
-        operation cannot fail just because earlier ones were expensive. This matters because the
-        operations may come from unrelated callers.
+        Once the request has used up its `envelope_budget`, the remaining operations are deferred.
+        Each operation that starts gets its own full `operation_budget`. Clients batch unrelated
+        calls into one request, so an expensive operation must not make the next operation fail.
 
         If `is_small` is set, all operations share one small budget instead.
 

@@ -5,9 +5,9 @@ the request. This module turns the operations into *rows*, and trail_logs.py sto
 trail is part of the replicated state. If a request fails with an exception, its rows are undone
 together with its other changes.
 
-Each client has its own *logs* of rows, so that a busy client cannot push out the rows of other
-clients. A row goes into a log of the client that signed the request. If several organizations run
-the cluster, the logs are also grouped by organization (*site*).
+A full trail drops old rows. Each client has its own *logs* of rows, so that a busy client cannot
+push out the rows of other clients. A row goes into a log of the client that signed the request. If
+several organizations run the cluster, the logs are also grouped by organization (*site*).
 
 A client such as a gateway can state that it acts for a particular user. Users get no logs of their
 own, because a client could invent any number of users.
@@ -76,7 +76,7 @@ class Trail:
     def enter(self, record: EpochRecord) -> None:
         """Switch to the clients and the quota of a new configuration.
 
-        Call `Tables.enter` first. This does not change the replicated state.
+        This method does not change the replicated state. Call it after `Tables.enter`.
         """
         sites = sites_of(record)
         site_of = dict(sites.owners()) if sites else {}

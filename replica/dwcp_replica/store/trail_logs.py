@@ -20,8 +20,8 @@ former clients could crowd out the logs of the current clients.
 `Extent`). From those offsets, a reader can tell that it has missed rows. But clients come and go,
 so we must eventually forget the logs of former clients completely.
 
-Readers must also notice the loss of a forgotten log. So each site has a placeholder log named
-FORGOTTEN, which has no rows. Suppose that we forget a log that had the offsets 0 to 500. The
+Even then, a reader must be able to tell that it has missed rows. So each site has a placeholder log
+named FORGOTTEN, which has no rows. Suppose that we forget a log that had the offsets 0 to 500. The
 placeholder's offsets then advance by 500, so a reader sees that 500 bytes were dropped. New logs
 start at the placeholder's end, here at 500. If the forgotten client is added again, its new log
 therefore reuses none of its old offsets.
@@ -141,8 +141,9 @@ def _rooms_bytes(sizes: list[int], total_bytes: int) -> list[int]:
         others.remove(size_bytes)
         left_bytes = total_bytes
         sharers = len(sizes)
-        # Suppose that this item grows. Items that are smaller than an equal portion keep their
-        # size. This item and the remaining ones divide the rest equally.
+        # Suppose that this item grows. Small items keep their size, and the large items share the
+        # rest equally. For example, if the total is 100 and the other items have sizes 10 and 60,
+        # this item can grow to (100 - 10) / 2 = 45.
         for other_bytes in others:
             if other_bytes * sharers >= left_bytes:
                 break

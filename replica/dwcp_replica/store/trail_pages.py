@@ -69,10 +69,10 @@ def cursors_in(logs: Mapping[Log, Extent], position: TrailPosition) -> dict[Log,
             cursors[cursor.log] = cursor
         else:
             forgotten.append(cursor)
-    # The cursors in `forgotten` point into deleted logs, which belonged to former clients. When a
-    # log of 100 bytes is deleted, the trail adds 100 dropped bytes to a placeholder log named
-    # FORGOTTEN, so that readers see a gap. A reader that has already read those 100 bytes should
-    # see no gap. So advance its cursor in FORGOTTEN by the bytes that it read from the deleted log.
+    # These cursors point into the deleted logs of former clients. An empty placeholder log,
+    # FORGOTTEN, stands in for deleted logs. Deleting a log of 100 bytes advances the placeholder's
+    # offsets by 100, so readers see a gap. But a reader that has read those 100 bytes has missed
+    # nothing. So advance the reader's cursor in the placeholder by the number of bytes read.
     for cursor in forgotten:
         kind, site, _ = cursor.log
         if (heir := cursors.get((kind, site, FORGOTTEN))) is not None:
@@ -101,9 +101,9 @@ class TrailPages:
             times_ms = [record.request.wall_ms for record in taken]
             spans.append(Span(min(revisions), max(revisions), min(times_ms), max(times_ms)))
         span = Span.around(spans) if spans else None
-        # Find the revision up to which the reader now has all rows. Even on the last page, that may
-        # be lower than the store's current revision. One request can write keys and then read the
-        # trail, and the rows for those writes are not stored yet.
+        # Find the revision up to which the reader now has all rows. We cannot use the store's
+        # current revision, even on the last page. The request that is reading the trail may also
+        # have written keys, and the rows for those writes are not stored yet.
         revision = span.revision_max if span else 0
         if following is not None:
             revision = following.changes[0].revision - 1

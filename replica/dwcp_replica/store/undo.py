@@ -23,12 +23,14 @@ from dwcp_replica.store.records import BulkRecords
 Join = Callable[[bytes, int, Sequence[bytes]], bytes]
 """A callback for `UndoRecords.extend`, which builds a record's value from numbered parts.
 
-`join(value, number, parts)` returns `value` with `parts` appended. `parts[0]` has the given number.
+`join(value, number, parts)` returns `value` with `parts` appended. The parts are numbered
+consecutively, starting at `number`.
 """
 _Growing = tuple[bytes, int, bytes, Join]
 """The record that `extend` is appending to.
 
-The fields are (key, number of the first part that is not joined yet, value so far, join function).
+The fields are (key, number, value, join). `value` is the record so far, and `number` is the number
+of the next part to join.
 """
 _NOTHING: _Growing = (b"", 0, b"", lambda value, *_: value)
 

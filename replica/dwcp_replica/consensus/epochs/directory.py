@@ -21,9 +21,9 @@ OUTSIDERS: Final = 1024
 ORDERED_MAX: Final = 1024
 """The maximum number of places that orders can add in one epoch.
 
-An order adds places even if it never takes effect. Orders are signed with the admin key, so without
-a limit, a thief with that key could fill our memory. If a thief uses up the limit, the cluster's
-owner can replace the key. The replacement starts a new epoch, which resets the count.
+An order adds places even if it never takes effect. Without a limit, a thief who has the admin key
+could sign enough orders to fill our memory. If a thief uses up the limit, the cluster's owner can
+replace the key. The replacement starts a new epoch, which resets the count.
 """
 
 

@@ -1,15 +1,14 @@
 """Collects the reasons to end an epoch, and ends the epoch when one of them is proven.
 
-An *epoch* is a period with fixed members and one protocol. The proof that it must end is called a
-*trigger*. There are three kinds:
+An *epoch* is a period with fixed members and one protocol. At most d members are down or lying, so
+any d+1 members include an honest member.
+
+The proof that an epoch must end is called a *trigger*. There are three kinds:
 
 - A committed *SWITCH*, which is a log entry that orders a change. A SWITCH needs authorization,
   such as the *requests* of d+1 members or an *order* signed by the administrator.
 - The PANICs of d+1 members. A *PANIC* is a signed report that the protocol is failing.
 - Proof of *equivocation*, which means that a leader has signed two conflicting entries.
-
-Here d is the maximum number of members that are down or lying. So any d+1 members include an
-honest member.
 
 A member that sees a trigger *seals* the epoch: it stops voting, and sends a signed statement of its
 log, called a *SEAL*. Each SEAL contains its trigger. So if one honest member seals the epoch, all
@@ -141,8 +140,8 @@ def on_seal(core: Core, sender: int, message: Seal) -> None:
     # The SEAL's author will never vote in this epoch again, so we must end the epoch too. We may
     # have missed the trigger, so we use the copy in the SEAL (epochs.md, Switching, step 2).
     #
-    # `seals.take` *postpones* a SEAL if we lack the election certificates for the SEAL's log. The
-    # trigger can be verified without those certificates, so we act on a postponed SEAL too.
+    # We may lack the election certificates to verify the log that the SEAL describes. `seals.take`
+    # then *postpones* the SEAL. We can still verify the trigger, so we use the trigger now.
     if not core.phase.sealed and (took or core.ending.postponed.get(message.member) is message):
         consider(core, sender, message.trigger)
     if took:
@@ -210,10 +209,9 @@ def on_order(core: Core, sender: int, message: AdminOrder) -> None:
         core.out.refuse(sender, message, reason)
         return
     is_added = core.ending.add_order(message)
-    # `is_added` is False if this order has pushed another order out of our short list. Forwarding
-    # at once could then cause a busy loop. Suppose that order A pushes out order B. When a peer
-    # sends us B again, B looks new and pushes out another order, and so on. So if a peer's order
-    # has pushed out another order, we forward it only with the next heartbeat.
+    # We store only a few orders. `is_added` is False if we dropped one to store this one. A dropped
+    # order looks new when it arrives again, so members could forward the same orders in a busy
+    # loop. To prevent that, a peer's order waits for the next heartbeat if `is_added` is False.
     if sender == core.me or is_added:
         core.out.broadcast(message)
 

@@ -1,8 +1,8 @@
 """Holds the data that a replica keeps across epochs, and handles the related messages.
 
 An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
-protocol, and the *start*: the log entry after which the epoch begins. A `Core` holds the consensus
-data of one epoch, and is then replaced. The `EpochManager` stays, and has these tasks:
+protocol, and the *start*: the log entry after which the epoch begins. Each epoch gets a new `Core`
+for its consensus data. One `EpochManager` serves all epochs, and has these tasks:
 
 - It exchanges records and entries of ended epochs, so that lagging replicas can catch up.
 - It sends and counts READY messages. With READY, a member confirms that it has executed the log up
@@ -141,9 +141,9 @@ class EpochManager:
 
     def end(self, core: Core) -> None:
         """Note which entries the ending epoch has handed over, so that none is executed twice."""
-        # `waiting` means that this replica has not reached the epoch's start yet. Suppose that the
-        # epoch starts at 100, and we have handed over the entries up to 80.
-        # `core.execution.emitted` is initialized to 100, so copying it would skip entries 81-100.
+        # `waiting` means that this replica has not reached the epoch's start yet. But
+        # `core.execution.emitted` is initialized to that start. Using that index now would skip the
+        # entries that this replica still lacks.
         if not core.phase.waiting:
             self.emitted = max(self.emitted, core.execution.emitted)
 
@@ -484,14 +484,14 @@ class EpochManager:
             epoch_switch.request(core, core.record.protocol)
 
     def support_refresh(self, core: Core, request: SwitchRequest) -> None:
-        """Join a mute member's request for a refresh, unless the last refresh was too recent."""
+        """If a mute member asks for a refresh, ask too, unless the last refresh was too recent."""
         refresh = request.protocol == core.record.protocol and request.member != core.me
         mine = core.ending.requests.get(core.me)
         if not refresh or mine is not None or core.mute is not None or core.phase.sealed:
             return
-        # Members keep an epoch's signed messages as evidence until the epoch ends. With
-        # `frees_evidence`, the sender asks for a new epoch because that evidence fills its disk. Do
-        # not join such a request. Otherwise one liar could get the evidence of its lies deleted.
+        # Members keep signed messages as evidence of lies, and may delete them only when the epoch
+        # ends. `frees_evidence` means that the sender wants to end the epoch to free that disk
+        # space. Do not support such a request, or one liar could get the evidence deleted.
         if request.frees_evidence:
             return
         # Nobody can check that the sender is really mute. Each refresh therefore doubles the wait
@@ -504,7 +504,7 @@ class EpochManager:
     # --- SWITCH --------------------------------------------------------------------------------
 
     def order(self, core: Core, order: AdminOrder) -> None:
-        """Admit the new members in a valid admin order as learners, until the order expires.
+        """If the admin's order is valid, admit its new members as learners until the order expires.
 
         The operator keeps renewing the order for as long as it wants those members. A slow learner
         therefore does not lose its access.
@@ -591,11 +591,11 @@ class EpochManager:
         A mute replica also chooses a new nonce for its `FetchEpoch` requests. The nonce is made
         from the time and from random bytes, because the time alone can repeat after a power cut.
         """
-        # The clock resumes from the newest timestamp in the log, but at most `AHEAD_MS` after the
-        # last final entry's timestamp. Suppose that there were no such cap. A lying leader could
-        # send an entry dated slightly in the future, and a restart would move our clock forward to
-        # that time. These steps would add up over many restarts, until the other members rejected
-        # our log's timestamps.
+        # Set the clock to the newest timestamp in the log. Cap that value at the last final entry's
+        # timestamp plus `AHEAD_MS`. Without the cap, a lying leader could send an entry dated
+        # slightly in the future, and a restart would move our clock forward to that time. These
+        # steps would add up over many restarts, until the other members rejected our log's
+        # timestamps.
         logs = ((core.log, core.certificates.final), (self.past.history, self.past.final))
         core.clock.start(max(min(log.stamp_ms, log.stamp_at(at) + AHEAD_MS) for log, at in logs))
         self.protocol_choice.resume(self.past.chain.records, core.now_ms)

@@ -8,8 +8,8 @@ An *epoch* is a period with fixed members and one protocol. The members agree on
 running PBFT on its description, the epoch's *record*. A mute replica may vote again in an epoch
 that began after the loss. It gets there in three steps:
 
-- It asks the other members for the highest epoch that may have begun. Each answer must prove its
-  epoch, by showing that the epoch's record was decided, or at least prepared, in PBFT.
+- It asks the other members for the highest epoch that may have begun. Each answer must prove that
+  PBFT has prepared or decided the record of that epoch.
 - It waits for a quorum of answers. The highest epoch among them is the *bound*, called E in
   epochs.md.
 - It requests a *refresh*: a new epoch with the same members and protocol. It votes again as soon as

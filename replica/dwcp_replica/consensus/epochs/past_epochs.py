@@ -120,7 +120,10 @@ class PastEpochs:
         }
 
     def prune(self, applied: int) -> None:
-        """Drop old records, but keep those of epochs with stored or unexecuted entries."""
+        """Drop old records.
+
+        An epoch's record is kept until all of that epoch's entries have been executed and deleted.
+        """
         self.chain.prune(RECENT_MAX, min(self.history.base.index, applied))
 
     def records_for(self, epoch: int) -> RecordsPage:
@@ -132,7 +135,7 @@ class PastEpochs:
         self.checkpoints[certificate.header.index] = certificate
 
     def replace_checkpoints(self, certificate: Certificate) -> None:
-        """Forget all other checkpoints, because the replica is fetching the state at this one."""
+        """Keep only the given checkpoint. The replica is about to fetch that checkpoint's state."""
         self.checkpoints = {certificate.header.index: certificate}
 
     def note_start(self) -> None:

@@ -81,7 +81,7 @@ class ProtocolChoice:
         self._count_change(failover=False)
         # If the user has changed the mode settings, clear the cool-down, so that the new mode takes
         # effect at once. This matters if several organizations share the cluster (sites.md). Such a
-        # cluster has no admin who could order the switch, so the members must ask for it.
+        # cluster has no admin who could bypass the cool-down by ordering the switch.
         if core.record.settings.modes != before.settings.modes:
             self.cooldown = Cooldown()
         runs = core.record.protocol
@@ -107,8 +107,8 @@ class ProtocolChoice:
     def on_preference(self, core: Core, preference: Preference) -> None:
         """Ask for the protocol that fits the network, or repeat that request."""
         # The last switch was a fail-over if this epoch runs PBFT, although the mode called for Raft
-        # when the epoch began (`at_start`). Our own last request would not show why the cluster
-        # switched, because the other members may have switched without us.
+        # when the epoch began (`at_start`). This test works even if the other members switched
+        # without a request from us.
         self._count_change(failover=_is_failover(core.record.protocol, preference.at_start))
         if core.phase.sealed or core.phase.waiting or core.phase.halted is not None:
             return

@@ -87,8 +87,8 @@ def changed_by(record: EpochRecord, switch: Switch | None) -> EpochRecord:
         sites = site_rules.after(sites_of(record), switch.order, switch.stamp_ms)
         change = switch.order.admin_change or record.admin_change
         return successor(record, admin_change=change, **sites.record_fields())
-    # Of the remaining kinds of SWITCH, only an AdminSwitch changes the configuration. The rest can
-    # change just the protocol, and the caller sets the protocol itself.
+    # Except for AdminSwitch, the remaining kinds of SWITCH can change only the protocol. Setting
+    # the protocol is the caller's job.
     if not isinstance(switch, AdminSwitch):
         return successor(record)
     order = switch.order
@@ -153,7 +153,7 @@ def proven_liars(
     for seal in seals:
         if isinstance(seal.trigger, Equivocation | Fork):
             liar = evidence.proven_liar(membership, seal.trigger)
-            assert liar is not None, "a valid SEAL's trigger holds"
+            assert liar is not None, "a valid SEAL's trigger has already been verified"
             liars.add(liar)
     # An honest leader signs only one log in its term. So if two logs diverge, and both contain
     # entries of term T after that point, the leader of T has lied. These entries need not have the

@@ -9,9 +9,9 @@ Words used here:
 - To *seal* an epoch, a member stops voting on entries and signs a statement of its log. That
   statement is its *SEAL*.
 - The *slot* is the single instance of PBFT in which the members agree on the next epoch.
+- A *value* is a proposal in the slot.
 - The *state* is the content of the store, which results from executing the log.
 - A *stable checkpoint* is a log index at which a quorum has signed the same digest of the state.
-- A *value* is a proposal in the slot.
 - The *history* consists of the entries of ended epochs. Its last entry is the current epoch's
   *start*.
 - A log's *base* is the position just before its oldest stored entry.
@@ -56,9 +56,9 @@ def state_for_epoch(core: Core, past: PastEpochs, own: OwnState | None) -> OwnSt
 
     `own` is the state that was found on disk. The result is one of these:
 
-    - None, if `own` is from an earlier epoch, and the history has all entries after `own`. Those
-      entries bring the state up to this epoch's start, so the replay begins at that start.
-    - An `OwnState` that marks the state as lost, if some of those entries are deleted.
+    - None, which means to replay from this epoch's start. This is the result if `own` is from an
+      earlier epoch, and the history has all entries between `own` and that start.
+    - An `OwnState` that marks the state as lost, if the history no longer reaches back to `own`.
     - `own` itself, in all other cases.
     """
     if own is None or own.applied is None or own.applied > core.record.start_index:

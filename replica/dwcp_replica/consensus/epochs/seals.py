@@ -1,8 +1,8 @@
 """Creates and checks SEALs, the members' statements of their logs at the end of an epoch.
 
 An *epoch* is a period with fixed members and one protocol. To *seal* the epoch, a member stops
-voting and signs its SEAL. From a quorum of SEALs, the function `recover` chooses the log that the
-next epoch continues (epochs.md, Switching, step 2).
+voting and signs its SEAL. From a quorum of SEALs, the function `recover` chooses the log from which
+the next epoch starts (epochs.md, Switching, step 2).
 
 Like a VIEW-CHANGE in PBFT, a SEAL lists the entries after the last stable checkpoint, and the
 highest prepared certificate. It also contains a *trigger*: the proof that the epoch must end. A

@@ -1,4 +1,4 @@
-"""Keeps the sites' change orders until they take effect or expire (docs/design/sites.md).
+"""Keeps the sites' pending requests to change the cluster (docs/design/sites.md).
 
 A *site* is an organization that runs some members of a shared cluster. Sites do not trust each
 other. Their *policy* names the sites and their rights. An *order* is a signed request for one of
@@ -82,8 +82,8 @@ class SiteOrders:
         """
         for listed in order.lists:
             admitted = self._learners.setdefault((listed.policy, listed.site), set())
-            # A site's own order (one without approvals) must not change a learner that was admitted
-            # for another site or under another policy. Suppose that a site's key is stolen, and a
+            # Without approvals, a site may change only its own learners, and only those that were
+            # admitted under the current policy. Suppose that a site's key is stolen, and a
             # new policy adds learner L to replace that site's member. Without this rule, the thief
             # could sign an order that gives L a false address, and nobody could reach L.
             others = (some for some in self._learners.values() if some is not admitted)
@@ -114,11 +114,13 @@ class SiteOrders:
     def gives_way(self, core: Core, order: SitesOrder) -> bool:
         """True if a site's own change should wait a moment for a change of the policy.
 
-        The leader can propose an order only when a quorum of the resulting members have reported
-        that they are up to date. Suppose that a new policy evicts a hostile site, and that site
-        orders a change of its own. The hostile order may reach its quorum of reports sooner, and so
-        overtake the eviction again and again. A new leader therefore holds back a site's own order
-        for two heartbeat intervals. This gives the reports for the eviction time to arrive.
+        Each order sets the members of the next epoch. Before the leader can propose the order, a
+        quorum of those members must report that they are up to date.
+
+        Suppose that a new policy evicts a hostile site, and that site orders a change of its own.
+        The hostile order may reach its quorum of reports sooner, and so overtake the eviction again
+        and again. A new leader therefore holds back a site's own order for two heartbeat intervals.
+        This gives the reports for the eviction time to arrive.
         """
         is_early = core.now_ms - core.timers.view_since_ms < 2 * core.timers.heartbeat_every_ms
         return is_early and not order.approvals and _POLICY in self.orders

@@ -65,8 +65,8 @@ def timeout_ms(core: Core) -> int:
 
     The timeout is much shorter if the primary seems to be down. There are two signs of that:
 
-    - The primary's heartbeats are missing. This sign counts only in the first n views. If all n
-      members have failed as primary, the network may just be slow.
+    - The primary's heartbeats are missing. This sign is ignored after n views. By then every member
+      has failed as primary, so the real cause may be a slow network.
     - The primary's SEAL has not arrived.
     """
     view = core.ending.slot.view
@@ -232,9 +232,9 @@ def proposal_fault(core: Core, message: SlotProposal) -> str | None:
         # A VIEW-CHANGE for an earlier view does not show what its signer has prepared since.
         if change.view != message.view or change_fault(membership, change) is not None:
             return "slot-changes"
-    # The proposal must have the value of the highest prepared certificate. If any value is already
-    # decided, it is this value. A certificate from a lower view may be for a value that was
-    # abandoned (Castro and Liskov 1999, section 4.5.1).
+    # The proposal must have the value of the highest prepared certificate, because that value may
+    # already be decided. A certificate from a lower view may be for a value that was abandoned
+    # (Castro and Liskov 1999, section 4.5.1).
     bound = highest_prepared(message.changes)
     if bound is not None and bound.value != digest:
         return "slot-value"

@@ -138,8 +138,8 @@ def succeed(
     signer, me = keys.of(record)
     mute = OUTSIDER if me is None else _mute(signer, mute_state)
     # A replica that has lost the end of its log is *mute*: it must not vote, because it could
-    # contradict a vote that it has forgotten. It may vote again in an epoch that is too new for any
-    # forgotten vote. `may_sign_in` checks that (epochs.md, Damaged tail).
+    # contradict a vote that it has forgotten. It may vote again once it is sure that all forgotten
+    # votes were in earlier epochs. `may_sign_in` checks that (epochs.md, Damaged tail).
     unmuted = mute is not None and me is not None and mute_state.may_sign_in(record.epoch)
     if unmuted:
         mute_state.end()
@@ -169,8 +169,8 @@ def _carry_over(old: Core, new: Core) -> None:
     """Copy the lasting data to the new core, and requeue the requests of dropped entries."""
     new.set_time(old.now_ms, old.clock.wall_ms)
     # The new clock continues from the old clock, but starts at most INHERITED_MS after the log's
-    # last timestamp. The limit is needed because the old clock follows the times that the old
-    # members report. If their epoch ended long ago, more than f of them may be lying by now.
+    # last timestamp. The limit is needed because the old members could have pushed the old clock
+    # far ahead. Once an epoch has ended, we no longer assume that at most f of its members lie.
     new.clock.start(min(old.clock.ms, old.log.stamp_ms + INHERITED_MS))
     new.execution.inherit(old.execution)
     new.evidence.inherit(old.evidence, lambda member: _number_in(new, old, member))
@@ -187,7 +187,7 @@ def _carry_over(old: Core, new: Core) -> None:
 
 
 def _expect_leader(old: Core, new: Core) -> None:
-    """Time out sooner on the new epoch's first leader, if that leader has sent no SEAL.
+    """Shorten the timeout for the new epoch's first leader, if that leader has sent no SEAL.
 
     Such a leader is probably down. The shorter timeout is still long enough for a running leader
     to send its next status.

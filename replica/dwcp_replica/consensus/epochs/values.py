@@ -5,9 +5,10 @@ statement of its log, called a *SEAL*. From a quorum of SEALs, the function `rec
 log that the next epoch continues. This is the *recovered log*. The next epoch's *record* names the
 end of that log, the members and the protocol.
 
-A *value* is such a record together with its SEALs. The members agree on one value in slot.py. The
-proposer may lie, so each member computes the value again from the SEALs. It verifies every SEAL,
-and makes sure that it has every entry of the recovered log (epochs.md, Switching, step 3).
+A *value* is such a record together with its SEALs. The members must agree on one value (see
+slot.py). The proposer may lie, so each member computes the value again from the SEALs. It verifies
+every SEAL, and makes sure that it has every entry of the recovered log (epochs.md, Switching, step
+3).
 
 Words used here:
 
@@ -109,7 +110,7 @@ def _statements(
 
 
 def first_switch(core: Core, start: LogBranch, collected: adoption.Collected) -> Switch | None:
-    """Find the ending epoch's first valid SWITCH in the recovered log. Later ones are ignored."""
+    """Search the recovered log for the first SWITCH that is valid in the current epoch."""
     # Every member must compute the same record. So ignore any SWITCH in this member's own log that
     # is not part of the recovered log (epochs.md, Switching, step 4).
     in_log = (

@@ -201,7 +201,7 @@ class Log:
         return dropped
 
     def bytes_after(self, above: int) -> int:
-        """The size of the bodies above an index."""
+        """The total body size of all entries after the index `above`."""
         offset = min(max(0, above - self.base.index), len(self._entries))
         return self._totals[-1] - self._totals[offset]
 
@@ -229,7 +229,7 @@ class Log:
 
 @dataclass(frozen=True, slots=True)
 class LogBranch:
-    """A log as reported by another member: a proven base, and the signed headers after the base."""
+    """Another member's report of its log: the base, and the signed headers that follow."""
 
     base: Point
     headers: tuple[EntryHeader, ...]

@@ -1,8 +1,8 @@
 """Verifies election certificates, and the logs that members report when the leader changes.
 
 A liar must not be able to win an election with an invented log. So each term in a reported log
-needs an *election certificate*. The certificate proves that a quorum agreed on where the term
-starts, that is, after which log entry (epochs.md, EC). *Term* and *view* mean the same here.
+needs an *election certificate*. The certificate proves that a quorum agreed on the log position at
+which the term starts (epochs.md, EC). *Term* and *view* mean the same here.
 
 - In Raft, the certificate is a quorum of identical votes. They name the candidate's last entry.
 - In PBFT, the certificate is a quorum of VIEW-CHANGEs, each with its sender's log. The function

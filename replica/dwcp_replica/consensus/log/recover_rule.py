@@ -64,8 +64,8 @@ def recover(statements: Sequence[Statement]) -> LogBranch:
     # Rule 1: the term. Each term starts with all entries that became final in earlier terms, so a
     # log of the newest term has them all. A longer log of an older term may come from a leader that
     # continued without a quorum (as in Ongaro 2014, §3.6.1). An older term loses even if it has a
-    # certificate and the newest term shows none. The newest term may still have committed entries,
-    # whose certificate has not reached the authors of these statements.
+    # certificate and the newest term shows none. The reason is that an entry of the newest term can
+    # be committed even though no statement includes its certificate.
     top_term = max(chain.tip.term for chain in chains)
     candidates = [chain for chain in chains if chain.tip.term == top_term]
     # Rule 2: the certificate. A lying leader can sign several chains in its term, but only one

@@ -156,8 +156,7 @@ class RequestPool:
     def has_room(self, envelope: Envelope, spare: int) -> bool:
         """True if this request fits into the pool, or is already known.
 
-        The request fits only if its owner's share still has room for `spare` more requests
-        afterwards.
+        To fit, the request must leave room for `spare` more requests in its owner's share.
         """
         owner = self._owner(envelope.client)
         fits = self._owner_to_evict(owner, _size(envelope), spare) != owner
@@ -327,8 +326,8 @@ class RequestPool:
         """True if this request is a duplicate that an honest leader of `term` would not propose.
 
         Backups refuse an entry with such a *stale* request. A request is stale if it is already in
-        the log, or if the leader must remember executing it. The leader must remember that only if
-        both of these conditions hold:
+        the log, or if it is certainly in the leader's cache of executed requests. We can be certain
+        only if both of these conditions hold:
 
         - The request is among the last `EXECUTED_REMEMBERED_MAX // 2` executed requests. Older
           requests may have dropped out of the leader's `_executed` cache.

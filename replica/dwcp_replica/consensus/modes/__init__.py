@@ -1,7 +1,8 @@
 """Chooses the protocol and the leader that best fit the measured network.
 
 The protocol depends on the cluster's *mode*. For example, Datacenter mode runs Raft, which sends
-fewer messages. Internet mode runs PBFT, which needs fewer round trips.
+fewer messages. Internet mode runs PBFT, which needs fewer round trips than DWCP's Raft. (To
+tolerate lying members, DWCP adds a second round of votes to Raft.)
 
 - `meter` measures one link.
 - `reach` combines the links of one replica into a report on how well it reaches a quorum.

@@ -17,10 +17,10 @@ Bandwidth: a transfer can be slow because the sender had nothing to send, or bec
 did not read. The kernel's rate is used only if neither was the case. A probe, too, can be slowed by
 a busy process at either end. So a fast probe proves a fast link, but a slow probe proves nothing.
 
-Load: on a busy member, every ping waits for a processor or behind large messages. If the load can
-explain a bad sample, the sample does not worsen the estimate. Without this rule, load alone would
-change the protocol or the leader. The argument `late_us` measures the load: it says how late this
-member's timers have fired recently.
+Load: on a busy member, every ping waits for a processor or behind large messages. So we ignore a
+slow sample if the load can explain the slowness. Without this rule, load alone would change the
+protocol or the leader. The argument `late_us` measures the load: it says how late this member's
+timers have fired recently.
 
 Loss: TCP hides loss from pings, so loss is estimated from retransmitted segments. Two kinds of
 retransmission are caused by load, and are ignored:
@@ -48,7 +48,7 @@ PINGS_MAX: Final = 10
 HISTORY_PINGS_MAX: Final = 150
 """Thirty rounds of pings. A small change moves the median after about fifteen rounds."""
 NOISE_JITTERS_MAX: Final = 3
-"""A change of the shortest ping counts as noise if it is at most this many times the jitter."""
+"""Changes in the shortest ping count as noise up to NOISE_JITTERS_MAX times the jitter."""
 RATES_MAX: Final = 3
 """The number of bandwidth samples to keep. It is small, so that a drop is noticed soon."""
 SEGMENTS_MIN: Final = 100

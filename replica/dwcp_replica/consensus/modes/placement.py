@@ -14,7 +14,7 @@ The answer to a ping must be signed, so a nearby accomplice cannot answer in pla
 liars can still pretend to be near each other, as far as the triangle inequality allows.
 
 Usually nobody knows where the clients are, so leaders are compared by the time to commit an entry.
-But some clusters consist of *sites*: independently operated hosts with their own members and
+But some clusters consist of *sites*: independent organizations with their own members and
 clients. There, the write latency is predicted for a client next to each member, and leaders are
 compared by the median. The mean would not work, because the huge latency of one unreachable member
 would dominate it.
@@ -27,8 +27,8 @@ administrator who could move the leader by hand. So while all links are up, a cl
 changes its leader for any saving above 20 ms (`SITES_MS`).
 
 A Raft leader hands over directly to the better member. In PBFT, the leadership can only move to the
-next member in a fixed order. So each member passes the leadership on, until it reaches the better
-member. `HandOverTimer` limits how often a member hands over.
+next member in a fixed order. So the members hand over one after another, until the better member
+leads. `HandOverTimer` limits how often a member hands over.
 
 An administrator can also ask for a certain leader. The leadership then moves in the same way, and
 `RequestedHandOver` limits the number of hand-overs for one request.

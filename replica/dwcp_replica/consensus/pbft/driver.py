@@ -112,7 +112,7 @@ def _could_lead(core: PbftCore, member: int) -> bool:
 
 
 def follow_up(core: PbftCore) -> None:
-    """After each event: process early messages, replace a primary that lied, and propose."""
+    """After each event: process postponed messages, replace a lying primary, propose entries."""
     lowest_view = core.pbft.backlog.lowest_view
     if lowest_view is not None and core.phase.active and lowest_view <= core.view.number:
         replay_early(core)

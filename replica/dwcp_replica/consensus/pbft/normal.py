@@ -29,7 +29,7 @@ from dwcp_runtime.wire.peer import Commit, PeerMessage, Prepare, PrePrepare
 
 
 def propose(core: PbftCore) -> None:
-    """As the primary, propose entries for waiting requests, a SWITCH or a compaction."""
+    """As the primary, propose entries if a request, a SWITCH or a compaction is waiting."""
     # Backups refuse entries above the high water mark, so the primary waits for the next stable
     # checkpoint (Castro and Liskov 1999, §4.2). The primary also waits while `IN_FLIGHT_MAX`
     # entries are not yet final. Requests that arrive in the meantime are batched into one entry,

@@ -31,9 +31,9 @@ def resume(core: PbftCore, entered: int) -> None:
             # The replica crashed while entering the view, before it had stored the view's first
             # entry. It has not voted in the view yet, so it can safely wait for the NEW-VIEW again.
             #
-            # The first entry can also be missing because a checkpoint has replaced it. The check of
-            # `log.base` rules that out. Such a replica may already have voted in the view, and
-            # could contradict its vote if it entered the view again.
+            # We check `log.base` because the first entry can also be missing after log compaction.
+            # In that case, the replica may already have voted in the view, so it must not enter the
+            # view a second time.
             core.leave_view()
     core.leave_view_behind_log()
 
@@ -41,13 +41,13 @@ def resume(core: PbftCore, entered: int) -> None:
 def begin(core: PbftCore) -> None:
     """At the first timer tick, ask for the next view if this replica was leading the current one.
 
-    A primary that has proposed nothing in its view keeps the lead. We can rely on the log for this
-    test, because each proposal is stored before it is sent.
+    A primary that has proposed nothing in its view keeps the lead. The log shows whether the
+    primary has proposed anything, because each proposal is stored before it is sent.
     """
-    # Before the restart, this replica may have told other members that it suspects the primary of
-    # having failed. Those members would then expect it to join their view change. Suspicions are
-    # not stored on disk. So assume that the replica sent one, unless it is still in view 1 and has
-    # added nothing to its log.
+    # Before the restart, this replica may have reported the primary as failed. Other members would
+    # then expect this replica to join their view change. Such reports are not stored on disk, so
+    # assume that a report was sent. The exception is a new replica, which is still in view 1 and
+    # has added nothing to its log.
     if core.view.number > 1 or core.log.last > core.record.start_index:
         core.pbft.doubts.note_suspicion(core.view.number)
     led_before = core.view.primary == core.me and core.log.tip.term == core.view.number

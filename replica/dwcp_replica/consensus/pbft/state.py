@@ -246,7 +246,7 @@ class PbftCore(Core):
             return view > self.view.number
         if view > self.view.number:
             # Return False if the member is already working in the later view and suspects nobody.
-            # That view has begun, so we need no view change: we will soon receive its NEW-VIEW.
+            # We will soon receive the NEW-VIEW for that view, so we need no view change.
             return not status.active or status.suspect is not None
         return view == self.view.number and super().opposes(member, leader, with_echo=with_echo)
 

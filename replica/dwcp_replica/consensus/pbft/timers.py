@@ -6,7 +6,7 @@ until a quorum shares the suspicion (engine.md, Giving up a view).
 Timeouts double with every view change that brings no progress (Castro and Liskov 1999, §4.5.2). Two
 rules from epochs.md keep the members from getting stuck:
 
-- A view's timer starts when the NEW-VIEW arrives, or when a quorum has reached at least that view.
+- The timer for view v starts when its NEW-VIEW arrives, or when a quorum is in view v or higher.
 - A replica repeats its last VIEW-CHANGE for as long as it waits for the new view.
 
 Words used here:
@@ -88,7 +88,8 @@ def overdue(core: PbftCore) -> ViewChangeReason | None:
     """Why the current primary should be replaced, or None if it is working."""
     primary = core.view.primary
     # If the epoch's first primary took no part in ending the previous epoch, it is probably down.
-    # To spare clients a full timeout, it gets only a short deadline, which is stored in `heard_ms`.
+    # To spare clients a full timeout, we wait only briefly for that primary. Its `heard_ms` was set
+    # to a time in the near future, and the wait ends at that time.
     if (
         core.peers.is_leader_missing
         and core.view.number == 1

@@ -71,8 +71,8 @@ from dwcp_runtime.wire.peer import Bodies, Elections, NewView, ViewCertificate, 
 class NoStart(Enum):
     """The reasons why a view's start cannot be computed from an election certificate."""
 
-    WAITING = "a certificate that it names is being fetched"
-    INVALID = "it does not hold"
+    WAITING = "the election certificate of an earlier view is still being fetched"
+    INVALID = "the election certificate is invalid"
 
 
 def start(core: PbftCore, view: int, reason: ViewChangeReason) -> None:
@@ -199,7 +199,7 @@ def act_on_suspicions(core: PbftCore) -> None:
 
 
 def owes_support(core: PbftCore) -> bool:
-    """True if this replica must suspect the primary again, to support a member that left the view.
+    """True if this replica once suspected the primary, and a member has left the view.
 
     Suppose that member M saw a quorum of suspicions and left the view. Then the other members
     withdrew their suspicions. M cannot return to the view, so it would be stranded. Therefore every
@@ -219,10 +219,9 @@ def own_reason(core: PbftCore) -> ViewChangeReason:
     doubts = core.pbft.doubts
     if doubts.reason is not None:
         return doubts.reason
-    # `late_view` is the view in which this replica last timed out. The overdue message may have
-    # arrived since then, and cleared `doubts.reason`. If the view has finalized no entry, return
-    # `TIMEOUT` anyway, so that `start()` doubles the timeout. Otherwise the same short timeout
-    # could end every later view too.
+    # This replica may have timed out in this view (`late_view`), and then received the overdue
+    # message. That still counts as a `TIMEOUT` if the view has finalized no entry, so `start()`
+    # doubles the timeout. Otherwise the same short timeout could end every later view too.
     has_worked = core.phase.active and core.certificates.final >= core.view.start
     if doubts.late_view == core.view.number and not has_worked:
         return ViewChangeReason.TIMEOUT
@@ -292,7 +291,7 @@ def elect(core: PbftCore, changes: list[ViewChange]) -> None:
 
 
 def lead(core: PbftCore) -> None:
-    """As the new primary, begin the view as soon as all entries of its start are available."""
+    """As the new primary, begin the view once this replica has all the entries that it needs."""
     election = core.pbft.changes.election
     # If catch-up has brought entries of this view or a later one, it is too late to start the view.
     # An entry's `term` is its view number, and these numbers never decrease along the log.
@@ -319,9 +318,9 @@ def lead(core: PbftCore) -> None:
         case adoption.Adopted() as adopted:
             core.pbft.changes.drop_election()
             # Replace the log now, because the view's first entry must be built on the new log.
-            # A replica normally stores the new view number first, so that a crash cannot take it
-            # back to the old view (see `enter`). The primary does not need that order: its
-            # VIEW-CHANGE on disk already shows that it has left the old view.
+            # A backup must store the new view number before replacing its log (see `enter`). The
+            # primary need not, because its stored VIEW-CHANGE already keeps it from returning to
+            # the old view after a crash.
             save_election(core, election, branch.tip)
             adopted.apply(core)
             # Begin the view with an empty entry. Entries of earlier views become final only
@@ -492,8 +491,8 @@ def enter(
     # Store the new view number before replacing any entry (epochs.md, On disk first). A backup may
     # get here without having sent a VIEW-CHANGE, so its disk may still show the old view. Suppose
     # that the backup replaced its entries first, and then crashed. It would restart in the old
-    # view, and vote for the new entries. It has already voted for other entries in that view, so it
-    # would be convicted.
+    # view, and vote for the new entries. Those votes would contradict its earlier votes in that
+    # view, so the backup would be convicted.
     core.out.persist(EnteredRecord(view, message.election.digest(), shown))
     adopted.apply(core)
     if not lies_below and core.log.hash_at(core.view.start) != first.hash:

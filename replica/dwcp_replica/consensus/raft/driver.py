@@ -97,7 +97,7 @@ def begin(core: RaftCore) -> None:
     if first_is_mine and core.mute is None:
         # Record on disk that this member has begun to lead term 1. After a restart, `resume` sees
         # the record and makes the member leave the term. If the member led the term again, it could
-        # mistake answers to heartbeats from before the restart for answers to its new heartbeats.
+        # mistake a heartbeat answer from before the restart for a fresh answer.
         core.out.persist(core.raft.terms.promise(1, None))
         leader_role.begin(core)
         # The followers may still be starting, so give them extra time for their first answer.

@@ -84,9 +84,13 @@ def start_election(
 def next_term(core: RaftCore, above: int) -> int | None:
     """Choose the term for this member's next campaign. Returns None if the member may not lead.
 
-    We take the highest of three terms: the current term, the argument `above`, and the highest term
-    that f+1 members have reached. The result is this member's next own term after that. Voters
-    refuse a jump of more than `TERM_JUMP_MAX` terms, so a larger jump is shortened.
+    We choose the first term that belongs to this member and is greater than all of these:
+
+    - The current term.
+    - The argument `above`.
+    - The highest term that f+1 members have reached.
+
+    Voters refuse a jump of more than `TERM_JUMP_MAX` terms, so a larger jump is shortened.
     """
     # Members report their terms, and a liar could report a huge one. So ignore the f highest
     # reports. The highest remaining term is safe to use, because an honest member has reached it.
@@ -220,8 +224,8 @@ def on_vote_request(core: RaftCore, sender: int, message: VoteRequest) -> None:
     """Vote for a candidate, or answer a pre-vote."""
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
-    # Only the owner of a term may run in it. Otherwise a liar could use up the votes of other
-    # members' terms, and their owners would never be elected (engine.md, Raft).
+    # Only the owner of a term may run in it. Members vote once per term, so a liar could otherwise
+    # block every honest candidate by asking for the votes first (engine.md, Raft).
     if core.record.primary(message.term) != sender:
         return core.out.refuse(sender, message, "not-its-term")
     # A mute member may have voted in this term already, and forgotten the vote (epochs.md, Damaged

@@ -3,7 +3,7 @@
 Unlike in plain Raft, the leader may lie, so the follower verifies everything that it receives.
 
 Within a term, the log only grows. At the start of a new term, the leader's log may differ from the
-follower's. The follower then *stages* the leader's entries: it collects them in memory, apart from
+follower's. The follower then *stages* the leader's entries: it collects them in memory, outside
 its log (`StagedEntries`). When the new term's first entry arrives, the staged entries replace the
 end of the log in one step. The follower has then *entered* the term (`core.phase.active`).
 
@@ -367,7 +367,7 @@ def may_vote_for(core: RaftCore, leader: int) -> bool:
 
 
 def ack(core: RaftCore, leader: int, message: Append, upto: int) -> bool:
-    """Ack the message's entries of the current term, unless they have a prepared certificate.
+    """Ack each entry in the message that is from this term and has no prepared certificate yet.
 
     Returns True if any ack was sent.
     """
@@ -483,9 +483,9 @@ def answer(core: RaftCore, sender: int, message: Append, index: int, *, rejected
             hint_term=core.log.nearest(index, core.view.number).term,
             prepared=core.certificates.prepared,
             final=core.certificates.final,
-            # The leader could mistake a number from another term for the answer to its latest
-            # heartbeat. It could then believe that it still leads after it has been replaced, and
-            # serve a stale read (Ongaro 2014, section 6.4).
+            # A number from another term could happen to match the leader's latest heartbeat. A
+            # deposed leader could then believe that it still leads, and serve a stale read (Ongaro
+            # 2014, section 6.4).
             beat=message.beat if message.term == core.view.number else 0,
         ),
     )

@@ -29,15 +29,15 @@ def panic_reason(core: RaftCore) -> PanicReason | None:
     """Why Raft should be replaced by PBFT (epochs.md, Liveness), or None."""
     if core.timers.attempts > PANIC_ELECTIONS:
         return PanicReason.ELECTIONS_FAILED
-    # An *outage* means that this replica cannot hear a quorum. Its own link may be the cause, so it
-    # sends no PANIC for delays during an outage. Otherwise members that lose their links at
-    # different times would each send a PANIC. A PANIC stays valid for the whole epoch, so these
-    # PANICs would add up and end a healthy epoch.
+    # Send no PANIC for delays while this replica cannot hear a quorum (an *outage*), because the
+    # replica's own link may be down. Otherwise members that lose their links at different times
+    # would each send a PANIC. A PANIC stays valid for the whole epoch, so these PANICs would add up
+    # and end a healthy epoch.
     return PanicReason.STARVED if is_starved(core) and not core.outage.is_on else None
 
 
 def is_starved(core: RaftCore) -> bool:
-    """True if requests or entries still wait although there was time to elect another leader.
+    """True if a request or an entry has waited longer than it takes to replace a leader.
 
     The allowed wait is `PANIC_TIMEOUTS` timeouts. The timeout doubles with each failed election.
     """

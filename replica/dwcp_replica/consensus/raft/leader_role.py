@@ -18,7 +18,7 @@ low (see docs/reference/latency.md for measurements):
 - A follower gets no heartbeat if it has recently exchanged other messages with the leader.
 - An idle leader sends fewer heartbeats (see `rests`).
 
-The leader and its followers write an entry to their disks at the same time (`may_send_early`).
+To save time, the leader may send an entry before its own disk write is done (`may_send_early`).
 
 Words used here:
 
@@ -52,7 +52,7 @@ ENTRIES_BYTES_MAX: Final = 1024 * 1024
 """Limits the size of a message, because a follower cannot ack until all of it has arrived."""
 BEHIND_MAX: Final = 64
 BEHIND_BYTES_MAX: Final = 256 * 1024
-"""A follower that lags by more than either limit must fetch the final entries by catch-up.
+"""A follower that lags by more than either limit must use catch-up to get the missing entries.
 
 The limits are low, because a lagging follower may start catch-up on its own. If the leader sent the
 same entries too, they would cross the network twice.
@@ -226,8 +226,8 @@ def may_send_early(core: RaftCore) -> bool:
     A crash can then lose an entry that the leader has signed. This is safe for two reasons:
 
     - The leader cannot sign a conflicting entry after its restart, because it never leads the same
-      term again. It recognizes that term by the term's first entry, which it always writes to disk
-      before sending.
+      term again. A term's first entry is never sent early, so the leader's disk always shows
+      which term it has led.
     - No follower has a certificate for the lost entry. Only the leader collects the acks, and it
       sends the certificate only after its own disk write.
 

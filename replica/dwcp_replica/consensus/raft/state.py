@@ -100,7 +100,7 @@ class ElectionTimer:
         self.overdue_ms: int | None = None
         """When to start an election against a leader that is alive but makes no progress."""
         self.has_resigned = False
-        """True if the leader has said that it does not lead, and has sent no heartbeat since."""
+        """True if the leader has stepped down or cannot vote, and has sent no heartbeat since."""
 
     def begin(self, now_ms: int) -> None:
         """Note that this process begins to take part in the epoch."""
@@ -183,8 +183,8 @@ class StagedEntries:
 
     Invariant: the follower changes its log only once the first entry of `term` has arrived too.
     The staged entries may replace the end of the log, which the follower has already acknowledged.
-    Suppose that the follower replaced that end earlier, and the leader then stopped sending. The
-    follower would have dropped acknowledged entries, and have only part of the new leader's log.
+    Suppose that the follower did not wait, and the leader stopped sending halfway. The follower
+    would have dropped acknowledged entries, and have only part of the new leader's log.
     """
 
     term: int
@@ -406,10 +406,10 @@ class RaftCore(Core):
         # `saved` is the term that is on disk. The current term (`self.view.number`) can be higher,
         # because a follower adopts a new leader's term in memory first.
         #
-        # Suppose that `saved` is 3, and the leader of term 5 replaces our entries with others from
-        # term 3. After a crash, we would restart in term 3 and ack the replacements. Two different
-        # acks for one term and index count as proof of lying. So we write term 5 to disk first
-        # (epochs.md, On disk first).
+        # Suppose that `saved` is 3, and the leader of term 5 replaces entries that we have acked.
+        # The replacements date from term 3. After a crash, we would restart in term 3 and ack the
+        # replacements. Two different acks for one term and index count as proof of lying. So we
+        # write term 5 to disk first (epochs.md, On disk first).
         #
         # Replacements from term 4 or 5 need no such write. After a crash, we would find their term
         # in our log, and would not return to term 3.

@@ -70,7 +70,8 @@ def silent_after_ms(core: RaftCore) -> int:
     """The time of this replica's next election attempt, if no leader is heard before then."""
     timer = core.raft.timer
     # A silent leader may just be busy, so it gets a grace period before the election timeout
-    # starts. The grace period runs from the leader's last message, so it does not delay retries.
+    # starts. The grace period is counted from the leader's last message, or from the start of the
+    # term if no leader has been heard yet.
     heard_ms = core.timers.view_since_ms if timer.heard_ms is None else timer.heard_ms
     return max(timer.since_ms, heard_ms + role.grace_ms(core)) + timer.patience_ms
 

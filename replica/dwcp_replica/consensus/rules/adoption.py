@@ -186,8 +186,9 @@ def ask_bodies(core: Core, to: int, headers: tuple[EntryHeader, ...]) -> None:
     batches = tuple(header.batch for header in headers)
     core.bodies.want(batches, core.now_ms)
     # If the network is busy, ask one member at a time, so that we don't get the same large bodies
-    # from everyone. After `transfer_ms_max`, stop holding back our requests. Otherwise a liar could
-    # delay the fetch forever by keeping the network busy.
+    # from everyone. Don't ask at all while the bodies may already be arriving. Both limits end
+    # after `transfer_ms_max`. Otherwise a liar could delay the fetch forever by keeping the network
+    # busy.
     if core.timers.transfer_ms and core.now_ms - core.bodies.since_ms < core.timers.transfer_ms_max:
         holders = [
             m for m, status in core.peers.statuses.items() if status.last >= headers[0].index

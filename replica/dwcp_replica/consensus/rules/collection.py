@@ -34,7 +34,7 @@ from dwcp_replica.consensus.effects import (
 KEPT_BYTES_MAX: Final = 32 * 1024 * 1024
 """The maximum total size of the old entries that are spared for slower members."""
 BEHIND_WINDOWS_MAX: Final = 4
-"""If execution is this many windows behind the log, fetching a newer state is faster.
+"""If execution lags by more windows than this, a state transfer is faster than executing the log.
 
 A *window* is the number of entries between PBFT's low and high water marks.
 """

@@ -32,10 +32,9 @@ def ask(core: Core, sender: int, missing: MissingElectionsError) -> None:
 
     If `sender` is this replica, ask all members.
 
-    The missing certificates may depend on older ones. If a previous answer has revealed such
-    dependencies, they are in `core.elections.needed`, and we include them in this request. A
-    separate request for them might never be answered: `sender` limits the rate of its answers, and
-    this request could use up that limit on every retry.
+    The missing certificates may depend on older ones. `core.elections.needed` lists the
+    dependencies that we know of. We ask for everything in one request, because `sender` limits the
+    rate of its answers. If we sent two requests, `sender` might drop the second one every time.
     """
     parts = [FetchElections(missing.digests, missing.starts)]
     parts += [part for member, part in core.elections.needed.items() if sender in (member, core.me)]

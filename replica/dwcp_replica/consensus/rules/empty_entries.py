@@ -7,8 +7,8 @@ sends requests, the primary proposes empty entries to finish the work.
 A lying primary must not be able to fill the log with empty entries. So the other members (the
 *backups*) accept an empty entry only if their own store may have work to finish.
 
-If the primary fails to propose a needed entry, the backups replace the primary. Before that, they
-wait for one timeout plus the allowed difference between two clocks.
+If the primary fails to propose a needed entry, the backups replace the primary. They first wait
+for one timeout, plus a margin in case the primary's clock is slow.
 
 The backups also replace a primary that fails to propose a *SWITCH*, the entry that changes the
 cluster's protocol, members or settings. Without this rule, a liar could ignore the admin's changes.
@@ -31,9 +31,9 @@ def is_due(core: Core, stamp_ms: int) -> bool:
     # clocks. Together, these rules limit how fast a lying primary can add empty entries.
     if stamp_ms < core.log.stamp_ms + GAP_MS:
         return False
-    # Also allow an empty entry while this backup still has requests to execute. One of them may be
-    # a large delete that the primary has already executed, so only the primary knows that work
-    # remains. Refusing the entry would block all later requests until the primary resends it.
+    # Also allow an empty entry while this backup still has requests to execute. The primary may be
+    # ahead, and may already know that one of these requests needs extra entries. Refusing the empty
+    # entry would block all later requests until the primary resends it.
     execution = core.execution
     return execution.has_garbage or any(
         entry.requests for entry in core.log.after(execution.applied)

@@ -148,9 +148,9 @@ def convict(core: Core, proof: Evidence) -> None:
     If the liar is the current leader, the PBFT or Raft code then replaces the leader.
     """
     liar = proven_liar(core.membership, proof)
-    assert liar is not None, "what I convict on must hold"
-    # One proof against each member is enough. A liar can produce any number of proofs, and every
-    # member would have to store and forward them all.
+    assert liar is not None, "convict was called with an invalid proof"
+    # One proof against each member is enough. Otherwise a liar could keep contradicting itself,
+    # and every member would have to store and forward a proof of each lie.
     if liar not in core.evidence.convicted:
         conviction = EvidenceFound(liar, kind_of(proof), proof)
         core.evidence.convict(conviction)

@@ -68,9 +68,9 @@ def forward_new(core: Core, envelope: Envelope) -> None:
     leader = core.view.primary
     if not core.phase.active or leader == core.me:
         return
-    # Every backup forwards a small request now. A large request is offered now by only one backup,
-    # because the leader would fetch a copy from each backup that offers it. The other backups offer
-    # it later, in `forward_overdue`.
+    # Every backup forwards a small request immediately. Only one backup offers a large request
+    # immediately, because the leader would fetch a copy for each offer. The other backups offer the
+    # request later, in `forward_overdue`.
     if len(envelope.body) <= SMALL_BYTES or core.me == (leader + 1) % core.n:
         _forward(core, [], [envelope])
 
@@ -100,8 +100,9 @@ def forward_overdue(core: Core) -> None:
 def _prepare_to_forward(core: Core) -> bool:
     """Return True if this replica is a backup in an active view, and so can forward requests.
 
-    A backup also drops from its pool all requests that other members have signed. Members can sign
-    requests just as clients do, but only the signer and the leader keep them (see `_has_turn`).
+    On a backup, this function also cleans the pool. Members can sign requests just as clients do,
+    but only the signer and the leader may keep such a request (see `_has_turn`). So the backup
+    drops the requests that other members have signed.
     """
     if core.view.primary == core.me:
         return False

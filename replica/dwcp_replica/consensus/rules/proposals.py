@@ -55,8 +55,8 @@ def next_batch(core: Core) -> Batch | None:
     """
     if core.log.switches or not core.has_room(PROPOSED_INTERVALS):
         return None
-    # Wait if more than one full batch of bytes is proposed but not prepared yet. That much data
-    # keeps the links busy. Further batches would only sit in queues and delay later requests.
+    # Wait if the entries that are not prepared yet add up to more than BATCH_BYTES_MAX. They
+    # keep the links busy. Further batches would only sit in queues and delay later requests.
     if (
         core.log.bytes_after(max(core.certificates.prepared, core.certificates.final))
         > BATCH_BYTES_MAX
@@ -175,8 +175,8 @@ def acceptable(core: Core, entry: Entry) -> LogEntry | str:
 def is_skewed(core: Core, stamp_ms: int) -> bool:
     """True if an entry's timestamp is too far from this replica's clock (cluster_clock.py).
 
-    The upper limit is `AHEAD_MS` ahead of our clock, or the previous entry's timestamp if that is
-    later. Timestamps never go back, so we cannot demand an earlier one from the leader.
+    The upper limit is `AHEAD_MS` ahead of our clock. If the previous entry's timestamp is already
+    above that limit, the leader may repeat that timestamp, because timestamps must never go back.
 
     The lower limit keeps the agreed time moving. Without it, a lying leader could repeat one
     timestamp forever, and no client session would expire.

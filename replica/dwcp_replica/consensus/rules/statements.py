@@ -15,8 +15,9 @@ def shown_certificate(core: Core, low: int) -> tuple[Certificate | None, tuple[E
     """Return the highest prepared certificate, and the extra headers that are needed to verify it.
 
     `low` is the index of the stable checkpoint. Usually the certified entry is in the log, and no
-    extra headers are needed. But a later view may have replaced that entry. The result then
-    includes the headers of the old branch, from index `low + 1` up to the certified entry.
+    extra headers are needed. But a later view may have replaced that entry. The certificate then
+    belongs to an old *branch*, an earlier version of the log. In that case, the result includes the
+    branch's headers, from index `low + 1` up to the certified entry.
 
     Returns `(None, ())` in two cases:
 

@@ -24,7 +24,10 @@ from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.rules import peers
 
 LASTS_TIMEOUTS: Final = 2
-"""An echo, or a suspicion of slowness, expires after this many timeouts unless it is renewed."""
+"""An echo expires after this many request timeouts, unless it is renewed.
+
+The same limit applies to a suspicion that the leader is too slow.
+"""
 
 
 def suspect(core: Core, leader: int) -> None:

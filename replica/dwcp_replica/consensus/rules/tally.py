@@ -23,8 +23,8 @@ from dwcp_runtime.wire.peer import Commit, Prepare
 def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) -> bool:
     """Check and count a vote. Returns True if it is new."""
     header = message.header
-    # An epoch is a period with fixed members and one protocol. Terms start at 1 in each epoch, so
-    # checking only the term would not be enough.
+    # Check the epoch as well as the term, because terms start at 1 again in each epoch. An epoch is
+    # a period with fixed members and one protocol.
     if header.epoch != core.record.epoch:
         core.out.refuse(sender, message, "epoch")
         return False

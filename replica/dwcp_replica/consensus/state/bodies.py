@@ -49,9 +49,9 @@ class BodyCache:
     def want(self, batches: tuple[bytes, ...], now_ms: int) -> None:
         """Note that these bodies are being fetched.
 
-        The new requests are added to the earlier ones, up to WANTED_MAX. This replica may be
-        fetching bodies for several members' logs at once. If new requests replaced the earlier
-        ones, a liar's log could cancel the fetch for an honest member's log.
+        Earlier fetches continue, unless the total would exceed WANTED_MAX. This replica may be
+        fetching bodies for several members' logs at once. If each call ended the earlier fetches,
+        a liar's log could cancel the fetch for an honest member's log.
         """
         if not self._wanted:
             self.since_ms = now_ms

@@ -16,8 +16,8 @@ class CatchUp:
     - Answers are accepted only from the members in `asked`, and only a valid answer clears that
       set. Otherwise a liar could clear the set with a quick invalid answer, and this replica would
       then refuse the honest answer.
-    - `source` is the member that was asked last. The next round asks the member after `source`. A
-      liar therefore cannot attract all requests by claiming to have the longest log.
+    - `source` is the member that was asked last. Each round moves on to the next member in the
+      list. A liar therefore cannot attract all requests by claiming to have the longest log.
     """
 
     def __init__(self, me: int) -> None:

@@ -26,8 +26,8 @@ class Certificates:
     - `highest_prepared` is the highest certificate of PREPAREs, compared by term and then by index.
       It never goes down, even in a view change. When this replica sends a COMMIT, it promises to
       present that certificate in later view changes (epochs.md, Recover).
-    - The chain of `highest_prepared` is never lost. Each of its entries is in the log, is in
-      `branch`, or is covered by a stable checkpoint.
+    - The chain of `highest_prepared` is never lost. If a later view overwrites those entries in the
+      log, they move to `branch`. Entries that a stable checkpoint covers may be deleted.
     - `prepares` and `commits` are votes of the current view. They are dropped once their entry is
       final.
     """
@@ -52,9 +52,9 @@ class Certificates:
         members. So the read must wait for all entries up to `highest_prepared`. We cannot use the
         field `prepared`, because a new view resets it.
 
-        Suppose that term 1 prepared index 9, and `highest_prepared` is index 7 of term 2. Waiting
-        for index 7 is enough: if entry 8 or 9 had become final in term 1, term 2 would have started
-        after that entry.
+        An older term may have prepared a higher index than `highest_prepared`. The read need not
+        wait for that index. A new term keeps all final entries, so the older term's extra entries
+        were never final.
         """
         return max(self.final, self.highest_prepared.header.index if self.highest_prepared else 0)
 
@@ -151,7 +151,7 @@ class Certificates:
 
     def restore_latest_final(self, certificate: Certificate) -> None:
         """Restore the certificate of the last executed entry. Lagging members may need it."""
-        assert certificate.header.index == self.final, "it proves the last final entry"
+        assert certificate.header.index == self.final, "expected the last final entry"
         self.latest_final = certificate
 
     def restore_final(self, index: int) -> None:

@@ -7,8 +7,8 @@ members refuse a timestamp that is far from their own reading (rules/proposals.p
 An entry is *final* when it can never be undone and may be executed. Up to f members may lie, and up
 to d may be down. Four rules keep the readings close together:
 
-1. The clock advances with monotonic time, but pauses when it is `AHEAD_MS` past the timestamp of
-   the last final entry. The pause limits what a restart can lose: a member resumes from the
+1. The clock advances with monotonic time, but pauses at the last final entry's timestamp plus
+   `AHEAD_MS`. The pause limits what a restart can lose: a member resumes from the
    timestamps in its log, so its clock goes back by at most `AHEAD_MS`. The clock pauses only in a
    long outage, because even an idle cluster writes entries regularly (store/lease_voter.py).
 2. The clock jumps forward to a reading that f+1 other members have reached. At least one of them is
@@ -17,8 +17,8 @@ to d may be down. Four rules keep the readings close together:
 3. The clock jumps back if d+1 other members stay behind for a while. This corrects a clock that
    runs fast. The wait gives those members time to catch up by rule 2. Without the wait, this clock
    could jump back just as their clocks jump forward, and a liar could make that repeat forever.
-4. If the clock lags more than `INHERITED_MS` behind the timestamp of the last final entry, it jumps
-   forward to reduce the lag to `INHERITED_MS`. If the clock jumped all the way, a lying leader
+4. The clock may lag behind the last final entry's timestamp by at most `INHERITED_MS`. If the lag
+   is larger, the clock jumps forward to that limit. If the clock jumped all the way, a lying leader
    could speed up everyone's clock, by dating each entry slightly in the future.
 
 This module also compares the members' wall clocks, but only to report those that are wrong.
@@ -64,7 +64,7 @@ class ClusterClock:
         """Each member's last reading, and the local monotonic time at which it arrived."""
         self._ahead_since_ms: int | None = None
         self._appended_ms = deque([0], maxlen=IN_FLIGHT_MAX)
-        """The readings at which the last entries were appended."""
+        """For each recent entry, what this clock showed when the entry was appended."""
         self.wall_offsets_ms: dict[int, int] = {}
         """How far the local wall clock was ahead of each member's clock, at the last heartbeat."""
 
@@ -89,8 +89,8 @@ class ClusterClock:
         We estimate the earliest time at which the leader can have sent the proposal, and subtract
         the tolerance `BEHIND_MS`. The estimate is the later of two bounds:
 
-        - Now minus `transfer_ms`. Large messages have kept the links busy for that long, and the
-          proposal may have waited behind them.
+        - The current time minus `transfer_ms`, which is how long the proposal may have been queued
+          behind large messages.
         - The time at which we appended entry i - `IN_FLIGHT_MAX`, where i is the proposal's index.
           The leader may propose entry i only after that earlier entry is final.
 

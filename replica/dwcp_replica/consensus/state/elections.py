@@ -47,7 +47,7 @@ class KnownElections:
         hash of the entry after which the term starts. These sets hold both kinds of hashes.
         """
         self.needed: dict[int, FetchElections] = {}
-        """For each member, the missing certificates that those in its last answer refer to."""
+        """The certificates that this replica still needs to verify each member's last answer."""
 
     def add(self, election: AnyElection, start: Point, unsaved_max: int) -> None:
         """Keep a verified certificate. If the cache is full, drop the oldest unsaved ones."""
@@ -98,7 +98,7 @@ class KnownElections:
         """Note that a certificate from `member` cannot be verified without those in `missing`.
 
         Only the first call after `begin_answer` has an effect. An answer's certificates are checked
-        oldest first, so that call is about the oldest certificate that could not be verified.
+        oldest first. `needed` therefore shows what is missing for the oldest unverified one.
         """
         self.needed.setdefault(member, missing)
 

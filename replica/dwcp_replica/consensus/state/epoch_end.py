@@ -4,10 +4,11 @@ An *epoch* is a period with fixed members and one protocol. The *epoch record* n
 record also says after which log entry the epoch starts. An epoch ends in three steps
 (epochs.md, Switching):
 
-1. The members learn of a reason to end it. One reason is a *SWITCH*, a log entry that changes the
-   protocol, members or settings. A SWITCH needs signed requests from members, or an *order*, which
-   is a signed instruction from the admin. Another reason is that enough members send a *PANIC*, a
-   request to fall back to PBFT.
+1. The members learn of a reason to end the epoch, such as:
+
+   - The log contains a *SWITCH*, an entry that changes the protocol, members or settings. Members
+     can ask for a SWITCH with signed requests. The admin can ask for one with a signed *order*.
+   - Enough members send a *PANIC*, a request to fall back to PBFT.
 
 2. Each member stops voting on entries. It sends a *SEAL*, a signed description of its log.
 
@@ -94,7 +95,7 @@ class SlotState:
         self.proposal: SlotProposal | None = None
         """This member's latest proposal."""
         self.waiting: dict[int, tuple[SlotProposal, int]] = {}
-        """Maps a primary to (proposal, sender), for proposals that cannot be checked yet."""
+        """The proposals that cannot be checked yet, as {primary: (proposal, sender)}."""
         self.voted: tuple[int, bytes] | None = None
         """The view and digest of the value that this member accepted last."""
         self.votes: dict[SlotPhase, SlotVotes] = {

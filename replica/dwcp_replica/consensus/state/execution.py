@@ -89,7 +89,7 @@ class Execution:
     def begin_transfer(self, checkpoint: Certificate) -> None:
         """Fetch the state at a checkpoint.
 
-        If this replaces a running transfer, keep its list of liars, so that we keep avoiding them.
+        If this replaces a running transfer, we still avoid the members that sent invalid data.
         """
         liars = () if self.transfer is None else self.transfer.liars
         self.transfer = StateTransfer(checkpoint, liars)

@@ -12,14 +12,14 @@ can estimate how long a request should take. The *estimate* is the sum of:
 - the time that this member itself spent on the last few entries, including waits for CPU and disk
 - the time to send those entries over the slowest supported link
 
-Requests are grouped by *owner*. The owner is the client, or the client's site if it has one. A
-*site* is an independent organization with its own members and clients. Only each owner's oldest
-waiting request is judged. So a leader cannot make up for delaying that request by serving the
-owner's later requests quickly.
+If a request takes longer than allowed, the excess is added to the leader's *debt*. Quick requests
+reduce the debt. When the debt reaches a limit, this member suspects the leader. A leader that a
+quorum suspects is replaced (rules/suspicion.py).
 
-If a request takes longer than allowed, the excess is added to the leader's *debt*. When the debt
-reaches a limit, this member suspects the leader. A leader that a quorum suspects is replaced
-(rules/suspicion.py).
+Requests are grouped by *owner*. The owner is the client, or the client's site if it has one. A
+*site* is an independent organization with its own members and clients. For each owner, only the
+oldest waiting request is judged. Otherwise a leader could delay that request, and pay off the debt
+by serving newer requests quickly.
 
 When in doubt, the estimate favors the leader. For example, a hostile client can send many requests
 that will fail when they are executed. An honest leader cannot foresee that, and proposes those
@@ -64,7 +64,7 @@ FULL_REQUESTS: Final = BATCH_ENVELOPES_MAX // 4
 """A log entry counts as full with this many requests. The leader's own requests are not counted."""
 DEBT_MS_MIN: Final = 4000
 SLOW_REQUESTS_MIN: Final = 2.5
-"""One request adds at most `limit / SLOW_REQUESTS_MIN` to the debt, so one stall is forgiven."""
+"""It takes at least this many slow requests to reach the debt limit, so one stall is forgiven."""
 TOLERANCE_STEP: Final = 4
 FORGET_MS: Final = 600_000
 """A suspicion is forgotten after this time. This is also the half-life of `Judge._tolerance`."""
@@ -218,8 +218,8 @@ class Judge:
         limit_ms = self._limit_ms
         allowed_ms = self._tolerance_at(now_ms) * (FACTOR * estimate_ms + SLACK_MS)
         # A timed request is only a sample. Its client sent other requests to the leader alone, and
-        # those were probably just as slow. `span_ms` estimates the client's total wait since its
-        # previous sample. If 30% of this sample's wait was excess, 30% of `span_ms` becomes debt.
+        # those were probably just as slow. `span_ms` is the period that this sample stands for.
+        # For example, if 30% of the sample's wait was excess, 30% of `span_ms` becomes debt.
         # If the sample was quicker than allowed, the excess is negative, and the debt shrinks.
         span_ms = SAMPLE_EVERY_MIN * waited_ms + SAMPLE_MS
         span_ms = min(span_ms, now_ms - self._judged_ms.get(wait.owner, -inf))

@@ -1,9 +1,9 @@
 """Collects the output of the consensus engine while it processes one event.
 
-The engine does no I/O. It processes one event at a time, such as a message or a clock tick. This is
-called a *step*. During a step, handlers use `StepOutput` to say what must be stored, sent and
-executed. At the end of the step, these *effects* are returned to the *shell*, the code that runs
-the engine and does the I/O.
+The engine does no I/O. It works in *steps*. Each step processes one event, such as a message or a
+clock tick. During a step, handlers use `StepOutput` to say what must be stored, sent and executed.
+At the end of the step, these *effects* are returned to the *shell*, the code that runs the engine
+and does the I/O.
 """
 
 from __future__ import annotations

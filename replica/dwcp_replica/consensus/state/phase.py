@@ -25,19 +25,17 @@ from typing import Final
 class EpochPhase(Enum):
     """The phases of a member. Each value describes the member's situation."""
 
-    FETCHING = "it lacks entries before the epoch, or the state"
+    FETCHING = "the member is fetching data from earlier epochs"
     ACTIVE = "it takes part in the current view"
-    # A member is also CHANGING while it waits for the current view to begin.
-    CHANGING = "it has left its view, or asks for the current one"
+    CHANGING = "the member is waiting to enter a view"
     SEALED = "the epoch has ended here, and the next one is being decided"
-    # The member has sealed the epoch, but is still fetching data from earlier epochs.
-    SEALED_FETCHING = "the epoch has ended here, and it still lacks what FETCHING lacks"
+    SEALED_FETCHING = "the member has sealed the epoch, but still lacks data from earlier epochs"
 
 
 class Step(Enum):
     """A reason to change the phase."""
 
-    BEGIN = "everything before the epoch is here"
+    BEGIN = "all data from earlier epochs has arrived"
     ENTER_VIEW = "a view has begun"
     LEAVE_VIEW = "the view has failed, or a later one is known"
     SEAL = "the epoch ends"

@@ -91,8 +91,8 @@ class Outage:
     replica raises no new suspicion, and does not ask to fall back from Raft to PBFT.
 
     Invariant: flapping links can delay a suspicion, but cannot prevent it. Once a quorum is heard
-    again, the end of the outage is fixed, even if the links fail again. The next outage begins at
-    least one clock tick later. In between, the replica can suspect the leader.
+    again, further link failures do not extend the outage. The next outage begins at least one
+    clock tick after this one ends. In between, the replica can suspect the leader.
     """
 
     def __init__(self) -> None:

@@ -22,7 +22,10 @@ DELAYS_PER_REQUEST: Final = 8
 A request may have to wait for the previous log entry, so that entry's steps are counted too.
 """
 ROUND_TRIPS_PER_TIMEOUT: Final = 5
-"""The minimum timeout in round trips: three for a request, and two to wait for an earlier entry."""
+"""The timeout lasts at least this many round trips.
+
+A request takes three round trips. Waiting for the previous log entry can take two more.
+"""
 EXTRA_TIMEOUTS_MAX: Final = 3
 TIMEOUT_MS_MAX: Final = 60_000
 TRANSFER_MS_MAX: Final = 20_000
@@ -48,9 +51,10 @@ class Timers:
     - The timeout is at least a few round trips. A round trip is the time until a quorum has
       answered our ping. A liar cannot inflate that time by answering late, because the other
       members form a quorum without the liar.
-    - A busy replica assumes that the leader is busy too, and waits up to `EXTRA_TIMEOUTS_MAX`
-      request timeouts longer. The extra time depends only on the replica's own delays. If it
-      depended on the leader's delays, a lying leader could earn more time by being slow.
+    - A busy replica assumes that the leader is busy too, and gives the leader extra time (at most
+      `EXTRA_TIMEOUTS_MAX * request_timeout_ms`). The extra time depends only on the replica's own
+      delays. If it depended on the leader's delays, a lying leader could earn more time by being
+      slow.
     - The timeout also grows by the time spent on large messages, up to `transfer_ms_max`.
     """
 
@@ -159,7 +163,7 @@ class Timers:
         return True
 
     def align_heartbeat(self, now_ms: int) -> None:
-        """Send the next status earlier, because the leader's status has just arrived.
+        """Send the next status early, to keep in step with the leader's statuses.
 
         All members then send their statuses at about the same time, so an idle member wakes up only
         once to handle them. This replica still waits at least half an interval between its own

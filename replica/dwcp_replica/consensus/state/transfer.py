@@ -46,7 +46,7 @@ class StateTransfer:
       late answer can still be checked, and a part that a liar withholds is requested again.
     - Each part is checked against a hash from its verified parent. The root is checked against the
       digest in the certificate.
-    - A member has at most one open request.
+    - There is at most one open request to each member.
     """
 
     def __init__(self, certificate: Certificate, liars: Iterable[int] = ()) -> None:
@@ -117,7 +117,7 @@ class StateTransfer:
         return self.asked.get(member)
 
     def cancel(self, member: int) -> None:
-        """End a member's request, so that others are asked for the parts that are still missing."""
+        """End the request to `member`, so that other members can be asked for the same parts."""
         self.asked.pop(member, None)
 
     def missing_of(self, answer: StateChunk) -> StateChunk:
@@ -128,7 +128,7 @@ class StateTransfer:
         return StateChunk(answer.index, answer.state, root, pages, ranges)
 
     def complete(self, member: int, answer: StateChunk) -> None:
-        """End a member's request with a verified answer. Omitted parts will be requested again."""
+        """Record a verified answer from `member`. Omitted parts will be requested again."""
         self.cancel(member)
         if answer.root:
             self.root = False

@@ -20,8 +20,8 @@ class CurrentView:
 
     Invariants:
 
-    - `number` never goes down while the replica takes part in the epoch. With a VIEW-CHANGE or a
-      Raft vote, the replica promises to sign nothing in a lower view (epochs.md, Voting rules).
+    - `number` never goes down while the replica takes part in the epoch. By sending a VIEW-CHANGE
+      or a Raft vote, the replica promises to sign nothing in lower views (epochs.md, Voting rules).
     - `primary` is the leader of the view with that number.
     - `election`, `start` and `first` describe the last entered view. During a view change, that
       view is lower than `number`.

@@ -6,8 +6,8 @@ contains the hash of the previous entry, so one certificate also proves all earl
 sender therefore need not be trusted.
 
 The replica normally asks one member at a time, because answers are large and would all be the same.
-If it gets no valid answer in time, it asks the next member. Suppose that it is member A's turn, and
-A has failed to answer before. The replica then asks both A and the next member at once.
+If it gets no valid answer in time, it asks the next member. When it asks a member that has failed
+to answer before, it also asks the next member right away.
 
 Words used here:
 
@@ -262,8 +262,8 @@ def on_entries(core: Core, sender: int, message: Entries) -> None:
         # The answer brought nothing new, so wait for the timeout before the next request. Otherwise
         # a liar that claims to be ahead would be asked in a busy loop.
         core.catch_up.resume_round(waited_since_ms)
-    # If the leader sent this answer, skip the check `are_proposals_arriving`. That check would
-    # mistake the large answer for a proposal, and delay the next fetch.
+    # If the leader sent this answer, skip `are_proposals_arriving`. That check treats any large
+    # message from the leader as a proposal, so this answer would delay the next fetch.
     fetch_missing(core, is_continued=sender == core.view.primary)
     return None
 

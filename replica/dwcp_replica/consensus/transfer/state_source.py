@@ -4,8 +4,8 @@ The *state* is the content of the store. It is served as it was at a *stable che
 index at which a quorum has signed the state's digest. state_transfer.py is the receiving side.
 
 The state is sent in parts, which form a Merkle tree. A *record* is a key with its value. A *range*
-holds the records between two keys, and its *listing* holds their hashes. A *page* describes several
-consecutive ranges, and the *root* holds the hashes of all pages.
+holds the records between two keys. The hashes of those records are the range's *listing*. A *page*
+describes several consecutive ranges, and the *root* holds the hashes of all pages.
 
 Each answer has a *cost* in bytes, which covers both reading and sending. Each peer has a rate limit
 on this cost, called its *allowance*, so that a lying peer cannot overload this member.
@@ -65,8 +65,8 @@ def on_fetch_state(core: Core, sender: int, message: FetchState) -> None:
     if not core.afford(sender, 0):
         return
     chunk, size = build_chunk(state, message)
-    # An answer is free if all its ranges go to this peer for the first time. An honest peer needs
-    # each range only once, so the allowance does not slow down its transfer.
+    # Do not charge the allowance if the peer gets all these ranges for the first time. An honest
+    # peer needs each range only once, so the allowance does not slow down its transfer.
     is_first = core.peers.note_ranges(sender, {part.number for part in chunk.ranges})
     if is_first:
         core.out.note_progress()

@@ -4,10 +4,14 @@ That content is called the *state*. A replica needs a transfer if it has lost it
 lacks log entries that the other members have already deleted. The transfer starts from a *stable
 checkpoint*: a log index at which a quorum has signed the state's digest.
 
-The digest is the top of a Merkle tree (consensus/state_ranges.py). The *root* holds the hashes of
-all pages. A *page* describes several ranges of keys. A *range* holds *records*, which are keys with
-their values. A range's *listing* holds the hashes of its records. Each part can be checked against
-its parent, so the sender need not be trusted.
+The state is sent as the parts of a Merkle tree (consensus/state_ranges.py). From the bottom up:
+
+- A *record* is a key with its value.
+- A *range* holds consecutive records. Its *listing* holds their hashes.
+- A *page* describes several ranges.
+- The *root* holds the hashes of all pages. The state's digest is the hash of the root.
+
+Each part can be checked against its parent, so the sender need not be trusted.
 
 This module works together with the *shell*, the code that does the I/O and executes entries:
 
@@ -195,8 +199,8 @@ def known(own: RangeReader, range_: StateRange) -> bytes:
 def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
     """Check all parts of an answer against their expected hashes, and write the missing records."""
     transfer = core.execution.transfer
-    # Refuse a known liar's answer if we have no open request to that liar, because each bad answer
-    # causes a warning. Other members may answer even after their request has timed out.
+    # A known liar may answer only an open request. Otherwise the liar could cause endless warnings
+    # by sending bad answers. Other members may answer even after their request has timed out.
     if transfer is None or not transfer.walking or sender in transfer.liars - transfer.asked.keys():
         return core.out.refuse(sender, message, "not-asked")
     # Drop a late answer for an earlier checkpoint here. It would fail the hash checks below, and

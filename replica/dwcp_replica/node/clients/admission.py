@@ -159,8 +159,8 @@ class Admission:
         verdict = self._rules.check(envelope, is_client=is_client)
         if isinstance(verdict, Refusal):
             return self._refuse(envelope, verdict, answer)
-        # Answer "busy" if the client's site has used up its share of time (`is_early`). Check only
-        # relayed envelopes. An envelope that the client sent itself has waited in `in_turn`.
+        # Answer "busy" if the client's site has used up its share of time (`is_early`). Skip this
+        # check on the client's own connection, where the envelope has already waited in `in_turn`.
         is_early = sender != envelope.client and self._engine.site_time.pause_s(envelope.client)
         if isinstance(verdict, Verdict) or self._engine.disk.is_full or is_early:
             if self._engine.disk.is_full:

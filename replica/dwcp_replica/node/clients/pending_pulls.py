@@ -47,7 +47,7 @@ AGAIN_S: Final = 0.05
 SLICE_S_MAX: Final = 0.01
 """After serving pulls for this long, let other tasks run."""
 SLOT_BYTES: Final = 1024
-"""Towards the limit `pulls_max`, a pull counts as 1 + (size of its range bounds) // SLOT_BYTES."""
+"""There are `pulls_max` slots. A pull uses one slot, plus one per SLOT_BYTES of key length."""
 PAGE_BUDGET: Final = 20_000
 """The work limit for one page, in the units of store/meter.py. Large events use it up sooner."""
 
@@ -225,8 +225,8 @@ class PendingPulls:
     def _matched(self) -> Iterator[_WaitingPull]:
         """Yield the pulls that may need an answer after the latest writes.
 
-        A pull is yielded if a written key may be in its range, or if the store has reached
-        `prompt_at`, the revision at which the client wants an answer even without events.
+        A pull is yielded if a written key may be in its range. A client can also ask for an answer
+        at the revision `prompt_at`. Such a pull is yielded once the store reaches that revision.
         For the other pulls, `quiet` advances to the store's revision.
         """
         self._seen_revision = self._store.revision

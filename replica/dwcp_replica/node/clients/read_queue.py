@@ -144,7 +144,7 @@ class ReadQueue:
                     since_s = time.monotonic()
 
     async def refresh_index(self) -> None:
-        """Keep the store's key index up to date. The index speeds up counting a range's keys."""
+        """Keep the store's key index up to date, so that counting the keys in a range is fast."""
         while True:
             has_more = self._refresh_slice()
             idle_s = until_next_s(self._limits.index_pause_s)

@@ -137,8 +137,8 @@ class DocumentThread:
 
     This class implements `mesh.PeerDocuments` and `api.host.DocumentService`.
 
-    `keys` returns the key-value store, which holds the documents' permissions and settings. `keys`
-    returns None during a state transfer, while this member fetches the store from other members.
+    The callback `keys` returns the key-value store, which holds the documents' permissions and
+    settings. It returns None while this member fetches the store from others (a state transfer).
     `submit` sends a request from this member to the replicated log.
     """
 
@@ -196,7 +196,8 @@ class DocumentThread:
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
         """Switch to a new cluster configuration, for signing receipts and checking authors."""
-        # Update the documents first. Their state decides which operations may get a receipt.
+        # Sync with the key-value store first, so that we sign no receipts based on outdated
+        # information about deletions and compactions.
         self._read_agreed()
         _post(self._loop, self.member.enter, record, me, signer)
 
@@ -366,12 +367,12 @@ class DocumentThread:
     # --- from the main loop to the documents' loop ----------------------------------------------
 
     def _read_agreed(self) -> FrontierVotes | None:
-        """Return the existing documents and the votes on compacting them, from the key-value store.
+        """Ask the key-value store which documents exist, and who has voted to compact them.
 
         This method also tells the documents' loop to create and delete documents to match the
         store. `deliver` alone is not enough, because it never sees the log entries that a state
-        transfer skips. This method and `deliver` both run on the main loop, so the documents' loop
-        gets their changes in order.
+        transfer skips. This method and `deliver` both run on the main loop, so creations and
+        deletions reach the documents' loop in order.
         """
         keys = self._keys()
         if keys is None:

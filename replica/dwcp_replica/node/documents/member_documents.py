@@ -194,8 +194,8 @@ class MemberDocuments:
         """
         old = self.store.find(name)
         incarnation = frontier.incarnation if frontier else 0
-        # After a restart, our file may have a document whose creation we have not replayed from the
-        # log yet. Keep that document.
+        # After a restart, the documents on disk can be ahead of the log replay. Keep a document if
+        # the replay has not reached its creation yet.
         if old.incarnation > newest:
             return
         if old.incarnation != incarnation:
@@ -207,9 +207,8 @@ class MemberDocuments:
 
     def _forget(self, document: Document) -> None:
         name = document.name
-        # Remove the document from the store first, so that `_receipt` cannot find it any more.
-        # `writer.delete` takes the unsaved operations out of `writer.pending`, and `_receipt` would
-        # then mistake them for saved operations.
+        # Remove the document from the store first, so that we sign no more receipts for it.
+        # `writer.delete` forgets which operations are unsaved, so all of them would look saved.
         self.store.reset(name, 0)
         self.writer.delete(document)
         self.quotas.remove(name)
@@ -287,7 +286,7 @@ class MemberDocuments:
             self.catch_up.note(link, message)
 
     def dropped(self, member: Link, size_bytes: int) -> None:
-        """Acknowledge bytes that we dropped. Otherwise the member would wait, and stop sending."""
+        """Acknowledge a dropped message, so that flow control does not block its sender."""
         self.gossip.exchanges.dropped(member, size_bytes)
 
     def _receipt(self, document: str, operation: bytes) -> Receipt | None:
@@ -297,9 +296,9 @@ class MemberDocuments:
         graph = self.store.find(document).graph
         if self._me is None or operation in self.writer.pending or operation not in graph:
             return None
-        # Sign no receipt for a *late* operation: one so old that a future compaction may drop it.
-        # Each image says which operations are late (dwcp/crdt/coverage.py). If we have missed more
-        # than one compaction, our image is too old to tell, so we sign no receipts at all.
+        # Sign no receipt for a *late* operation: one so old that a future compaction may drop it
+        # (dwcp/crdt/coverage.py). If we have missed more than one compaction, we cannot tell which
+        # operations are late. We then sign no receipts for this document.
         is_behind = graph.compactions + 1 < self._agreed_numbers.get(document, 0)
         if is_behind or graph.is_late(graph.numbers[operation]):
             return None

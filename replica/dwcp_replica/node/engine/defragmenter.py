@@ -156,7 +156,7 @@ class Defragmenter:
         return may_repeat and is_settled and not self._checkpoints.is_backed_up
 
     def begin_copy(self, shares: Shares) -> None:
-        """Start the copy. Do nothing if the file is already being copied, written or backed up."""
+        """Start the copy, unless a write, a backup or another copy is in progress."""
         if self.is_copying or self._state.records.is_writing or self._checkpoints.is_backed_up:
             return
         self._state.begin_copy()

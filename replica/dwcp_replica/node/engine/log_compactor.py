@@ -104,9 +104,9 @@ class LogCompactor:
         """True if the state cannot be saved, and the unsaved changes exceed their memory limit."""
         if self.state_failure is None:
             return False
-        # Saving may have failed because the disk is full. To free space, a user first deletes keys
-        # and then compacts their history. The deleted values count as unsaved changes, and can be
-        # as large as the quota. So raise the limit, or the replica would stop between these steps.
+        # A stuck replica stops executing requests. But if the disk is full, users must still be
+        # able to free space, by deleting keys and then compacting the history. Deleted values count
+        # as unsaved changes, and can be as large as the quota. So allow extra memory.
         deleted_bytes = 0 if store.is_fetching_state else store.record.settings.quota_bytes
         return self._state.records.unsaved_bytes > self.limits.unsaved_bytes_max + 2 * deleted_bytes
 
@@ -152,13 +152,13 @@ class LogCompactor:
         while True:
             await self._asked.wait()
             self._asked.clear()
-            assert self._pending is not None, "asked for"
+            assert self._pending is not None, "no compaction was asked for"
             await self._remove(*self._pending, disk)
             self._pending = None
 
     async def _remove(self, segment: int, saved: int, disk: Executor) -> None:
         wal = self._wal
-        assert wal is not None, "it has started over"
+        assert wal is not None, "cannot compact without a write-ahead log"
         before = wal.total_bytes
         retention_bytes = 0 if self._is_low else self._retention_bytes
         try:

@@ -274,8 +274,8 @@ class Engine:
     async def watch(self, condition: Callable[[], bool]) -> None:
         """Like `until`, but check the condition less often, which is cheaper for long waits.
 
-        The condition is checked after each clock tick, after entries are executed, and after the
-        core has reported an event. This method waits for the next check even if the condition is
+        The condition is checked after each clock tick, after entries are executed, and after each
+        call of `Effects.publish`. This method waits for the next check even if the condition is
         already true.
         """
         await self._waiters.watch(condition)
@@ -509,8 +509,8 @@ class Engine:
     def serve(self, record: EpochRecord) -> None:
         """Switch the store to this epoch as soon as all entries of earlier epochs are executed.
 
-        The store then accepts the new epoch's clients. Switching only at the epoch's first entry
-        would be too late. Suppose that the only active client was added in this epoch. The store
+        The store then accepts the new epoch's clients. We cannot wait for the new epoch's first
+        entry to arrive. Suppose that the only active client was added in this epoch. The store
         would refuse that client's requests, so there would never be a first entry.
         """
         self._next_record = record
@@ -570,9 +570,9 @@ class Engine:
             self._flush_outcomes(outcomes)
             if self.core.is_timing:
                 self.inbox.put(Executed(batch.envelopes, self.timing(), self.rtts_ms))
-            # `executed` decides whether a checkpoint is due, which depends on the epoch's storage
-            # quota. All members must use the same quota, but some may not know the next epoch yet.
-            # So this call must come before `_enter_next_epoch`.
+            # Decide whether a checkpoint is due before switching epochs. The decision depends on
+            # the epoch's settings, and must be the same on all members. After `_enter_next_epoch`,
+            # some members could have the new settings while others still have the old ones.
             state = self._checkpoints.executed(len(entry.body))
             self.comparison.executed(state)
             if self._next_record is not None:

@@ -50,7 +50,7 @@ CHECKS_PER_MESSAGE_MAX: Final = 4096
 CLIENTS: Final = -1
 """The sender number that all clients share. In the queue, they count as a single sender."""
 INLINE_CHECKS_MAX: Final = 8
-"""A small number of signatures, up to this limit, is checked inline on the event loop."""
+"""A message with at most this many signatures can be checked directly on the event loop."""
 CHECKS_AT_ONCE_MAX: Final = 2048
 VERIFY_THREADS: Final = 2
 

@@ -5,8 +5,10 @@ site has its own members and clients, and must not be able to slow down the othe
 
 Taking turns in a queue is not enough, because one request can cost a thousand times as much as
 another. So the member measures how much time it spends on each site's clients. While a site is over
-its share, the member pauses reading from that site's clients. A pause cannot make the leader look
-slow, because the member starts a request's timer only after reading the request.
+its share, the member pauses reading from that site's clients.
+
+Members also time each request, to detect a slow leader. That timer starts only after the request
+has been read, so a pause cannot make the leader look slow.
 
 The scheme has a drawback: a site is limited to its share even if the other active sites need very
 little time. That is why we divide the time only among sites, and not among individual clients.

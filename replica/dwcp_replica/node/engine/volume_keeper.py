@@ -9,9 +9,9 @@ second measures the volume regularly, and then does the following as needed:
 
 - It reserves space in a *spare file*, and deletes that file when the disk runs full.
 - It asks for a new epoch when the evidence exceeds its share. Older evidence can then be deleted.
-- It tells the cluster that space is low, or that this member wants a turn to defragment. These
-  *reports* go through the replicated log, so all members agree on them (store/kv/disks.py).
-- It defragments the state file when this member has its turn (defragmenter.py).
+- It tells the cluster that space is low, or that this member wants to defragment. These *reports*
+  go through the replicated log, so all members agree on them (store/kv/disks.py).
+- It defragments the state file (defragmenter.py). The members take turns to do this.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _log = logging.getLogger(__name__)
 
 
 class _WriteBurst:
-    """Detects the end of a burst of writes, when the log has not grown for `settle_s` seconds."""
+    """Tracks bursts of writes. A burst ends when the log has not grown for `settle_s` seconds."""
 
     def __init__(self, settle_s: float) -> None:
         self._settle_s = settle_s

@@ -85,8 +85,7 @@ class Holding:
 def holdings_of(documents: Iterable[Document], known: Versions | None = None) -> list[Holding]:
     """Copy one witness's documents. Any thread may read the copies.
 
-    `known` has the document versions that are already backed up. The copies omit the images and
-    operations of those versions.
+    `known` says how much of each document is already backed up. The copies omit that data.
     """
     known = known or {}
     edited = (document for document in documents if len(document.graph))
@@ -136,7 +135,7 @@ def document_parts(
     *,
     is_unmerged: bool = False,
 ) -> Iterator[BackupPart]:
-    """Generate the parts of a backup's documents. BackupWitnesses explains the options."""
+    """Split documents into parts for the backup file. BackupWitnesses explains the options."""
     yield BackupWitnesses(tuple(witnesses), others, is_unmerged)
     for holding in holdings:
         yield BackupDocument(holding.name, holding.versions)
@@ -229,8 +228,8 @@ class DocumentImporter:
     - `losses` lists the reasons why confirmed edits may be missing.
     - `witnessed` describes the witnesses of the newest backup. It maps each witness's public key to
       its signed statement and its versions of the documents.
-    - `image_signers` has one set of public keys for each image that was accepted on the word of
-      f+1 witnesses. The set names the witnesses that signed the image's digest.
+    - `image_signers` records who signed images. Whenever we accept an image because f+1 witnesses
+      signed its digest, we add the set of those witnesses' public keys.
     """
 
     def __init__(self, chain: RecordChain, verifier: Verifier) -> None:
@@ -301,7 +300,7 @@ class DocumentImporter:
                 raise BackupFaultError("the list of documents has a signature that is not valid")
             versions = {holding.name: holding.versions[number] for holding in holdings}
             if inventory_of(versions.items()) != witness.inventory:
-                raise BackupFaultError("documents are missing: the members have signed others")
+                raise BackupFaultError("documents are missing: a member signed a different list")
             self.witnessed[witness.key] = witness, versions
         follow_log(self.store, frontiers)
         if first.is_unmerged:

@@ -9,7 +9,7 @@ A backup is *proven* if enough current members have signed each of these parts:
 - The log. Its signers are the members that voted for its last entry. The log needs no signers if
   the trusted history has the hash of that entry, or of a later entry in the same hash chain.
 - The state, which is the content of the store. Its signers are the members that voted for its
-  checkpoint, plus the members that signed it when the backup was made. The fresh signatures matter
+  checkpoint, plus the members that signed the state during the backup. The fresh signatures matter
   in an idle cluster, whose last checkpoint may be so old that its voters have all left.
 - The list of shared documents, which are kept outside the state. The members that supply the
   documents sign this list, and are called *witnesses*.
@@ -66,8 +66,8 @@ class BackupSigners:
         if self.unwitnessed_edits <= {client.key for client in trusted.newest.clients}:
             return finding
         reason = (
-            "an edit of a document in the backup rests on a former client's key. No member has "
-            "signed that it had this edit"
+            "an edit of a document in the backup was signed with a former client's key, "
+            "and no member has confirmed the edit"
         )
         return weakest([finding, Finding(Verdict.UNPROVEN, reason, needs_consent=True)])
 

@@ -203,7 +203,7 @@ class Importer:
         self.signers = BackupSigners()
         self.last_header: EntryHeader | None = None
         self._named_index = 0
-        """The index of the newest entry so far that a trusted epoch record names by its hash."""
+        """The log is proven up to this index, because `trusted` has the hash of that entry."""
         self._jump = jump
         self._documents: DocumentImporter | None = None
         self.images: dict[str, bytes] = {}
@@ -265,12 +265,12 @@ class Importer:
         """Warnings about data that may be missing after the restore."""
         losses = []
         if (index := self._results.skipped_from) is not None:
-            text = f"the machine's commands from entry {index} on are left out"
+            text = f"the state machine's commands from entry {index} on are left out"
             losses.append(Loss("commands-from", index, text))
         if (index := self._results.keys_differ_from) is not None:
             text = (
-                f"check the keys written from entry {index} on: without those commands, a write "
-                "has another outcome"
+                f"check the keys written from entry {index} on: skipping the state machine's "
+                "commands changed the outcome of a write"
             )
             losses.append(Loss("keys-differ-from", index, text))
         return (*losses, *self.documents.losses)
@@ -353,7 +353,7 @@ class Importer:
         signed = SkippedCommands.signing_bytes(chain.genesis.hash(), skipped.first_index, marks)
         is_member = chain.current.member_with(skipped.key) is not None
         if not (is_member and self._verifier.verify(skipped.key, signed, skipped.sig)):
-            raise BackupFaultError("it leaves out commands, and no member's key has signed that")
+            raise BackupFaultError("no member's key has signed the backup's order to skip commands")
         if skipped.first_index <= self._index:
             raise BackupFaultError(
                 f"it has a checkpoint at entry {self._index}, so only later commands can be skipped"
@@ -391,9 +391,9 @@ class Importer:
     def _take_epochs(self, head: BackupHead | BackupEpochs) -> None:
         if self._chain is None:
             raise UncheckableError("this is an incremental backup: use `dwcp backup export` first")
-        # A backup may tell us to skip the commands of a user-defined state machine. We then rely on
-        # the backup's list of the machine's results, which a member has signed. An incremental
-        # backup must not follow, because it would add unsigned results to that list.
+        # If a user-defined state machine is broken, a backup may tell us to skip its commands. The
+        # restore then relies on the results recorded in the backup, which a member has signed. An
+        # incremental backup must not follow, because it would add unsigned results.
         if self._results.skipped_from is not None:
             raise BackupFaultError("nothing can follow a backup that leaves out commands")
         if (problem := self._chain.extend(head.records.unpacked())) is not None:
@@ -574,9 +574,9 @@ class Importer:
             raise BackupFaultError(f"nothing proves that entry {self._index} is final")
         is_named = self.index <= self._named_index
         self.signers.log = set() if is_named else keys
-        # The backup's list of documents needs trusted signers only if the state has documents. We
-        # look at the state now, after all entries, and not when the list arrives. Otherwise a
-        # forger could escape the check by putting the list before the first document is created.
+        # A backup includes a signed list of its documents. The signers are checked only if the
+        # state has documents. We decide that now, after all entries. Otherwise a forger could avoid
+        # the check by placing the list before the entry that creates the first document.
         self.signers.document_list = set(self.documents.witnessed) if self.frontiers else set()
 
     def _other_signers_of_last_entry(self) -> set[bytes]:
@@ -605,8 +605,8 @@ class Importer:
             # members, and a client may rely on its result.
             (failed_index, _, _), _ = pending[0]
             raise UncheckableError(
-                f"a part of entry {failed_index} fails here, and the backup does not show that "
-                "it failed on the members: use a later backup or another version, or end the "
+                f"executing entry {failed_index} fails here, but may have succeeded in the "
+                "original cluster: use a later backup or another version, or end the "
                 "backup before this entry"
             )
         self.revision = store.revision

@@ -12,9 +12,9 @@ revoke it or attach a key to it, a client must meet two conditions:
 - As in etcd, the client must have write access to all keys that are attached to the lease.
 - The client must be allowed to act for the lease's *owner*.
 
-Usually the owner is the client that created the lease. Client B may act for owner A if B may write
-every key that A may write. So clients with equal rights can share their leases. Once A is removed
-from the cluster, any client may act for A.
+Usually the owner is the client that created the lease. Client B may act for owner A if B has all of
+A's write permissions. So clients with equal rights can share their leases. Once A is removed from
+the cluster, any client may act for A.
 
 If several organizations (*sites*) run the cluster, the owner is the site whose client created the
 lease. Only that site's clients may act for the owner.

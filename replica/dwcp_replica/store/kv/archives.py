@@ -157,8 +157,8 @@ class ArchiveTable:
         if self._access.has_client_named(archive.owner):
             return caller.name == archive.owner
         if self._access.is_outside_sites(archive.holder):
-            # Several organizations (sites) run this cluster, so it has no admin. The site that
-            # created the archive (`holder`) has left. Any auditor may delete such an archive, but
+            # The organization that created the archive (`holder`) has left this shared cluster. A
+            # shared cluster has no admin to clean up. So any auditor may delete the archive, but
             # only when there is no room for a new archive. Deleting is a last resort, because the
             # archived rows cannot be verified without the hashes.
             return len(self.find(audit.ArchiveListRequest()).archives) >= ARCHIVES_MAX

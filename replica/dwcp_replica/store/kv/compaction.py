@@ -21,10 +21,11 @@ The first two triggers are checked at the start of an entry, so an idle store co
 next entry arrives.
 
 If the user has chosen how much history to keep, lack of space does not shorten that history. The
-*Space* trigger then only speeds up the deletion of events that are already compacted.
+*Space* trigger then only speeds up the deletion of events that clients can no longer read.
 
 This module also drives the background work of *large deletes*. When a client deletes many keys at
-once, the store adds up their sizes later, a portion per log entry (pending_deletes.py).
+once, the store must read the size of each key to update the quota. The store does that later, for
+a limited number of keys per log entry (pending_deletes.py).
 """
 
 from __future__ import annotations

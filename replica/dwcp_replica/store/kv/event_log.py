@@ -14,7 +14,7 @@ block.
 
 A large event always gets a record of its own. For a small event, the location depends on `sub`:
 
-- `sub` = 0: a block that holds the first events of 32 consecutive revisions.
+- `sub` = 0: a block shared by 32 consecutive revisions, which holds the first event of each.
 - 0 < `sub` < BLOCK_PLACE_MIN: a record of its own. When we write the event, we do not know whether
   more events will follow in this revision. A block with very few events would save nothing.
 - `sub` >= BLOCK_PLACE_MIN: a block that holds only events of this revision.

@@ -169,9 +169,9 @@ class FrontierTable:
         # Require at least a quorum, so that honest members have checked the image. Replicas will
         # trust the image and delete the old edits (documents.md, Deleting old edits).
         size = len(record.members)
-        # An image with `forgets` set needs every member's vote. After such an image, replicas
-        # ignore old edits that it lacks (see dwcp/crdt/coverage.py). One member may hold the only
-        # copy of such an edit, so each member must be able to veto the image.
+        # If `forgets` is set, an old edit that is missing from the image can be lost forever (see
+        # dwcp/crdt/coverage.py). Any member might hold the only copy of that edit, so all members
+        # must approve the image.
         needed = size if new.forgets else quorum(size, record.trust)
         if is_next and supporters >= needed:
             self._agree(vote.document, vote.frontier)

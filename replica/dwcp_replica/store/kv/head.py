@@ -95,8 +95,8 @@ class KeyHead(Struct, array_like=True, gc=False):
         self.revision = revision
         self.compact(revision)
         # Lease ids are derived from `leases_granted`. Clients may still use ids that the old
-        # cluster granted after the backup, so the counter must skip those ids. `revision` is
-        # suitable as the new count, because a restore chooses a very large revision.
+        # cluster granted after the backup, so the counter must skip those ids. A restore chooses a
+        # very large revision, so raising the counter to that number is enough.
         self.leases_granted = max(self.leases_granted, revision)
 
     def collect_to(self, position: tuple[int, int]) -> None:

@@ -10,7 +10,8 @@ normally recounted in the background. If a request finds stale blocks in its ran
 itself.
 
 The index is a cache, and not part of the replicated state. It only makes requests faster, and never
-changes their results. The store limits the work per request, but recounting does not count as work.
+changes their results. For that reason, recounting is exempt from the store's limit on the work per
+request.
 """
 
 from __future__ import annotations

@@ -48,8 +48,8 @@ class KeyStore(Tables):
 
         Without a `client`, permissions are not checked.
 
-        The operation fails if its work exceeds a limit. If `budget` is given, it is the limit, and
-        all work counts. Otherwise a default limit applies, and deleting keys does not count.
+        `budget` limits how much work the operation may do (see meter.py). An operation that exceeds
+        the limit fails. Without a `budget`, a default limit applies, and deleting keys is free.
         """
         has_default_budget = budget is None
         if budget is None:
@@ -96,7 +96,8 @@ def _all_or_nothing(inner: _Applier) -> _Applier:
             raise
         full = store.keys.head.full
         store.undo()
-        # The undo also reverted the NOSPACE alarm. Raise it again if the store is nearly full.
+        # The refused write may have raised the NOSPACE alarm, and the undo has reverted that too.
+        # Raise the alarm again if the store is still nearly full.
         if result is failures.NO_SPACE:
             store.quota.refuse(full=full)
         return result, 0

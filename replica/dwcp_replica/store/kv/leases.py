@@ -15,8 +15,8 @@ leader can shift those timestamps. To limit the error, members also vote "halfwa
 TTL has passed. For example, take a TTL of 60 s. Until f+1 members have voted "halfway", the answer
 is between 30 and 60 s. After that, the answer is at most 30 s, whatever the timestamps say.
 
-*The cost of votes.* One vote can list many leases, and each listed lease costs the member one
-*credit*. When the member runs out of credits, the rest of its vote is ignored. Members earn credits
+*The cost of votes.* A liar could overload the cluster with votes that list many leases. So a member
+pays one *credit* per listed lease. Without credits, its votes are ignored. Members earn credits
 whenever clients renew leases. So the work that a liar can cause is proportional to the clients'
 work. An honest member needs few credits: for each renewal, it votes "halfway" once and "expired"
 once, and it repeats these votes only after an outage.
@@ -33,7 +33,7 @@ key still carries the lease's id, because removing the id from many keys would s
 - If one organization runs the cluster, an eighth of the limit is reserved, with an equal share for
   each client. Any client can use the other seven eighths.
 - If several organizations (*sites*) run the cluster, each site gets an equal share of the whole
-  limit. The limit is also capped, so that leases fill at most a sixteenth of the storage quota.
+  limit. The limit is lowered if leases could fill more than a sixteenth of the storage quota.
 """
 
 from __future__ import annotations
@@ -195,8 +195,8 @@ class Leases:
         keys = self.attached(request.id, request.limit) if request.keys else ()
         voters = self.voters()
         left_ms = sorted(self._left_ms(member, lease, voters) for member in self._members)
-        # `left_ms` estimates when each member will vote "expired". The lease ends with vote number
-        # f+1. So with f = 1, we take the second smallest estimate.
+        # `left_ms` estimates when each member will vote "expired". The lease ends when f+1 members
+        # have voted. So with f = 1, we take the second smallest estimate.
         left_s = left_ms[self._needed - 1] // 1000
         return LeaseTimeToLiveResponse(request.id, left_s, lease.ttl, keys)
 

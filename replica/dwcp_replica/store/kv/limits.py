@@ -63,4 +63,5 @@ class KeyLimits:
     gaps_bytes_min: int = 256 * 1024
     """The smallest memory limit for the cache of deleted key ranges (pending_deletes.py)."""
     large_value_bytes: int = 32 * 1024
-    """Scans remember where they found deleted values this large, to avoid reading them again."""
+    """After a large delete, the values stay on disk for a while. Scans remember which of these
+    values have at least this size, and skip them next time."""

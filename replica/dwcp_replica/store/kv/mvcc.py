@@ -314,7 +314,7 @@ class Mvcc:
         self._sub = self._deleted_bytes = 0
 
     def undone(self, head: KeyHead, restored: Mapping[bytes, bytes | None]) -> None:
-        """Go back to an earlier head after an undo. `restored` has the records that were reset."""
+        """Return to `head` after writes were rolled back. `restored` has the affected records."""
         self.head = head
         self._sub = 0
         self._deleted_bytes = 0
@@ -325,8 +325,8 @@ class Mvcc:
         """Delete at most `events_max` compacted events.
 
         After a compaction at revision 100, the events up to revision 99 are deleted. The events of
-        revision 100 are kept, because a watch may start there. We only strip the older versions
-        from these events (`event.previous`), because reads below 100 are no longer allowed.
+        revision 100 are kept, because a watch may start there. But these events lose their older
+        versions (`event.previous`), because reads below 100 are no longer allowed.
         """
         compacted = self.head.compacted
         if not self.has_garbage or self.records.drop(compacted, events_max):

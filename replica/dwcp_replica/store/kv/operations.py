@@ -114,7 +114,7 @@ class OperationRules(Generic[_Request, _Response]):
     since: int = 1
     """The cluster version that introduced the operation. Older clusters refuse the operation.
 
-    This check covers only top-level operations. It does not look inside a transaction.
+    `since` is not checked for operations inside a transaction.
     """
 
 

@@ -26,10 +26,10 @@ This happens in three cases:
   values, but keeps the events of the delete.
 - Too many keys are pending.
 
-The store's quota counts current data and history separately. The size of a pending key must move
-from the first total to the second. To learn that size, we must read the key's records, which is
-called *weighing* the key. With each log entry, we weigh a limited number of keys (a *slice*). A
-pending key counts as current data until it has been weighed.
+The store's quota counts current data and history separately. A pending key belongs to the history,
+but we do not know its size until we read its records. That is called *weighing* the key. With each
+log entry, we weigh a limited number of keys (a *slice*). A pending key counts as current data until
+it has been weighed.
 
 All this work is driven by the log, and the lists are replicated state. So all members have the same
 state after each entry. The work also continues after a restart, a state transfer or a restore.
@@ -122,9 +122,9 @@ class _Gaps:
         """Record whether [low, high) is a gap."""
         start = bisect_left(self._edges, low)
         end = bisect_right(self._edges, high)
-        # Edges alternate between opening and closing a gap. So if `start` is odd, the keys just
-        # below `low` are in a gap. If `end` is odd, `high` is in a gap. Add an edge at `low` or
-        # `high` only if there will be a gap on exactly one side of that edge.
+        # An edge separates a gap from a non-gap. So each end of the interval needs an edge only if
+        # the neighboring interval is of the other kind. Edges alternately open and close a gap, so
+        # an odd index (`start` or `end`) means that the neighbor is a gap.
         edges = [edge for edge, at in ((low, start), (high, end)) if at % 2 != is_gap]
         self.size_bytes += _size_bytes(edges) - _size_bytes(self._edges[start:end])
         self._edges[start:end] = edges

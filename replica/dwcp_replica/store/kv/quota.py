@@ -112,9 +112,9 @@ class Quota:
     def _is_short_of_room(self) -> bool:
         if self.counts_history:
             return self.head.full or self.head.disks_low
-        # Without a retention, low disk space makes the store keep less history.
-        # With a retention, we get here only in a cluster of sites. The sites' write rates assume
-        # the full `history_bytes_max`. Lowering it would delete history that must be retained.
+        # Low disk space lowers `history_bytes_max`, so that the store keeps less history. The
+        # exception is a cluster of sites with a retention. There, a lower limit would delete
+        # history that the retention promises to keep.
         return self.head.disks_low and not self._has_retention
 
     @property
@@ -167,9 +167,9 @@ class Quota:
     def refuse(self, *, full: bool) -> None:
         """Update the alarm after a refused write was undone.
 
-        `full` tells whether the alarm was active before the undo. If so, the alarm stays active
-        only if the store still uses more than 14/16 of the quota. So one huge write to a half-empty
-        store does not block all other writes.
+        `full` is True if `admit` raised the alarm or left it active. After the undo, the alarm
+        stays active only if the store still uses more than 14/16 of the quota. So one huge write to
+        a half-empty store does not block all other writes.
         """
         self.head.set_full(full=full)
         self.update_alarm()

@@ -268,16 +268,16 @@ class Ranges:
     def _count_at(self, key: bytes, range_end: bytes, revision: int) -> int:
         """Count the keys at a revision.
 
-        The fast way starts from the current count. It adds the keys that were deleted after
-        `revision`, and subtracts the keys that were created after `revision`. It finds both in the
-        events. If there are too many events to read, we scan the whole range instead.
+        We start from the current count, and read the events after `revision`. We add 1 for each
+        deleted key, and subtract 1 for each created key. If there are too many events to read, we
+        scan the whole range instead.
         """
         count_now = self.count(key, range_end)
         if revision == self._keys.newest_revision:
             return count_now
         low, high = bounds(LIVE, key, range_end)
         if (listed := self._keys.records.count_pending(revision, low, high)) is not None:
-            # A large delete stores a list of its keys at once, and removes the keys' records later
+            # A large delete first stores a list of its keys, and removes the keys' records later
             # (pending_deletes.py). Until then, the keys are *pending*. `listed` counts the pending
             # keys in our range that were deleted after `revision`. We pass `pending=False`, so that
             # `_removed_since` does not count these keys again.

@@ -16,9 +16,9 @@ from typing import Final
 
 WRITES_MAX: Final = 16_384
 SLOT_BYTES: Final = 512
-"""A long key is added to the list several times: once more for every SLOT_BYTES of its length.
+"""Limits the memory that long keys use.
 
-This limits memory use: the list has at most WRITES_MAX entries, so fewer long keys fit in it.
+The list has WRITES_MAX slots. A key fills one extra slot for every SLOT_BYTES of its length.
 """
 
 

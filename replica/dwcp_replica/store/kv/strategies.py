@@ -1,4 +1,4 @@
-"""Stores the settings for documents in the replicated state. Only administrators can change them.
+"""Stores the document settings in the replicated state. Only administrators can change them.
 
 Several clients can edit a document at once, so their edits can conflict. The settings have rules
 that choose a *strategy* for such conflicts, such as "last write wins". Only the rules are stored

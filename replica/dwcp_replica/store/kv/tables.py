@@ -74,7 +74,7 @@ class Tables:
         self._marks: list[tuple[KeyHead, int, Usage]] = []
 
     def enter(self, record: EpochRecord) -> None:
-        """Switch to a new epoch. `record` lists its members, clients and settings.
+        """Switch to the members, clients and settings of a new epoch.
 
         This must not change the replicated state, because members call it at different times.
         """

@@ -95,8 +95,8 @@ def check_put(request: PutRequest, _: WorkMeter | None = None) -> Failure | None
 def _check_counts(request: TxnRequest, operations_max: int) -> Failure | None:
     """Check the number of operations.
 
-    As in etcd, a nested transaction gets only what its parent leaves of the limit. If the limit is
-    128 and the parent has 100 operations, the nested transaction may have 28.
+    As in etcd, a nested transaction shares the limit with its parent. If the limit is 128 and the
+    parent has 100 operations, the nested transaction may have 28.
     """
     count = max(len(request.compare), len(request.success), len(request.failure))
     if count > operations_max:
@@ -236,8 +236,8 @@ class Transactions:
             if type(operation) is PutRequest:
                 failure = keys.check_put(operation)
             elif type(operation) is RangeRequest:
-                # As in etcd, a read at a negative revision fails with COMPACTED in a transaction.
-                # Only revision -1 can pass, because `compacted` is -1 until the first compaction.
+                # As in etcd, a read in a transaction fails with COMPACTED if its revision is
+                # negative. There is one exception: -1 is allowed until the first compaction.
                 is_negative = operation.revision < min(0, keys.head.compacted)
                 failure = failures.COMPACTED if is_negative else keys.check_range(operation)
             elif type(operation) is TxnRequest:

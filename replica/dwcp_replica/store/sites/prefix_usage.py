@@ -3,8 +3,8 @@
 A *site* is one of several organizations that run a cluster together. The sites agree on a quota for
 each key prefix. site_quota.py enforces these quotas with the counters from this module.
 
-A key's size is the size of its *Live record*, which stores the current version. If the key has a
-lease, the size includes the record that attaches the key to the lease.
+A key's current value is stored in a *Live record*. The key's size is the size of that record. If
+the key has a lease, the size includes the record that attaches the key to the lease.
 
 A delete of many keys does not lower the counters at once. pending_deletes.py later *weighs* the
 deleted keys, a few at a time: it measures each key, and subtracts the size from the counter.
@@ -127,8 +127,9 @@ class PrefixUsage:
 
         This amount is divided equally among the prefixes, so a large prefix cannot delay the rest.
 
-        `is_weighed(key)` is True for a key that is deleted and weighed, but still has its Live
-        record. Such a key is not counted, because nothing would subtract its size later.
+        After a large delete, the deleted keys keep their Live records for a while.
+        `is_weighed(key)` is True if pending_deletes.py has already handled such a key. We skip that
+        key, because nothing would subtract its size later.
         """
         uncounted = self.uncounted
         for prefix, start in uncounted.items():

@@ -8,14 +8,14 @@ store calls `SiteQuota.admit` to check two limits:
    compacted when it gets too large. Without the rate limit, one site could force frequent
    compactions, which would cancel the watches of other sites.
 
-The policy says for how long old versions are kept. We call this time the *window*, and use at least
-SITE_WINDOW_MS (5 seconds). The rate is chosen so that all writes of one window fit into the store.
+The *window* is the time for which the policy keeps old versions, with a minimum of 5 seconds
+(SITE_WINDOW_MS). The rate is chosen so that all writes of one window fit into the store.
 
-The store can fill three quarters of its quota without compacting (quota.py). From that space we
-subtract the prefixes' quotas and the space for leases. Each site gets an equal share of the rest,
-enforced by a token bucket. The bucket holds half of the share, and takes one window to refill.
-Within one window, a site can thus write a full bucket plus one refill, which is exactly its share.
-Deleting costs no tokens, because it only turns current data into history.
+The store can reach three quarters of its maximum size without compacting (quota.py). From that
+space we subtract the prefixes' quotas and the space for leases. Each site gets an equal share of
+the rest, enforced by a token bucket. The bucket holds half of the share, and takes one window to
+refill. Within one window, a site can thus write a full bucket plus one refill, which is exactly its
+share. Deleting costs no tokens, because it only turns current data into history.
 
 What happens to a write that exceeds the rate depends on the window. With a window of 5 seconds, the
 bucket refills quickly, so the write is *deferred*: the client sends it again later. With a longer
