@@ -34,7 +34,7 @@ from dwcp_gateway.proto.rpc_pb2 import ResponseHeader, WatchResponse
 from dwcp_gateway.watch_quota import WatchQuota
 
 ETCD_VERSION: Final = "3.6.0"
-"""The etcd version that we report. Clients check that it is 3.5.13 or newer."""
+"""The etcd version that we report. Some callers check that it is 3.5.13 or newer."""
 TOO_LARGE: Final = "etcdserver: request is too large"
 REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
 """etcd's limit: 1.5 MiB, plus room for the encoding."""

@@ -88,9 +88,9 @@ class Backends:
         store = self.own.accounts
         if store is None:
             return False
-        # `store` is a cache of the cluster's users and roles. A login token contains the version
-        # that this data had at the login. If the token is newer than the cache, we must refresh the
-        # cache first: we may have missed `auth enable` or a revocation.
+        # `store` is a cache of the cluster's users and roles. A token records which version of the
+        # users and roles was current at login. If the token is newer than the cache, we must
+        # refresh the cache first: we may have missed `auth enable` or a revocation.
         return not store.is_known or (caller.token != "" and store.is_behind(caller.token))
 
     def _identify(self, caller: Caller) -> Backend:
@@ -103,7 +103,7 @@ class Backends:
         # Refuse if we lack the key of the user's client. Using `self.own` instead would give the
         # user the gateway's rights.
         if base is None:
-            text = f"this gateway cannot act as {client}: use the gateway that has the user's file"
+            text = f"this gateway cannot act as {client}: use the gateway that has the user file"
             raise errors.Refused(Code.PERMISSION_DENIED, text)
         if base.accounts is None:
             return base

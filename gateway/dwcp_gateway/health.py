@@ -126,8 +126,8 @@ async def check_backend(backend: Backend, *, serializable: bool) -> Checked:
     """
     timeout_ms = backend.limits.health_timeout_ms
     try:
-        # `start` raises if our client for the cluster has failed permanently. Call it first, so
-        # that the check reports this root cause.
+        # Make sure that our client is running. If the client has failed permanently, `start`
+        # raises, and the check reports that root cause.
         backend.driver.start()
         if not serializable:
             backend.presence.require_leader()

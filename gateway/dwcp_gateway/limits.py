@@ -28,7 +28,7 @@ class GatewayLimits:
     This must stay below 500 ms, because etcd's Go client repeats the renewal after that time.
     """
     join_wait_ms: int = 25
-    """How long the gateway may delay a request to join the queue of a busy lock.
+    """How long the gateway may delay a lock request if other callers already wait for that lock.
 
     If the lock is released meanwhile, the request and the release can share one log entry.
     """

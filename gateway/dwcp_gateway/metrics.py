@@ -77,7 +77,7 @@ class GatewayMetrics(Collector):
         self.liars = gauge("liars", "Members proven to have lied to the gateway.")
         self.connected = gauge("replicas_connected", "Members connected to the gateway.")
         self.refused = gauge("replies_refused", "Dropped messages from members.", ("reason",))
-        self.reads = gauge("reads", "Reads that tried to bypass the log, by outcome.", ("ended",))
+        self.reads = gauge("reads", "Attempts to read without consensus, by outcome.", ("ended",))
         self.refusals = Refusals(self.registry)
         etcd = partial(Gauge, namespace="etcd", registry=self.registry)
         self.has_leader = etcd("server_has_leader", "1 if the members report a leader, else 0.")

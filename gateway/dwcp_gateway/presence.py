@@ -82,13 +82,13 @@ class Presence:
         self._driver = driver
         driver.on_members = self.introduce
         driver.on_notice = self._on_notice
-        # A gateway with a loopback address can replace only gateways on the same host. So its group
-        # includes the host name.
+        # A gateway with a loopback address can replace only gateways on the same host. So the host
+        # name becomes part of the group's ID.
         host = socket.gethostname() if _LOCAL_URL.search(self.address) else None
         while True:
-            # The group also includes the users and their password hashes. Suppose that an attacker
-            # steals a gateway's signing key and starts a fake gateway. Without the hashes, the fake
-            # cannot join our group, so we never send callers to it.
+            # The group's ID also includes the users and their password hashes. Suppose that an
+            # attacker steals a gateway's signing key and starts a fake gateway. Without the hashes,
+            # the fake cannot join our group, so we never send callers to it.
             users = None if self._file is None else self._file.accounts().users
             scheme, _, _ = self.address.partition(":")
             traits = (scheme, needs_certificate, host, users)

@@ -62,7 +62,7 @@ class Options:
     advertise_dialed: bool = False
     progress_notify_ms: int = PROGRESS_NOTIFY_MS
     key_file: str = CLIENT_KEY_FILE
-    """The name of a file in `source`. The gateway signs its requests with the key in this file."""
+    """The name of the gateway's signing key file, if `source` is a directory."""
 
 
 def run(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> int:

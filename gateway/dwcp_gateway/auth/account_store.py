@@ -101,8 +101,8 @@ class AccountStore:
         key = self._driver.key
         # The secret for login tokens is derived from our client's key. `is_rotated` means that the
         # cluster has replaced that key, and we don't have the new key yet. Accept no tokens during
-        # that time, because a thief of the old key could forge a token. The thief's calls would
-        # wait in our client's queue, and would succeed when the new key arrives.
+        # that time, because a thief of the old key could forge a token. Our client would queue the
+        # thief's calls until the new key arrives, and then send them with a valid signature.
         if key.is_rotated:
             raise errors.TimedOut(key.problem())
         return self._secret_of(key.signer)
@@ -274,13 +274,13 @@ class AccountStore:
             signed, _, _ = caller.token.removeprefix("Bearer ").rpartition(".")
             return self.tokens.holder(signed, may_be_expired=may_be_expired)
         user = accounts.users.get(caller.common_name)
-        # Without a token, we identify the caller by the name in its TLS certificate. A user from
-        # another gateway's user file cannot log in this way, because our gateway may trust a
-        # different CA. If we have no user file, we recognize such a user by its `client` field:
-        # only a user file sets that field.
+        # Without a token, we identify the caller by the name in its TLS certificate. But the
+        # cluster's accounts can include users that another gateway has seeded from its user file
+        # (their `client` field is set). Refuse certificates for those users, because the two
+        # gateways may trust different CAs.
         if user is not None and (self._file is not None or not user.client):
             return caller.common_name
-        # `*` admits everybody only in a user file. In the cluster, it is an ordinary user name.
+        # In a user file, `*` admits everybody. In the cluster's accounts, `*` is an ordinary name.
         if self._file is not None and ANYBODY in accounts.users:
             return ANYBODY
         raise errors.Refused(Code.INVALID_ARGUMENT, NO_NAME)

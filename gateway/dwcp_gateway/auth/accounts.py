@@ -128,7 +128,7 @@ class Accounts(Struct, frozen=True):
         return self._with_user(name, replace(user, roles=_without(user.roles, role)))
 
     def seed(self, users: Mapping[str, User]) -> Accounts:
-        """Replace all users from the previous user file with `users`. Keep all other users."""
+        """Replace the old user file's users with the new file's `users`. Keep all other users."""
         # If a user from the file and a user from the API have the same name, keep the API's user.
         # Otherwise a file could replace `root`, and lock the administrator out.
         seeded = {**users} | {name: user for name, user in self.users.items() if not user.client}
@@ -184,7 +184,7 @@ class Accounts(Struct, frozen=True):
     # --- authentication --------------------------------------------------------------------------
 
     def enable(self) -> Accounts:
-        """Enable authentication. The user `root` must exist, so that somebody can disable it."""
+        """Enable authentication. The user `root` must exist, or nobody could undo this step."""
         if ROOT not in self.users:
             refuse("root user does not exist")
         if ROOT not in self.users[ROOT].roles:

@@ -124,7 +124,7 @@ class Rights:
 
     caller = Caller()
     owner: Owner | None = None
-    """The caller's user name or address, used to share the client fairly among callers."""
+    """The caller's user name or address, used to queue different callers' requests fairly."""
     client_name = ""
     """The name of the client that is assigned to this caller, if any (see `AccountRights`)."""
 

@@ -4,8 +4,8 @@ A message has three parts: a byte that says whether it is compressed, a 4-byte l
 protobuf data. Errors have the same codes and texts as in Go's gRPC library, which etcd uses.
 
 gzip is expensive, and all connections share one event loop, so the connections take turns. The
-`port` argument represents one connection. Before a function runs gzip, it waits for that
-connection's turn with `port.turn`. Afterwards it reports the time spent with `port.charge`.
+functions that run gzip get the connection as their `port` argument. They first wait for the
+connection's turn with `port.turn`. Afterwards they report the time spent with `port.charge`.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ to a lease renewal could wait behind a huge answer until the lease has expired.
 We parse frames ourselves, because no library fits:
 
 - grpcio cannot take over an accepted connection, so it cannot share a port with HTTP/1.
-- `h2` needs several times the processor time for a call.
+- `h2` uses several times as much CPU per call as this module does.
 - `zttp` closes a connection after 4,096 calls.
 - nghttp2 ignores some invalid frames, and visits all streams for each SETTINGS frame. We use it
   only to decode headers.
@@ -127,7 +127,7 @@ class Stream:
     number: int
     headers: dict[bytes, bytes]
     held_bytes: int = 0
-    """The stream's part of the connection's `requests_bytes`."""
+    """The memory that this request uses. `connection.requests_bytes` sums it over all streams."""
     missing_bytes: int = -1
     """The bytes of the body that are still to come. Negative if the client announced no length."""
     ended: bool = False
@@ -342,7 +342,8 @@ class Http2Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send our settings."""
-        self.transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
+        # The cast is needed because uvloop's transports do not inherit from asyncio.Transport.
+        self.transport = cast("asyncio.Transport", transport)
         self.transport.set_write_buffer_limits(high=_BUFFER_BYTES)
         system.set_options(transport, TCP_NOTSENT_LOWAT=_BUFFER_BYTES)
         settings = (

@@ -39,8 +39,8 @@ _CONFIGURATION: Final = ngh2.Configuration(
     max_inbound_header_list_size=HEADERS_BYTES_MAX,
     max_inbound_header_count=FIELDS_MAX,
     # Turn off nghttp2's flood protection. `HeaderDecoder` (below) opens and resets a dummy stream
-    # for each header block, and nghttp2 would take so many resets for an attack. The gateway has
-    # its own protection: it limits each connection's processor time.
+    # for each header block, and these resets would look like an attack. The gateway has its own
+    # protection: it limits each connection's processor time.
     stream_reset_rate_limit=(2**32, 0),
     glitch_rate_limit=(2**32, 0),
 )

@@ -5,7 +5,7 @@ look like an HTTP/1.0 connection that carries one request. HTTP/1.0 answers are 
 back: the body is not chunked, and it ends when aiohttp closes the connection.
 
 The gateway's *listener* accepts connections, and limits their memory and processor time. In this
-module, `port` is the object with which the listener tracks the real HTTP/2 connection.
+module, `port` is not a port number. It is the listener's object for the real HTTP/2 connection.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ error, a text. (See "gRPC over HTTP2" of the gRPC project.) A call takes one of 
 A *backend* sends operations to the cluster, with the rights of one caller.
 
 The *listener* (dwcp_runtime.listener) accepts connections, and limits their processor time and
-memory. In this module, `port` is the listener's object for one connection. After a caller has
+memory. In this module, `port` is not a TCP port, but one accepted connection. After a caller has
 authenticated, we call `port.trust()` to raise that connection's limits.
 """
 
@@ -78,10 +78,9 @@ _LARGE_BYTES: Final = 48 * 1024
 
 `send_list` sends large messages in parts. `_send` drops large messages on a closing connection.
 
-etcd's Snapshot call streams the whole store in chunks. These chunks must stay below this size, so
-that `_send` never drops them. The Snapshot task can be cancelled only while it waits for a full
-buffer to drain. Dropped chunks would never fill the buffer, so the task would keep running after
-its caller has disconnected.
+etcd's Snapshot call streams the whole store in chunks, which must stay below this size. If the
+caller disconnected, `_send` would drop larger chunks without yielding to the event loop. The call
+could then not be cancelled, and would run through all remaining chunks.
 """
 _TASK_S: Final = 0.0001
 """The estimated processor time for a call's task, or for one message of a stream."""

@@ -245,7 +245,7 @@ async def _with_etcd_errors(request: web.Request, handler: Handler) -> web.Strea
     try:
         return await handler(request)
     except _CALLERS_FAULTS:
-        return _error(Code.CANCELLED, "the request has broken off")
+        return _error(Code.CANCELLED, "the request was interrupted")
     except web.HTTPRequestEntityTooLarge:
         return _error(*metrics.failed(errors.Refused(Code.INVALID_ARGUMENT, TOO_LARGE)))
     except web.HTTPException as error:

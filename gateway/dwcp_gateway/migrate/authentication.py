@@ -24,6 +24,7 @@ NOT_COPIED: Final = (
     "a roll-back would undo this change of users or roles: make it in etcd and in DWCP directly, "
     "or run `dwcp migrate finish` first"
 )
+"""The error for changing users or roles while the migration can still be rolled back to etcd."""
 _COMMANDS: Final = "`user add`, `role add`, `role grant-permission` and `user grant-role`"
 _HOW: Final = {
     "DWCP": "Point etcdctl at a gateway of the cluster (`dwcp gateway` starts one), create the "

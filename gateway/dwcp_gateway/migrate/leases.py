@@ -1,7 +1,8 @@
 """Copies leases during a migration between etcd and DWCP.
 
-The store in use is the *leader*, and the other store is the *follower*. Each lease in the leader
-gets a copy with the same id in the follower. Leases cannot be watched, so this module polls them.
+Here, *leader* means the store that clients use, and *follower* means the other store. Each lease in
+the leader gets a copy with the same id in the follower. Leases cannot be watched, so this module
+polls them.
 
 A copy must never expire before its original, because the follower would delete keys that still
 exist in the leader. So this module renews each copy as needed, until the original has ended.

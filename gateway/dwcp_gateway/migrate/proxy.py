@@ -418,7 +418,7 @@ class Proxy:
     ) -> None:
         """Put the roles in `record` into effect, and start copying to the new follower.
 
-        If `position` is given, it says up to which revision the follower has the leader's data.
+        If `position` is given, the follower already has the data up to that position.
         """
         stores = (self._dwcp, self._etcd) if record.leader == "DWCP" else (self._etcd, self._dwcp)
         self.roles = Roles(*stores, Revisions(record.offset, record.floor))

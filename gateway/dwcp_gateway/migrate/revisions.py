@@ -62,7 +62,7 @@ class Revisions:
         return self.state(revision - 1) + 1 if revision > 0 else revision
 
     def state(self, revision: int) -> int:
-        """Translate a client's revision into the leader's number for the same state of the keys."""
+        """Return the leader's revision that holds the same data as the client's `revision`."""
         if revision <= 0 or not self.offset:
             return revision
         if revision == self.offset:

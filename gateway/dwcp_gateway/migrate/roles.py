@@ -47,4 +47,4 @@ class Roles:
     next: Roles | None = None
     """The object that has replaced this one, or None while these roles are current."""
     abandoned: bool = False
-    """True if `leader` failed and was replaced. If it still answers a write, we ignore that."""
+    """True if `leader` failed and was replaced. Writes that were still in progress may be lost."""

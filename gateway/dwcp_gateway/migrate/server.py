@@ -7,7 +7,7 @@ The proxy has two ports. The first serves etcd's API to clients, and reuses the 
 servers of DWCP's gateway. The second is the control port for the `dwcp migrate` commands:
 
     GET  /status
-    POST /reads?percent=N   let DWCP answer a part of the reads
+    POST /reads?percent=N   let DWCP answer N percent of the reads
     POST /compare           compare all keys of both stores by hash
     POST /cut-over, /roll-back, /finish
 
@@ -223,7 +223,7 @@ async def _take_step(proxy: Proxy, request: web.Request) -> object:
                 raise MigrationError("DWCP leads, and answers all reads")
             percent = request.query.get("percent", "")
             if not (percent.isascii() and percent.isdigit() and int(percent) <= 100):
-                raise MigrationError("`percent` is a number from 0 to 100")
+                raise MigrationError("`percent` must be a number from 0 to 100")
             proxy.reads.percent = int(percent)
         case "compare":
             leader, follower = await proxy.compare()

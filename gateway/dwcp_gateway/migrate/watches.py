@@ -63,7 +63,7 @@ class _Relay:
         self._watches: dict[int, pb.WatchCreateRequest] = {}
         self._unanswered: deque[pb.WatchCreateRequest] = deque()
         self._created_again = 0
-        """How many watches `move` has re-created that the new leader has not confirmed yet.
+        """The number of re-created watches that still await the new leader's confirmation.
 
         We hide these confirmations, because the client already got them from the old leader.
         """

@@ -45,9 +45,9 @@ async def _change(backend: Backend, change: Change) -> int:
         user = backend.rights.user()
         if user is None or newest.is_root(user):
             return change(newest)
-        # The caller is not root. That is allowed only for a user from a user file, who must still
-        # act as the same client as when the request arrived. The replicas then decide whether that
-        # client may change the accounts.
+        # A caller who is not root must be defined in a user file, and so acts as a client. Refuse
+        # if the caller's client has changed since the request arrived. Otherwise the replicas
+        # decide whether that client may change the accounts.
         client = backend.rights.client_name
         if not client or newest.client_of(user) != client:
             deny()

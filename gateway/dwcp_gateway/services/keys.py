@@ -90,9 +90,9 @@ async def grant(backend: Backend, request: pb.LeaseGrantRequest) -> pb.LeaseGran
     now_s = time.monotonic()
     operation = LeaseGrantRequest(request.TTL, request.ID or random_lease_id())
     header, result = await backend.ask(operation, LeaseGrantResponse)
-    # `keep_alive` (below) may delay a renewal in order to batch it. It learns a lease's TTL only
-    # from the first renewal's answer, so it could delay that renewal too long for a short lease.
-    # We therefore note a TTL of 0 for a short lease, which makes its first renewal go out at once.
+    # `keep_alive` (below) may delay a renewal in order to batch it. For the first renewal of a
+    # short lease, that delay could be too large a part of the TTL. So record a TTL of 0 for a short
+    # lease, which makes its first renewal go out at once.
     is_long = result.ttl / WAITS_PER_TTL >= backend.limits.renewal_wait_s_max
     _note_renewal(backend, result.id, now_s, result.ttl if is_long else 0)
     return pb.LeaseGrantResponse(
@@ -115,8 +115,8 @@ def keep_alive(
     delayed, to let several renewals share one entry. The delay is at most `renewal_wait_s_max`, and
     has three more limits:
 
-    - The delay ends when half of the lease's TTL is used up. The gateway notes that time whenever
-      it grants or renews a lease. For a lease without such a note, there is no delay.
+    - The delay ends when half of the lease's TTL is used up. The gateway stores this deadline
+      whenever it grants or renews a lease. If no deadline is stored, there is no delay.
     - The delay is at most the time since the stream's previous answer. So a caller that sends each
       request right after the previous answer is not slowed down. The first request of a stream is
       never delayed, because some callers open a new stream for each renewal.

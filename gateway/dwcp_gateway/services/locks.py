@@ -47,7 +47,7 @@ _Handler = Callable[[Backend, _In], Coroutine[Any, Any, _Out]]
 
 
 def join_wait_ms(backend: Backend, operation: Operation, timeout_ms: int) -> int:
-    """How long an operation may be delayed, so that it shares a log entry with a lock's release.
+    """How long to delay a request for a lock, in order to batch it with the lock's next release.
 
     The `Mutex` of etcd's Go client joins the queue with a transaction: a put, followed by a read of
     the oldest key. We delay that transaction if another caller of this gateway is already waiting

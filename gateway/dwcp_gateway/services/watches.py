@@ -38,7 +38,7 @@ from dwcp_gateway.services.messages import event_messages
 from dwcp_gateway.services.pipeline import pipelined
 
 OBJECT_BYTES: Final = 512
-"""The approximate memory of a response in addition to its content."""
+"""The approximate memory overhead of one response object."""
 LARGE_BYTES: Final = 64 * 1024
 """After queuing a response of at least this size, a watch pauses until the response is sent.
 
@@ -48,7 +48,7 @@ FRAGMENT_BYTES: Final = REQUEST_BYTES_MAX
 """As in etcd, a response of at least this size is split up if the caller has set `fragment`."""
 _EVENT_FRAMING_BYTES: Final = 5
 PROGRESS_TRIES: Final = 50
-"""How often we try to answer a progress request. If a watch still lags, we give up, like etcd."""
+"""The number of tries to answer a progress request. If a watch still lags, we give up like etcd."""
 COMPACTED_IDS_MAX: Final = 128
 EVERY_WATCH: Final = -1
 """The watch id of a progress notification for all watches of a stream."""
@@ -353,8 +353,8 @@ class WatchCall:
                 if is_wanted and sum(map(size_bytes_of, update.events)) >= LARGE_BYTES:
                     await sent.wait()
         except errors.Refused as refused:
-            # REVISION_TOO_LARGE comes from our own client library, so count it in our metrics. The
-            # cluster's members count their refusals themselves.
+            # The members count their own refusals in their metrics. But REVISION_TOO_LARGE comes
+            # from our client library, so the gateway has to count it.
             if refused.reason == REVISION_TOO_LARGE:
                 self._backend.watch_quota.on_refusal("too-large", self._caller)
             if isinstance(refused, errors.Compacted):
