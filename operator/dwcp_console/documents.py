@@ -285,7 +285,7 @@ def _key_of(name: str) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class _Seen:
-    """A text's visible elements in one version, numbered as they were in that version."""
+    """The elements that were visible in one version of a text."""
 
     runs: Runs
     sequence: ElementSequence

@@ -102,7 +102,7 @@ class ChartHistory:
     def _ring_for(self, span_s: int) -> _Ring:
         """Choose the ring with the highest resolution that covers the span.
 
-        A ring for a shorter span will also do if it is not full, because it has dropped no samples.
+        A ring that is not full still has all measurements so far, so it can serve any span.
         """
         for ring in self._rings:
             if ring.span_s >= span_s or len(ring.samples) < SAMPLES_MAX:

@@ -15,7 +15,7 @@ LAST_BACKUP_FILE: Final = "last-backup.json"
 
 
 class Backup(Struct, frozen=True, rename="camel"):
-    """A verified backup. `time` is when it was complete, in RFC 3339."""
+    """A verified backup. `time` is its completion time, in RFC 3339 format."""
 
     time: str
     revision: int | None

@@ -43,7 +43,7 @@ Status = Callable[[], Awaitable[Mapping[str, Any]]]
 
 
 class Epochs(Protocol):
-    """A cluster's verified configurations. Each is called an epoch, and has one record."""
+    """A cluster's verified *records*. Each holds the configuration for one period (*epoch*)."""
 
     @property
     def genesis(self) -> EpochRecord:

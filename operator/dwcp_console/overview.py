@@ -33,7 +33,7 @@ unknown: its first poll has not ended yet
 TEXT_CHARS_MAX: Final = 300
 VERSION_CHARS_MAX: Final = 32
 MEASURED_MAX: Final = 3_600_000_000
-"""A reported duration above this number is ignored as a lie. In microseconds, it is one hour."""
+"""One hour in microseconds. A reported duration above this number is ignored as a lie."""
 _SUSPICIONS: Final = {
     "unheard": "the other members have never heard from it",
     "silent": "the other members hear nothing from it",

@@ -1,4 +1,4 @@
-"""Tells the web console which access rights the signed-in user and all other users have.
+"""Gives the web console the access rights of the signed-in user and of all other users.
 
 A *client* is an identity with a signing key. The cluster itself enforces a client's rights. *Users*
 and *roles* belong to the etcd API. Their rights are enforced by the gateway, which serves that API

@@ -117,8 +117,9 @@ class Platform(SecretStore, Protocol):
     async def read(self) -> bool:
         """Read the resource and its objects into `state`. Returns False if the resource is gone.
 
-        Raises RefusedError, UnreadableError or UndecidedError. The caller need not report an
-        UndecidedError, because the platform has already shown it to the user.
+        Raises RefusedError or UnreadableError. Raises UndecidedError if the user must decide
+        whether to reuse an earlier cluster's volumes. The platform itself reports UndecidedError to
+        the user.
         """
 
     async def have_keys_changed(self) -> bool:
@@ -188,8 +189,8 @@ class Platform(SecretStore, Protocol):
     ) -> None:
         """Start the member.
 
-        `published` is False if the member has yet to be enrolled in the cluster. The member then
-        gets a one-time token for the enrollment. If members are being added, `next_members` is the
+        `published` is True if the member already has the genesis. Otherwise the member gets a
+        one-time token to join the cluster. If members are being added, `next_members` is the
         complete future list of members. `place` is where a new member must run.
         """
 
@@ -207,7 +208,7 @@ class Platform(SecretStore, Protocol):
         """
 
     def resting_zones(self) -> frozenset[str | None]:
-        """The zones where moves are paused, because the last move did not spread the members."""
+        """The zones where no member may move now, because the last move did not reduce crowding."""
 
     async def stop_member(self, name: str) -> bool:
         """Stop the member and keep its volume. Returns False if there was nothing to stop."""

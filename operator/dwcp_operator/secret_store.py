@@ -48,7 +48,7 @@ class Secret:
 
 
 class SecretStore(Protocol):
-    """One cluster's secrets. The store never returns, changes or deletes any other secret."""
+    """Reads, writes and deletes only the secrets that belong to one cluster."""
 
     def secret(self, name: SecretId) -> Secret:
         """The secret as it was last read or written."""
@@ -59,8 +59,8 @@ class SecretStore(Protocol):
         """Durably replace the secret's content with `files`. Raises ActionError or OSError.
 
         A crash must never lose a key. So the store first writes each of `files` atomically. Only
-        then does it remove the secret's other files, and store `request` (see `Secret.request`).
-        If a crash happens before `request` is stored, the operator may rotate the key once more.
+        then does it remove the secret's other files, and save the user's rotation `request`.
+        If a crash happens before `request` is saved, the operator may rotate the key once more.
         """
 
     async def delete_secret(self, name: SecretId) -> None:

@@ -36,9 +36,8 @@ async def newest_chain(
 ) -> RecordChain:
     """Like `fetch_chain`, starting from the records in a directory. Raises AdminError.
 
-    Some records only switch the consensus protocol, and the directory may lack some of them. With
-    `with_recent`, we ignore the stored records of this kind, and fetch the recent ones from the
-    members instead.
+    The result may skip epochs that only switched the consensus protocol, because the directory does
+    not store them all. Set `with_recent` to fetch the recent protocol switches from the members.
     """
     known = load_records(data_dir, warn)
     trust = load_trust(data_dir)

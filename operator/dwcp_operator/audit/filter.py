@@ -24,7 +24,7 @@ class Filter:
     until_ms: int | None = None
 
     def takes(self, request: Request, change: TrailChange) -> bool:
-        """True if the row matches. A row about a range of keys matches each key in that range."""
+        """True if the row matches. A change to a key range counts for every key in the range."""
         prefix = self.prefix
         # A row's revision or time is 0 if it is unknown. The `0 <` checks keep such a row from
         # matching `to_revision` or `until_ms`.

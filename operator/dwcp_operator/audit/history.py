@@ -82,7 +82,7 @@ class History:
     """The rows cover all changes up to this revision, except for those in `gaps`."""
     is_offline: bool = False
     gaps: dict[Log, Span] = field(default_factory=dict)
-    """The spans of time and revisions in which rows are missing, if they overlap with `wanted`.
+    """The periods in which rows are missing. Gaps that do not overlap `wanted` are left out.
 
     The trail has a separate `Log` for each client and kind of row. If a log has several gaps, we
     keep one span that covers them all.
@@ -101,8 +101,9 @@ class History:
             found = await find_archives(client, self.location.archive_id())
             if not found:
                 raise ArchiveError(
-                    f"this cluster does not know the archive in {self.location.url}. If it was "
-                    "forgotten, use --offline. If another cluster wrote it, also name that cluster"
+                    f"this cluster does not know the archive in {self.location.url}. If somebody "
+                    "ran `dwcp archive forget`, use --offline. If another cluster wrote the "
+                    "archive, use --offline with that cluster's --genesis or --anchor"
                 )
             self.archive = found[0]
             position = self.archive.position

@@ -88,7 +88,7 @@ class Location:
         try:
             data = self._read(name)
         except ArchiveError as error:
-            # Blame the part. Our encryption key is right, because it has already decrypted ID_FILE.
+            # The part must be damaged. Our encryption key is right, because it decrypted ID_FILE.
             raise RefutedError(str(error)) from None
         if data is None or part_hash(data) != tree.hash:
             fault = "is missing" if data is None else "is not the part that the members vouch for"

@@ -1,6 +1,7 @@
 """Builds the output of `dwcp audit`: who changed which key, and how the configuration changed.
 
-The rows about keys come from the cluster's *audit trail*, which may have lost old rows.
+The output is a table. Its rows about keys come from the *audit trail*, the cluster's list of who
+changed which key. Old parts of the trail may have been lost.
 
 Each change of the members, clients or settings begins an *epoch* with a new signed record. We build
 the rows about the configuration by comparing consecutive records. These records are never deleted,
@@ -84,7 +85,7 @@ def _gap_text(gap: Fields) -> str:
 
 
 def restore_text(restore: Restore) -> str:
-    """Say which changes an archive does not cover because of a restore."""
+    """For a restored cluster, say which changes are missing from the archived audit trail."""
     return (
         f"the old cluster's changes after revision {restore.archived_revision}, if any, are NOT "
         "covered, even if the restored data includes them. "
@@ -108,7 +109,7 @@ def _warnings(history: History) -> Iterator[str]:
 
 
 def rows(history: History) -> Iterator[Fields]:
-    """The wanted rows, oldest first. Raises the errors of `History.rows`."""
+    """Yield the rows that the user asked for, oldest first. Raises the errors of `History.rows`."""
     records = history.records
     wanted = history.wanted
     restores = history.archive.restores if history.archive else ()

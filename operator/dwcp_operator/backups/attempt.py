@@ -213,9 +213,10 @@ class Attempt:
     def _confirmed(self, marks: ResultMarks, others: list[Member], after: int) -> ResultMarks:
         """Return only the marks that are confirmed by enough other members.
 
-        A *mark* is a hash of the results of the user's state machine. Marks are not signed, so the
-        member that sent them could have forged them. In a cluster with sites, no confirmation is
-        needed: the marks come from one of our own site's members, which we trust.
+        A cluster can run a custom state machine. A *mark* is a hash of that machine's results.
+        Marks are not signed, so the member that sent them could have forged them. In a cluster with
+        sites, no confirmation is needed: the marks come from one of our own site's members, which
+        we trust.
         """
         record = self._record
         needed = 0 if record.has_sites else liars(len(record.members), record.trust)
@@ -375,9 +376,8 @@ class Attempt:
             raise BackupError(f"{sender.name}: it is much larger than its content")
         verified = self._add_documents(replay, files)
         # Check that the members who signed the backup are still in the cluster, because a former
-        # member's key may have leaked. The backup also has clients' signatures on document edits.
-        # Those clients are allowed to have left. Otherwise a lying member could block all backups
-        # by sending an edit from a former client.
+        # member's key may have leaked. Skip this check for the clients who signed document edits.
+        # Otherwise a lying member could block all backups by sending an edit from a former client.
         finding = replay.importer.signers.judge_members(self._trusted)
         # With sites, we ignore the finding, because the state comes from our own trusted member.
         if is_full and not self._record.has_sites and not finding.is_proven:
@@ -435,10 +435,9 @@ class Attempt:
             others = [member for member in record.members if member not in sources]
             down = down_max(len(record.members), record.trust)
             self._other_sites = await self._downloader(http).witnesses(others, folder, down)
-            # `members_of` waits for the members' statuses. If there are other sites, call it before
-            # downloading the documents. Otherwise a malicious site could answer slowly, and so
-            # delay us between the download of the documents and the download of the state. If a
-            # document were compacted during that delay, we could not verify our older copy.
+            # We must download the state soon after the documents. If a document is compacted in
+            # between, we cannot verify our copy. A malicious site can delay `members_of` by
+            # answering slowly. So if there are other sites, make that call before both downloads.
             early = await download.members_of(http, records, self._trust) if others else None
             asked = replace(record, members=tuple(sources.values()))
             try:

@@ -207,7 +207,8 @@ def _ages_s(times: list[float], now_s: float) -> list[float]:
     make every chain look a year old. So we add up the gaps between consecutive chains instead. A
     jump shows up as one unusually long gap, which we replace by the median gap.
 
-    The newest gap is never counted. If it is the only gap, the median cannot reveal a jump in it.
+    To recognize a jump, we need another gap for comparison. So a gap is counted only once a later
+    gap exists.
     """
     gaps = [max(0.0, later - earlier) for earlier, later in pairwise(times)]
     usual_s = median_low(gaps or [0.0])

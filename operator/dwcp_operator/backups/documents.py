@@ -144,9 +144,9 @@ def _receive(document: Document, holding: Holding) -> None:
     for operation in holding.operations:
         if document.receive(operation).reason in FORGED:
             if not any(holding.versions):
-                # The holding has no versions, so `split` made it from an earlier backup, and the
-                # member never sent it. Its edits may just be outdated: if a document is deleted and
-                # recreated, its old edits become invalid. So do not treat the member as a liar.
+                # The member's witness does not list this document. That happens when `split` copies
+                # a document from an earlier backup into the member's file. The copied edits are
+                # invalid if the document has since been recreated, so do not blame the member.
                 return
             raise BackupFaultError("an edit is forged")
 

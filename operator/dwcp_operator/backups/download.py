@@ -65,7 +65,7 @@ class Downloader:
     extra_bytes_max: int = 320 * 1024**2
     """Extra room in a download for the recent log, the configuration history and certificates."""
     all_s_max: float = 3600.0
-    """The time limit for asking all members, in case many of them keep sending slowly."""
+    """The total time limit for downloading from all members, in case many of them are slow."""
 
     async def backup(
         self,
@@ -130,8 +130,8 @@ class Downloader:
     ) -> tuple[dict[bytes, Path], list[str]]:
         """Download from all members in parallel. Return the files and the error messages.
 
-        Once all but `down` members have sent their files, the rest get a deadline. They get three
-        times the time spent so far, plus `stragglers_s`.
+        Once all but `down` members have sent their files, the rest get a deadline. If those files
+        took t seconds, the rest get another 3 * t + `stragglers_s` seconds.
         """
         began_s = time.monotonic()
         bytes_max = WITNESS_BYTES_MAX if what == "witness" else DOCUMENTS_BYTES_MAX

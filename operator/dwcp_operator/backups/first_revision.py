@@ -7,8 +7,8 @@ old cluster, or by an earlier restore of the same backup.
 So we compute the first revision from the current time, at 50,000 revisions per second. No cluster
 writes nearly that fast, so the result is higher than any revision used so far.
 
-A much higher rate would make the numbers too long. Lua's JSON library keeps only 14 digits. With a
-longer revision, every compare-and-put from a Lua client would fail.
+A much higher rate would make revisions too long for clients that are written in Lua. Lua's JSON
+library rounds numbers to 14 digits, and a compare-and-put with a rounded revision fails.
 """
 
 from __future__ import annotations

@@ -192,8 +192,8 @@ class NewDocuments:
         if image is not None:
             digest = image_digest(image)
             # f+1 witnesses must list this image with the same `incarnation` and `compactions`.
-            # Equal digests are not enough, because a restore also checks these two fields. The
-            # restore would count fewer than f+1 witnesses, and reject the image.
+            # A restore applies the same rule. If we compared only digests, we could store an image
+            # that the restore rejects.
             claims = Counter(
                 (held.incarnation, held.compactions)
                 for held in versions

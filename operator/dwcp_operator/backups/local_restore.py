@@ -50,8 +50,8 @@ def prepare_restore(
     """
     if wanted is not None and wanted.spec.policy is not None:
         raise BackupError(
-            "one site cannot restore a cluster of several sites. Leave out -f to get a local copy, "
-            f"or see {HOW_TO}#recover-from-a-lost-quorum"
+            "one site cannot restore a cluster of several sites (a manifest with spec.policy). "
+            f"Leave out -f to get a local copy, or see {HOW_TO}#recover-from-a-lost-quorum"
         )
     if wanted is not None:
         _check_manifest(wanted, sources.warn)
@@ -75,13 +75,13 @@ def prepare_restore(
             namespace = wanted.metadata.namespace
             spec = wanted.spec
         if (problem := restore_problem(verified.origin, spec)) is not None:
-            raise BackupError(f"{problem}. Name such a manifest with -f")
+            raise BackupError(f"{problem}. Make this change in a manifest, and pass it with -f")
         metadata: dict[str, Any] = {"name": cluster, "namespace": namespace}
         if wanted is None:
             sources.warn(missing_settings(record))
         elif spec.bootstrap is not None:
             # `commit` overwrites spec.bootstrap, so save the user's original spec in an annotation.
-            # If the user applies the same manifest again, it then does not look like a change.
+            # Otherwise, applying the same manifest again would look like a change.
             metadata["annotations"] = {APPLIED_ANNOTATION: json.dumps(spec.manifest())}
         tree = {"metadata": metadata, "spec": spec.manifest()}
         commit(draft, verified, sources.trusted, tree, new_dir / "manifest.yaml")

@@ -184,7 +184,7 @@ async def _check_no_quorum(chain: RecordChain) -> None:
     # diverge.
     if alive >= quorum(n, chain.current.trust):
         raise QuorumAliveError(
-            f"{alive} of {n} members answer, which is a quorum: nothing has to be lost. Replace "
+            f"{alive} of {n} members answer, which is a quorum: no recovery is needed. Replace "
             "what is broken, or take a backup with `dwcp backup create`. To recover anyway, stop "
             "the cluster with `dwcp down` first"
         )

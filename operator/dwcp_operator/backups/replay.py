@@ -15,7 +15,7 @@ contains the hash of the previous entry.
 Most document edits bypass the log and have no timestamp. So the documents come from the last backup
 before the requested time. An edit made after that backup is restored only if it is in the log.
 
-If several organizations share a cluster, each organization's part is called a *site*.
+If several organizations share a cluster, each organization is called a *site*.
 """
 
 from __future__ import annotations
@@ -125,7 +125,9 @@ class Verified:
         except RefutedError:
             return f"contradicts the records up to epoch {chain.current.epoch}"
         if self._has_doubtful_state(theirs, checkpoint):
-            return "has a state that only former members have signed, according to the records"
+            return (
+                "has a state that only former members have signed, according to the configurations"
+            )
         if ours.index < other.index:
             return f"ends at entry {ours.index} instead of {other.index}"
         skipped_from = ours.commands_skipped_from
@@ -158,8 +160,8 @@ class Verified:
     def check_contains(self, own: Verified, known: RecordChain | None = None) -> None:
         """Raise BackupError if this backup lacks any write or edit that is in `own`.
 
-        `own` is a backup made from this site's volumes. `known` holds the records that the site
-        knows. They are used if they are newer than the records in `own`.
+        `own` is a backup made from this site's volumes. The site may have seen newer
+        configurations than its volumes contain. Pass those configurations as `known`.
         """
         held = own.importer.documents
         chain = known if known and known.current.epoch > own.origin.epoch else held.chain
@@ -231,7 +233,7 @@ class Replay:
         self.is_cut = False
         """True if a part of the log was not executed. No incremental backup can be added then.
 
-        That part is either the end of the log, or some commands of a custom state machine.
+        Either execution stopped early, or some commands of a custom state machine were skipped.
         """
 
     @property
@@ -353,9 +355,9 @@ class Replay:
             if self.is_cut:
                 raise BackupError("entries are missing")
             before, after = cut.split([(entry, batch_of(entry)) for entry in entries])
-            # `cut` holds entries back while it is unsure of their time, so `before` may begin with
-            # entries from earlier parts. Give each of those entries its own part, so that no part
-            # exceeds the size limit.
+            # If the leader's clock has jumped, `cut` holds entries back until a later call. So
+            # `before` may begin with entries from earlier parts. Give each of those entries its own
+            # part, so that no part exceeds the size limit.
             held = max(0, len(before) - len(entries))
             yield from (BackupEntries((entry,)) for entry in before[:held])
             yield BackupEntries(tuple(before[held:]))
@@ -398,5 +400,6 @@ def keep_newest(
             draft.replace(file)
     for name, log in logs.items():
         if best is not None and (problem := best.lacking(*log)):
+            # For example: "backup-a does not continue entry 7 and epoch 2 of backup-b: ..."
             raise BackupError(f"{best_name} {problem} of {name}: leave out the one you distrust")
     return best

@@ -28,11 +28,11 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
     log_mib = math.ceil(settings.log_retention_bytes / MIB)
     volume_mib = max(_DEFAULT_VOLUME_MIB, VOLUME_PER_QUOTA * quota_mib) + log_mib
     fields: dict[str, Any] = {
-        # A cluster that several organizations (sites) have shared can have fewer members than a
-        # spec allows. In that case, use the smallest allowed size.
+        # If several organizations (sites) shared the cluster, the record may list too few members
+        # for a valid spec. In that case, use the smallest allowed size.
         "replicas": max(len(record.members), SIZES[record.trust][0]),
         "trust": record.trust,
-        # Keep the order, because commands and the gateway act as the first client by default.
+        # Keep the order: by default, commands and the gateway sign with the first client's key.
         "clients": [{"name": client.name, **asdict(client.rights)} for client in record.clients],
         "machine": asdict(settings.machine) if settings.machine else None,
         "quota": _size(quota_mib),

@@ -1,7 +1,7 @@
 """Runs `dwcp backup create` and `dwcp archive create` repeatedly, and saves their results.
 
 With --every, these commands keep running. On Kubernetes, the operator starts a Pod for each run
-instead. The command then writes its outcome for the operator, to the file named by --result.
+instead. The command then writes its outcome to the --result file, for the operator to read.
 """
 
 from __future__ import annotations

@@ -7,10 +7,10 @@ A source can be:
 - the volume of a stopped member
 - the URL of a backup server (server.py)
 
-Each source is converted to an ordinary backup, and verified by replay.py. A backup holds a log,
-and also shared documents, whose edits are not in the log. The combined backup gets the longest log
-of any source, and the document edits of all sources. So a malicious source cannot remove another
-source's data.
+Each source is converted to an ordinary backup, and verified by replay.py. A backup holds a log and
+the clients' shared documents. Document edits are not in the log. The combined backup gets the
+longest log of any source, and the document edits of all sources. So a malicious source cannot
+remove another source's data.
 """
 
 from __future__ import annotations

@@ -9,7 +9,8 @@ agreed time hardly moves. Then either the cluster was down, or the leader's cloc
 entries after the jump stay *undecided* until one of two things happens:
 
 - The wall clock falls back below the target. The jump was an error, so the entries are restored.
-- The agreed time also advances far enough to pass the target. The entries are then left out.
+- So much agreed time elapses that the target would have passed even without the jump. The entries
+  are then left out.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ def judge_recent(chains: list[RestorableChain], trusted: TrustedHistory) -> Find
 
 
 def is_excused(finding: Finding, newest: RestorableChain, data_dir: Path) -> bool:
-    """True if a backup is unproven, but the cluster's configuration changed after it was taken.
+    """True if we tolerate an unproven backup, because the configuration has changed since then.
 
     Suppose that the members are replaced just after a good backup. That backup becomes unproven,
     and stays the newest backup until the next one is due. A scheduled check should not fail in the

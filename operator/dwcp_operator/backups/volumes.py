@@ -78,7 +78,7 @@ class Volumes:
     _states: dict[bytes, bytes] = field(default_factory=dict)
 
     def take(self, genesis: EpochRecord, trusted: TrustedHistory, file: Path) -> Verified:
-        """Write the newest backup of any volume to `file`. Raises BackupError, OSError."""
+        """Back up the volume with the longest valid log to `file`. Raises BackupError, OSError."""
         draft = file.with_name(f"{file.name}.tmp")
         best = keep_newest(self._read_all(genesis, trusted, draft), draft, file)
         draft.unlink(missing_ok=True)
@@ -142,9 +142,9 @@ class Volumes:
                 with replacing(draft) as out:
                     verified = self._read(volume, genesis, trusted, out)
                 # Two volumes with the same log normally reach the same revision. With
-                # `skip_commands_from`, they may not. The skipped commands took up space, so the
-                # replay cannot compute which writes were refused because the store was full. It has
-                # to believe what each volume recorded about that, and a volume may lie.
+                # `skip_commands_from`, they may not. Skipping commands changes the store's size, so
+                # the replay cannot tell when the original store was full. The replay must rely on
+                # each volume's record of refused writes, and a volume may lie.
                 revision = revisions.setdefault(verified.origin.index, verified.revision)
                 if revision != verified.revision:
                     self.warn(

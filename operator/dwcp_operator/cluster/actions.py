@@ -135,7 +135,7 @@ class ClusterView:
         now_ms = time.time_ns() // 1_000_000
         asked = desired(after, rollout(after, self.status), now_ms, self._members)
         if (site := after.spec.site) is not None:
-            # Several operators (*sites*) can share a cluster under an agreement, `spec.policy`.
+            # Several operators can share a cluster. Their common rules are in `spec.policy`.
             # `forecast` cannot model the policy, so we pass `has_policy=False`. The forecast is
             # still right, because this operator takes the same steps with or without a policy.
             count = len(self.observed.own(self._members)) if after.spec.policy else asked.count

@@ -154,8 +154,8 @@ class AdminKey:
             return True
         # We don't remember ordering these rights. But the operator may have ordered them just
         # before it restarted, and a restart clears `_own`. Such an order applies only to the epoch
-        # in which it was signed, and expires after `VALID_MS`. So accept the rights if the epoch
-        # `old` began before this process started, and if `VALID_MS` has not passed since the start.
+        # in which it was signed, and expires after `VALID_MS`. So for `VALID_MS` after a restart,
+        # accept the rights if the epoch `old` began before that restart.
         assert self._first_seen is not None, "set with the first status"
         first_epoch, since_s = self._first_seen
         has_expired = time.monotonic() - since_s > VALID_MS / 1000
@@ -168,7 +168,7 @@ class AdminKey:
             record.member_named(name) is None for record in records if record.epoch <= epoch
         )
         # `_own` learns the names of joining replicas from the cluster's status. But the status may
-        # no longer list a replica when the members execute our order to add it. So we also accept
+        # drop a name before the members execute our order to add that replica. So we also accept
         # the replica's volume as proof that the operator created the replica.
         has_volume = self._platform.member(name).volume is Volume.PRESENT
         return is_new and (name in self._own or has_volume)

@@ -109,9 +109,10 @@ class Resource:
         return f"{shown['reason']}: {shown['message']}" if shown["status"] == "False" else None
 
     def has_settled_since(self, before: Resource) -> bool:
-        """Like `is_settled`, but also True if the only members down were already down in `before`.
+        """True if the cluster is settled, or if it has old failures but no new ones.
 
-        Such members may keep the cluster from settling, and a command should not wait for them.
+        A failure is old if the member was already down in `before`. Such a member may keep the
+        cluster from settling, so a command should not wait for that member.
         """
         has_only_old_failures = bool(self.down) and self.down <= before.down
         return self.is_settled or has_only_old_failures

@@ -1,9 +1,9 @@
 """Keeps the clients' signing keys, rights and connection files in line with the manifest.
 
-All members must switch to new clients and settings at the same log entry. So the operator sends
-each change as an *order*, signed with the cluster's admin key. The order begins a new *epoch*, and
-the epoch's signed *record* lists the clients. The operator does not wait for any client, so a
-client cannot delay its own removal.
+A change to the client list or the settings must take effect at the same log entry on all members.
+So the operator sends each change as an *order*, signed with the cluster's admin key. The order
+begins a new *epoch*, and the epoch's signed *record* lists the clients. The operator does not wait
+for any client, so a client cannot delay its own removal.
 
 A revoked key is never used again. If a client is removed and later added again, it gets a new key.
 A client is added in these steps:
@@ -123,7 +123,7 @@ class Clients:
         # We may not know the current record, e.g. if we restarted while all members were stopped.
         if not known.is_current:
             if stored.published is None or self._keyring.missing(tokens=False):
-                advice = "restore them, or start the members so that they can be repaired"
+                advice = "restore them, or start the members so that the files can be repaired"
                 message = f"keys or files of the clients are missing: {advice}"
                 yield Concern(EventReason.SECRET_MISSING, "Secret missing", message)
         elif lost := self._lost():

@@ -59,9 +59,9 @@ class AgreedSettings:
             async with self._connect() as client:
                 if await client.document_settings(timeout_ms=TIMEOUT_MS) != settings:
                     await client.set_document_settings(settings, timeout_ms=TIMEOUT_MS)
-                    self._report(f"settings of documents agreed: {len(settings.rules)} strategies")
+                    self._report(f"applied the document settings: {len(settings.rules)} strategies")
         except (errors.DWCPError, OSError) as error:
-            problem = f"the settings of documents could not be agreed: {error}"
+            problem = f"the document settings could not be applied: {error}"
             if problem != self.problem:
                 self._report(problem)
             self.problem = problem

@@ -93,9 +93,9 @@ class Genesis:
             self.signed = signed
             self.chain = chain
             self.published = False
-        # Once published, the genesis must count as published, even if somebody deletes the clients'
-        # copy. Otherwise the operator would assume that nobody uses the cluster yet, and could
-        # restart all members at once. So also look at `status.adminKey`, which is set only after
+        # Remember that we have published the genesis, even if somebody deletes the clients' copy.
+        # Otherwise the operator would assume that nobody uses the cluster yet, and could restart
+        # all members at once. So also look at `status.adminKey`, which is set only after
         # publishing.
         is_ours = status is not None and status.genesis_hash == signed.record.hash().hex()
         was_published = is_ours and status is not None and status.admin_key is not None
@@ -302,7 +302,7 @@ class Genesis:
         problem = self._foreign(signed.record)
         # A lying member could make up a genesis and sign it with an admin key of its own. So the
         # first or the newest record must name our admin key. The liar cannot forge such a record,
-        # because a key becomes the admin key only with a signature by that key.
+        # because a record that names our admin key needs a signature that only we can make.
         admins = (signed.record.admin, chain.current.admin)
         if problem is None and not any(map(self._keyring.admin().find, admins)):
             problem = "another admin key signed it"

@@ -85,8 +85,8 @@ class HistoryKeeper:
         if known.went_back:
             message = loss_message(known, [member.name for member in observed.members])
             return replace(observed, lost_history=message, protected=known.protected)
-        # This check found no loss. If the previous check did, the members have regained the lost
-        # entries. Then discard the epoch records that we fetched during the loss. Those records
+        # No entries are missing now. If the previous check found a loss, the members have regained
+        # the entries. Then discard the epoch records that we fetched during the loss. Those records
         # came from rolled-back members, and may contradict the regained entries.
         if before.went_back:
             self._genesis.forget_unpublished_records()

@@ -145,7 +145,7 @@ class Keyring:
         """Replace the admin key with its successor.
 
         A local cluster first overwrites the admin key's file, and then deletes the successor's
-        file. A crash between these steps leaves the successor in both files.
+        file. A crash between these steps is harmless, because both files then hold the new key.
         """
         secret = self._platform.secret(ADMIN)
         files = dict(secret.files)

@@ -137,8 +137,7 @@ class Observer:
     async def observe(self) -> Observed:
         """Observe the cluster.
 
-        Our copy of the genesis may lack signatures, and asking the members can fill them in. So we
-        ask the members before we put the genesis into the result.
+        If our copy of the genesis lacks signatures, we first try to fetch them from the members.
         """
         # Forget the old problems. This round will find each one again if it still exists.
         self.problems.clear()
@@ -342,9 +341,9 @@ class Observer:
         name = member.name
         if name in self._asking and time.monotonic() - self._asked_s[name] > self.answer_s_max:
             self._asking.pop(name).cancel()
-            # A late member gets only a short wait, because the next round can pick up its answer.
-            # But this round came too late for that: the request had expired. So wait the full
-            # `patience_s` this time, or we might never get a usable answer.
+            # The previous request has expired, so give the new one the full `patience_s`.
+            # Otherwise, if rounds are far apart, a slow member's answer would always expire before
+            # we read it.
             self._late.discard(name)
         if name not in self._asking:
             self._asked_s[name] = time.monotonic()

@@ -27,6 +27,6 @@ async def post_order(genesis: Genesis, observer: Observer, **changes: object) ->
     # The expiry is based on the cluster's clock, as reported by a quorum. If we trusted a single
     # member, it could report a time far in the future, and the order would never expire.
     if observer.clock_ms is None:
-        raise ActionError("the order waits until a quorum of the members answers")
+        raise ActionError("not sent yet: the order waits until a quorum of the members answers")
     order = signed_order(genesis.chain, admin, expires_ms=observer.clock_ms + VALID_MS, **changes)
     await post_to_all(observer.probes(), "/dwcp/v1/orders", msgspec.msgpack.encode(order))

@@ -10,9 +10,9 @@ one signed version of the configuration. The first record is the *genesis*.
 
 In each round, each of the other sites is in one of three states:
 
-- SIGNING: we ask for a new policy that needs a signed list of the site's members. We poll the site
-  often, and check the ports of the members in its list.
-- SETTLED: we ask for no new policy, and the site's notice matches our newest record. We poll the
+- SIGNING: we have proposed a new policy, and the site must sign a list of its members for that
+  policy. We poll the site often, and check the ports of the listed members.
+- SETTLED: we propose no new policy, and the site's notice matches our newest record. We poll the
   site rarely, because nothing is urgent.
 - WATCHED: any other case. We poll the site often.
 
@@ -64,8 +64,8 @@ class _SiteState(Enum):
 class _Question(NamedTuple):
     """Identifies the poll of one site.
 
-    When a site enters the state SIGNING, `checks_ports` changes, and so a new poll begins. This
-    discards the site's earlier answer, which did not include a port check.
+    `checks_ports` is part of the identity, so a site gets a new poll when it enters the state
+    SIGNING. This discards the site's earlier answer, which did not include a port check.
     """
 
     site: Site
@@ -147,8 +147,8 @@ class OtherSites:
         if state is _SiteState.SIGNING or listed is None:
             return [self._probe(last_url)] if last_url else []
         probes = [remote_probe(self._http, entry.member, self._recent) for entry in listed.members]
-        # If possible, ask only the member that answered the previous poll. If we ask all members,
-        # we cancel the other requests after the first answer, and lose their open connections.
+        # If possible, ask only the member that answered the previous poll. Asking all members would
+        # waste connections: the slower requests get cancelled, which closes their sockets.
         answered_last = [probe for probe in probes if probe.url == last_url]
         return answered_last or probes
 
@@ -240,7 +240,9 @@ async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:
         except msgspec.DecodeError:
             return Heard(problem="has left a notice that this version of DWCP cannot read")
         if notice is None:
-            return Heard(problem="has a key that differs from the policy: ask for its line again")
+            return Heard(
+                problem="has a key that differs from the policy: ask for its policy line again"
+            )
         return Heard(notice, probe.url)
 
     answers, _ = await ask_all(probes, ask, lambda got: any(heard.notice for heard in got.values()))

@@ -7,7 +7,7 @@ look healthy.
 
 Our own members notice a partition sooner, because they stop getting heartbeats. They report how
 long ago they last heard from a quorum. If that time exceeds the cluster's request timeout, the
-operator stops using the other sites' old answers. *Old* means older than the same timeout.
+operator ignores all answers from other sites that are older than the timeout.
 
 A false alarm is unlikely, because both the heartbeats and the polls would have to stall. A lying
 member cannot cause a false alarm either, because fresh answers from other sites are always used.
@@ -30,7 +30,7 @@ NEAR_MS: Final = 1000
 
 @dataclass(frozen=True, slots=True)
 class QuorumSilence:
-    """How long none of our members has heard from a quorum. `patience_ms` is the limit."""
+    """The time since any of our members last heard from a quorum. `patience_ms` is the limit."""
 
     silence_ms: int = 0
     patience_ms: int = PATIENCE_MS_MIN

@@ -100,7 +100,7 @@ class Probe(MemberClient):
         # Anybody can create a key pair, so an unknown key also needs the token's MAC. Otherwise any
         # server at this address could become a member.
         if shown.identity != known_key and not _is_mac_valid(token, shown):
-            raise MemberError(f"{self.name} does not know the token that its volume was given")
+            raise MemberError(f"{self.name} does not know the token that the operator issued")
         return shown
 
     async def deliver(self, signed: SignedGenesis, token: bytes | None) -> SignedGenesis:
@@ -150,8 +150,9 @@ def remote_probe(
 
 
 async def post_to_all(probes: Mapping[str, Probe | None], path: str, body: bytes) -> None:
-    """Send a signed configuration change to all members, since some may be down or ignore it.
+    """Send an *order* (a signed configuration change) to all members.
 
+    Sending to one member is not enough, because that member may be down or ignore the order.
     `probes` has None for a member without an address. Raises MemberError if all members refuse.
     """
     known = filter(None, probes.values())

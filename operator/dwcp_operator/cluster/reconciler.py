@@ -323,8 +323,8 @@ class Reconciler:
         can_write = seen.begun and len(seen.good) >= seen.quorum and may_change
         if documents is not None and can_write and self._genesis.is_admin:
             self._agreed.want(documents.settings())
-            # Report pending settings only if the cluster was not ready before. After an operator
-            # restart, even unchanged settings count as pending until they are checked again.
+            # After an operator restart, even unchanged settings briefly count as pending. A ready
+            # cluster must stay ready, so report the wait only if the cluster is not ready yet.
             was_ready = "Ready" in held_conditions(before, state.cluster.metadata.generation)
             if self._agreed.is_pending(documents.settings()) and not was_ready:
                 wait = WaitFor(WaitReason.SETTINGS, ("spec.documents",))
@@ -348,7 +348,7 @@ class Reconciler:
                 await self._platform.report(EventReason.READ_ONLY_DATA, warning, kind="Warning")
 
     def _losses(self, seen: Situation) -> tuple[Concern, ...]:
-        """Return the problems for which we must poll, because fixing them may cause no event.
+        """Return the problems that need polling, because the operator may not hear of their repair.
 
         For example, the operator may get no event when the user restores a missing Secret.
         """
@@ -513,8 +513,8 @@ class Reconciler:
             return BUSY_S
         if self._failed_rounds:
             # In a shared cluster, back off for at most IDLE_S. The sites take turns to restart
-            # members. During a longer pause, we could miss our turn, and our reports from the other
-            # sites' members would expire.
+            # members, and we could miss our turn during a longer pause. The status reports that we
+            # have fetched from other sites would also expire.
             delay_s_max = RESYNC_S if self._genesis.standing is None else IDLE_S
             return min(AFTER_FAILURE.wait_s(self._failed_rounds - 1), delay_s_max)
         if self._unconfirmed or self._observer.silence.is_near_limit:
@@ -619,8 +619,8 @@ class Reconciler:
             status = status.model_copy(update={"policy": policy})
         expiring = certificate_concerns(certificates, time.time())
         lost = self._losses(seen)
-        # The spec may name a custom state machine. Report it if the members cannot switch to that
-        # machine. In a shared cluster, the status of the sites already reports this problem.
+        # Report a problem if the members cannot switch to the custom state machine in the spec.
+        # In a shared cluster, the status of the sites already reports this problem.
         misfit = None if seen.desired.has_policy else machine_problem(state.cluster, status)
         refusals = filter(None, (*state.refusals, misfit))
         refused = [Concern(EventReason.SPEC_REFUSED, "Spec refused", r) for r in refusals]

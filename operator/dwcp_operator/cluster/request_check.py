@@ -8,7 +8,7 @@ A check is too costly to run every few seconds. It also tells us little while ot
 successfully, or while nobody tries to write. So regular checks are rare. An extra check runs when
 the clients' writes stop, or when requests begin to queue up.
 
-The opposite can happen too: requests succeed, although the members' status reports show no quorum.
+Requests can also succeed while the members' status reports show no quorum.
 Some members may be lying, or the operator may be unable to get their reports. `QuorumProof` detects
 this case.
 
@@ -36,7 +36,7 @@ This request goes through the log like a write, but needs no write permission.
 """
 RETRY: Final = Backoff(500, 5000)
 QUIET_S: Final = 0.9
-"""After a change in the cluster, an extra check waits until nothing has changed for this long.
+"""How long the cluster must be quiet (no new writes, for example) before an extra check runs.
 
 This is just under the time between two rounds of the reconciler.
 """
@@ -171,9 +171,9 @@ class RequestCheck:
 class QuorumProof:
     """Sends test requests when the members' reports suggest that there is no quorum.
 
-    A successful request proves a quorum. The proof is discarded as soon as the observed members
-    change, so that an earlier success cannot hide the loss of another member. Call `close` at the
-    end.
+    A successful request proves a quorum. The proof is discarded as soon as a member's observed
+    health changes, so that an earlier success cannot hide the loss of another member. Call `close`
+    at the end.
     """
 
     def __init__(

@@ -181,8 +181,8 @@ class SiteAgent:
             self._unreported_s = time.monotonic()
         waits: list[WaitFor] = []
         if standing.listed and standing.is_founded:
-            # In two cases, only the clients in our list may change, and the members stay the same:
-            # a pending policy needs our signature, or our next members are not known yet.
+            # Leave our members unchanged while a pending policy needs our signature, or while our
+            # next members are unknown. We can still update our clients.
             if standing.must_sign or not members:
                 members = standing.listed.members
                 is_learning = False
@@ -259,8 +259,8 @@ class SiteAgent:
         listed = standing.listed.members if standing.listed else ()
         known = {entry.member.name: entry for entry in listed}
         if standing.is_admin and standing.pending and standing.record:
-            # The cluster is getting its first policy. There is no earlier list from which we could
-            # copy the members' proofs, so ask the members for those proofs.
+            # A list needs each member's proof that it holds its key. This is the cluster's first
+            # policy, so no earlier list has those proofs. Ask the members for them.
             for member in standing.record.members:
                 if member.name in names and (probe := self._observer.probe(member.name)):
                     with suppress(MemberError):
@@ -274,8 +274,8 @@ class SiteAgent:
     def _clients(self, standing: Standing) -> Iterator[SiteClient]:
         """Yield an entry of this site's list for each of our clients.
 
-        Each entry needs a proof that is signed with the client's key. If we have lost that key, we
-        reuse the proof from the previous list.
+        Each entry needs a signature by the client's key, to prove that the client is ours. If we
+        have lost that key, we reuse the signature from the previous list.
         """
         listed = standing.listed.clients if standing.listed else ()
         proofs = {(client.name, client.key): client.proof for client in listed}
@@ -320,7 +320,7 @@ class SiteAgent:
         problem = None
         if (policy := standing.pending) is None:
             if standing.record is None:
-                yield WaitFor(WaitReason.SITES, ("add their lines and ours to spec.policy",))
+                yield WaitFor(WaitReason.SITES, ("add all sites, including ours, to spec.policy",))
             return
         if lists is not None and standing.agreed is not None:
             approvals = notices.approvals(policy)
@@ -359,7 +359,7 @@ class SiteAgent:
         standing = notices.standing
         key = self._keyring.site()
         notice = notices.heard[standing.key].notice
-        assert notice is not None, "our own"
+        assert notice is not None, "`observe` always adds this site's own notice"
         signed = sign_notice(notice, key)
 
         async def leave(name: str) -> None:

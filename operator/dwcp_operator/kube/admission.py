@@ -129,7 +129,7 @@ class PodPolicy:
             self._require_job_account()
 
     def _require_job_account(self) -> None:
-        """Refuse a job that would use a bucket with the rights of the default ServiceAccount."""
+        """Refuse a job that would access a bucket with this cluster's default ServiceAccount."""
         # The default account is named after the cluster, and cloud providers grant access to
         # buckets by account name. Without this check, a user could reach somebody else's bucket by
         # choosing a matching name for the cluster.

@@ -283,7 +283,7 @@ class KubeApi:
     async def replace(self, body: Object, subresource: str = "") -> Object:
         """Write back an object that was read. Fails with a conflict if it has changed since."""
         metadata = body["metadata"]
-        assert "resourceVersion" in metadata, "what is replaced was read before"
+        assert "resourceVersion" in metadata, "read the object before you replace it"
         path = kind_of(body).path(metadata["namespace"], metadata["name"], subresource)
         return await self._request("put", path, body=body, fieldManager=self._manager)
 

@@ -516,7 +516,7 @@ def _archive_fields(outcome: dict[str, Any], before: BackupTaken | None) -> dict
     # drops the audit trail, including rows that were not yet archived.
     gaps = int(outcome["gaps"]) + int(outcome["restores"])
     # If the storage was emptied or the cluster was recreated, a new archive begins. The new archive
-    # reports no gaps, although it lacks the old rows. So a changed id also counts as a new gap.
+    # reports no gaps, although it lacks the old rows. So we treat a new archive as a gap too.
     is_same_archive = known.id in (NO_ARCHIVE, outcome["archive"])
     is_same_cluster = before is None or before.genesis_hash == outcome["genesis"]
     is_continued = is_same_archive and is_same_cluster and gaps <= known.gaps
@@ -559,7 +559,7 @@ def _permit(attempt: build.BackupJob, admin: Ed25519Signer, status: Object) -> O
 
 def _with_advice(raw: Object, cause: Cause) -> str:
     """Explain why an attempt's Pod does not run."""
-    # With both fields set, the Pod mounts two volumes: the member's volume and `spec.claim`. If the
+    # With both `spec.fromVolume` and `spec.claim`, the Pod mounts two volumes. If these
     # volumes are in different zones, no node can run the Pod.
     has_two_claims = raw["spec"].get("fromVolume") and raw["spec"].get("claim")
     if has_two_claims and cause.reason is CauseReason.UNSCHEDULABLE:

@@ -1,9 +1,9 @@
 """Reconciles a cluster's gateways: their certificates, Deployment, Service and disruption budget.
 
-A gateway serves the etcd API, and forwards each request to the members. It signs the request with
-the private key of one of the cluster's clients, so its Pod mounts the clients' Secrets. The
-operator *publishes* (writes) these Secrets after the cluster has been bootstrapped. It creates no
-gateway before then.
+A gateway serves the etcd API, and forwards each request to the members. It signs the request as a
+*client*, an identity that is listed in the cluster's spec. So the gateway's Pod mounts Secrets with
+the clients' private keys. The operator *publishes* (writes) these Secrets after the cluster has
+been bootstrapped. It creates no gateway before then.
 
 In this module, `asked` is the DWCPCluster's `spec.gateway`. A *round* is one pass of the reconcile
 loop, and `snapshot` holds the Kubernetes objects as the loop last read them.
@@ -143,7 +143,7 @@ class Gateways:
                 yield self._authority(snapshot)
                 yield self._certificates(snapshot, asked)
             yield self._service(snapshot, asked)
-            # Delay the Deployment while a change to one of the gateways' clients is pending.
+            # Delay the Deployment if the gateways would sign as a client that has a pending change.
             # Suppose that one edit of the spec makes client A read-only, and tells the gateways to
             # sign as A. Without the delay, the gateways could write until A's change takes effect.
             is_early = any(name in pending_clients for name in build.clients(subject, asked))

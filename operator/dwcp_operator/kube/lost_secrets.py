@@ -77,8 +77,9 @@ def _admin_problem(snapshot: KubeSnapshot) -> Iterator[str]:
             admin_keys(credentials.secret_in(snapshot, ADMIN))
     except StoreError as error:
         yield (
-            f"{error}. Until then, members, clients and settings cannot change, and no backup is "
-            "taken. If you have no copy, see docs/how-to/kubernetes.md#if-a-secret-is-lost"
+            f"{error}. Without this Secret, members, clients and settings cannot change, and no "
+            "backup is taken. "
+            "If you have no copy, see docs/how-to/kubernetes.md#if-a-secret-is-lost"
         )
 
 
@@ -87,10 +88,10 @@ def _given_problems(snapshot: KubeSnapshot) -> Iterator[str]:
     gateway = snapshot.subject.cluster.spec.gateway
     problem = members_tls_problem(snapshot)
     if problem and not is_being_issued(snapshot, subject.name):
-        yield f"{problem}. Until then, no member can start"
+        yield f"{problem}. Until this is fixed, no member can start"
     if gateway is None:
         return
-    until = "Until then, no gateway can start"
+    until = "Until this is fixed, no gateway can start"
     problem = _tls_problem(snapshot, gateway.tls.secret_name, "spec.gateway.tls")
     if problem and not is_being_issued(snapshot, subject.gateway_name):
         yield f"{problem}. {until}"

@@ -141,8 +141,8 @@ def is_discarded(snapshot: KubeSnapshot, name: str, node: NodeState | None = Non
     There are two reasons to delete a blank claim. Either the replica is no longer needed, or it
     needs a new claim with a different storage class, node or size.
 
-    We avoid replacing a claim that could still work. If its PersistentVolume was created by hand, a
-    new claim could not reuse that volume, and might get no volume at all.
+    We avoid replacing a claim that could still work, because the new claim might get no volume.
+    That can happen where PersistentVolumes are created by hand.
     """
     subject = snapshot.subject
     claim = snapshot.find(CLAIM, subject.claim(name))

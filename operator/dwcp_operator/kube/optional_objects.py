@@ -31,7 +31,7 @@ _NEEDED: Final = {
 
 
 def has_optional_objects(snapshot: KubeSnapshot) -> bool:
-    """True if the cluster has any optional objects or gateway objects, even disabled ones."""
+    """True if any optional or gateway object exists, even if the spec no longer asks for it."""
     places = extra_objects(snapshot.subject, only_asked=False)
     places += gateway_objects(snapshot.subject, only_asked=False)
     return any(snapshot.find(kind, name) is not None for kind, name in places)

@@ -87,7 +87,7 @@ class Places:
         self._reaches: dict[str, Reach | None] = {}
         """Where each member's volume can be used. None if that is unknown."""
         self._destinations: dict[str, Place] = {}
-        """The destination of a member that was stopped for a move, by the member's name."""
+        """Maps the name of a member that is being moved to its new place."""
 
     def update(
         self,
@@ -154,7 +154,9 @@ class Places:
 
     def _suitable(self, snapshot: KubeSnapshot) -> list[Node]:
         if is_local(snapshot.subject):
-            return []  # nothing to choose: `externalTrafficPolicy: Local` puts members on one node
+            # With `externalTrafficPolicy: Local`, we run all our members on one node. So the
+            # planner has nothing to choose.
+            return []
         spec = _template(snapshot)
         known = self._nodes
         nodes = [Node(name, self._zone(n.labels)) for name, n in known.items() if n.suits(spec)]
@@ -182,8 +184,8 @@ class Places:
             return None
         node = pod["spec"].get("nodeName")
         if node in self._nodes and self._zone(self._nodes[node].labels) != place.zone:
-            # The Pod's node matches several zones of the spec, and `_zone` assigns it to a zone
-            # other than `place.zone`. Trying this place again would have the same result.
+            # The spec defines zones by node selectors, which can overlap. This node matches our
+            # zone, but `_zone` counts it as part of another zone. A retry would not change that.
             return place
         is_late = age_s(pod) >= (START_WAIT_S if node else ROOM_WAIT_S)
         cause = snapshot.causes.get(name)

@@ -156,9 +156,9 @@ class KubePlatform:
         self._refused_pods: set[str] = set()
         """The replicas whose Pods do not exist, because we could not create them."""
         self._named: set[str] = set()
-        """The replicas that may have a token. We remember them because we cannot list Secrets."""
+        """The replicas whose tokens we may have to delete. We cannot list Secrets to find them."""
         self._records: tuple[bytes, bytes | None] | None = None
-        """The verified genesis and later records that we last published.
+        """A copy of the verified records that we last published: (genesis, other epoch records).
 
         If the ConfigMap is lost or damaged, we restore it from this copy.
         """
@@ -459,8 +459,8 @@ class KubePlatform:
     async def keep_volume(self, name: str) -> None:
         """Mark the claim as used. This protects it from the cleanup of empty claims.
 
-        The cleanup may already have sent a delete request. If the patch arrives first, it changes
-        the claim's resourceVersion. The delete request names the old version, and therefore fails.
+        Marking changes the claim's resourceVersion. If the cleanup's delete request is still in
+        flight, that request names the old version, and therefore fails.
         """
         claim = self._current.find(CLAIM, self._subject.claim(name))
         if claim is not None and storage.blank_generation(claim) is not None:
@@ -513,9 +513,8 @@ class KubePlatform:
         try:
             self._remember(self._current.with_object(await self._writer.create_pod(body)))
         except ApiError as error:
-            # The operator does not replace a member that is in `_refused_pods`. After a name
-            # conflict, a replacement helps, because it gets a new name. After any other error, the
-            # replacement's Pod would fail in the same way.
+            # Tell the planner not to replace this member, because a new member's Pod would fail in
+            # the same way. A name conflict is the exception: a new member gets a new name.
             if not error.is_conflict:
                 self._refused_pods.add(name)
             if error.is_refusal:
@@ -576,8 +575,8 @@ class KubePlatform:
         await self._store_moves(moves)
         if is_last:
             note = (
-                f"last attempt to spread the members near {name}: earlier moves found no room, or "
-                "an autoscaler undid them. See docs/how-to/kubernetes.md#node-autoscalers"
+                f"last attempt to spread the members in the zone of {name}: earlier moves found no "
+                "room, or an autoscaler undid them. See docs/how-to/kubernetes.md#node-autoscalers"
             )
             await self.report(EventReason.LAST_MOVE, note, kind="Warning")
 

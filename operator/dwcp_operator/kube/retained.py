@@ -83,7 +83,7 @@ class _Decision(NamedTuple):
 
 
 def id_in(status: Mapping[str, Any]) -> str | None:
-    """Return the id for the objects' cluster-id label, according to the resource's status."""
+    """Read the value for the cluster-id label from a DWCPCluster's status."""
     # A site creates its objects before it learns the cluster's id, so it labels them with `siteId`.
     policy = status.get("policy") or {}
     cluster_id: str | None = policy.get("siteId") or status.get("clusterId")
@@ -298,9 +298,9 @@ def concerns(
     }
     if late and not resource.choice:
         message = (
-            f"volumes of the earlier cluster {', '.join(sorted(late))} were restored after this "
-            f"one had started without their data. To use them, {again}. To keep this cluster: "
-            f"{resource.command('new')}"
+            f"volumes of the earlier cluster {', '.join(sorted(late))} were restored after the "
+            f"current cluster had started. To use the restored data, {again}. "
+            f"To keep this cluster: {resource.command('new')}"
         )
         yield Concern(EventReason.RETAINED_VOLUMES, "Copied volumes unused", message)
 

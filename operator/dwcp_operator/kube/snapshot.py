@@ -82,7 +82,7 @@ class KubeSnapshot:
     leftovers: tuple[Object, ...] = ()
     """Ownerless objects that were left behind by an earlier DWCPCluster with the same name."""
     sources: frozenset[str] = frozenset()
-    """When recovering an earlier cluster's data: the old members whose claims still exist."""
+    """The earlier cluster's members whose claims still exist. Set only if we recover their data."""
     concerns: tuple[Concern, ...] = ()
     causes: Mapping[str, Cause] = field(default_factory=dict)
     """The reason why each Pod does not run, keyed by Pod name."""
@@ -362,8 +362,8 @@ def is_ours(
         return False  # the Pod or its claim was restored from a backup
     is_named = resource["metadata"]["name"] in map(subject.claim, subject.everyone)
     if resource["kind"] == CLAIM.kind and is_named and is_stamped(resource):
-        # The operator has stamped this claim as an original, and the claim's name contains part of
-        # the cluster's id. So the claim is ours, even without labels.
+        # The operator's annotation shows that this claim is not a copy. The claim's name contains
+        # part of the cluster's id. So the claim is ours, even without labels.
         return True
     # A deleted cluster may have had the same name, so compare the cluster id too.
     name = retained.label(resource, CLUSTER_LABEL)

@@ -86,8 +86,8 @@ def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
 async def _remove(writer: Writer, leftover: Object) -> None:
     """Delete a leftover. Keep a Pod that Velero is still using to restore files."""
     # Velero can use a Pod to write old files into an original volume. That volume is then as unsafe
-    # as a copy, but only the Pod shows what happened. So mark the Pod's claims as copies before
-    # deleting the Pod.
+    # as a copy, but its claim still looks like an original. The Pod is our only evidence, so mark
+    # the Pod's claims as copies before deleting the Pod.
     for name in refilled_by(leftover):
         claim = await writer.api.get(CLAIM, leftover["metadata"]["namespace"], name)
         if claim is not None and (patch := copy_patch(claim)) is not None:

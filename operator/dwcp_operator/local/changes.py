@@ -137,7 +137,7 @@ class RotateAdminKey(ClusterChange):
         """Check that we have the current admin key, because it must sign the change."""
         super().check(now)
         if control.newest_record(self.layout).has_sites:
-            raise ChangeError("this cluster has sites and no admin key: change spec.policy")
+            raise ChangeError("a multi-site cluster has no admin key: change spec.policy instead")
         if not now.status.get("adminKey", {}).get("held", True):
             raise ChangeError(f"{self.layout.admin_key} is not the key in force: see `dwcp status`")
 
@@ -192,8 +192,8 @@ class AddClient(ClusterChange):
         super().check(now)
         if self.name in _client_names(now):
             raise ChangeError(f"{self.name} is a client already: see `dwcp admin client list`")
-        # The name has left the manifest, but the epoch record may still list it. Adding the client
-        # now would cancel its revocation, and its old key would stay valid.
+        # A revoked client is removed from the manifest first, and from the epoch record later.
+        # Adding the client again in between would cancel the revocation and keep its old key valid.
         if self.name in control.own_clients(self.layout):
             raise ChangeError(f"{self.name} is still being revoked: try again in a moment")
 

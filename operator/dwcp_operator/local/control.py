@@ -169,7 +169,7 @@ def own_clients(layout: Layout, record: EpochRecord | None = None) -> dict[str, 
 def wanted_key_files(data_dir: Path) -> list[Path]:
     """List the clients' key files that `dwcp recover` reuses, relative to `data_dir`.
 
-    A key is left out if the user has asked to replace it, and the request is still pending.
+    A key is left out if the user's request to replace that key is still pending.
     """
     layout, cluster_file, cluster = open_layout(data_dir)
     files = []
@@ -209,7 +209,7 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     has_files = any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE))
     if has_files and not _is_export_of(layout, name, directory):
         raise RefusedChangeError(
-            f"{directory} holds another client's files, or those from before a "
+            f"{directory} holds another client's files, or files from before a "
             "restore: move them away, or name another directory. You need the old files to check "
             "the old cluster's receipts and backups"
         )
@@ -261,8 +261,8 @@ def check_machine(path: Path, wanted: DWCPCluster) -> None:
     parent = find_supervisor(read_supervisor(layout)) if status else None
     command = [sys.executable, "-P", "-m", REPLICA_MODULE, *template.arguments(), "--help"]
     # The code must also support the versions of the state machine that the cluster still uses. The
-    # status has these versions from the members' reports. A site skips this check, because the
-    # members of other sites could report false versions.
+    # members report these versions. A site skips this check, because the members of other sites
+    # could report false versions.
     if status and status.machine and wanted.spec.site is None:
         for version in filter(None, (status.machine.version, status.oldest_machine_version)):
             command += ["--require", status.machine.name, str(version)]

@@ -5,7 +5,7 @@ each round of its loop. Each call does one thing, depending on the gateway's sta
 
     no process                     take over an earlier supervisor's gateway, or start a new one
     the process has exited         record the exit; a later call restarts it after a backoff
-    its port or settings are old   ask it to stop
+    port or settings have changed  ask it to stop
     it answers for the first time  print its address
 
 CLI commands choose the port with `request_port`, which writes it to a file for the supervisor.

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from dwcp_operator.local.actions import LocalActions
 
 STATUS_AGE_S_MAX: Final = 30
-"""The supervisor touches status.json regularly. An older file means the supervisor has stopped."""
+"""If the supervisor has not touched status.json for this long, we assume that it has stopped."""
 UNSUPERVISED: Final = {
     "type": "Ready",
     "status": "False",

@@ -589,8 +589,8 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
     site = spec.site
     has_begun = layout.record.exists() or layout.genesis.exists()
     old = before.site if before else None
-    # The user may correct either the site's name or its address. If both have changed, the manifest
-    # probably belongs to another site.
+    # If both the site's name and its address have changed, the manifest probably belongs to another
+    # site. If only one has changed, the user may be fixing a mistake.
     if old and (site is None or (site.name != old.name and site.address != old.address)):
         raise RefusedChangeError(
             f"{layout.root} belongs to the site {old.name}: keep spec.site.name, or name "
@@ -605,7 +605,7 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
         )
     newest = _newest_record(layout) if has_begun else None
     if newest and newest.has_sites:
-        # The cluster already has a policy, so skip the check below. Only the first policy must
+        # The cluster already has a policy. The check below is only for the first policy, which must
         # list this site's key. A later policy may remove the site or give it another key.
         return
     key = _public_key(layout.site_key)

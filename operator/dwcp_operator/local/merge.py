@@ -89,7 +89,7 @@ def _changed_clients(before: dict[str, ClientSpec], after: dict[str, ClientSpec]
 
 
 def kept_clients(asked: Tree, spec: Tree) -> list[str]:
-    """Describe the clients for which the merge has kept a command's change, one line each.
+    """Return one line for each client where a command has overridden the user's file.
 
     These are the clients that differ between the user's file (`asked`) and the merged `spec`.
     """

@@ -9,7 +9,7 @@ An *epoch record* is the cluster's signed configuration, and the first record is
 *order* is a signed request for a new record. An unwanted replica goes through three stages:
 
     orphan     it is neither a member nor joining, but its process may still run
-    stopped    it keeps its signing key and ports, because a pending order could make it a member
+    stopped    it keeps its signing key and ports, in case an earlier order still makes it a member
     former     its key is erased, and its directory stays for a while, for debugging
 
 If several organizations share a cluster, each runs one part, called a site. A site has a fixed
@@ -310,9 +310,8 @@ class LocalPlatform:
     async def ensure_volume(self, name: str) -> None:
         """Choose ports, and create the directory. Local volumes have no size."""
         # A joining replica may reuse the name of a former replica that never became a member.
-        # Delete the directory that the former replica left behind. The test for `_joining` protects
-        # the data of the cluster's original members: if the genesis file is lost, the loop may ask
-        # to create their volumes again.
+        # Delete the directory that the former replica left behind. Do this only for a joining
+        # replica, because any other directory with this name may hold the cluster's data.
         if name in self._joining and (self._layout.volume(name) / FORMER_FILE).exists():
             shutil.rmtree(self._layout.volume(name))
         if (site := self._cluster.spec.site) and self._ports(name) is None:
@@ -420,10 +419,9 @@ class LocalPlatform:
         is_first = name.owner == self._cluster.spec.client_names[0]
         match name.kind:
             case "admin":
-                # List the next admin key first, because `secret` reads the files in this order. A
-                # rotation moves the next key from its own file into admin.key. Suppose that we read
-                # admin.key first, and the move happened between our two reads. We would then find
-                # the next key in neither file.
+                # A rotation writes the new admin key to a separate file, and later moves the key
+                # into admin.key. `secret` reads the files in the order below, so list admin.key
+                # last. Otherwise a move between the two reads would make us miss the new key.
                 return {NEXT_ADMIN_FILE: layout.next_admin_key, name.file: layout.admin_key}
             case "site":
                 return {name.file: layout.site_key}

@@ -35,7 +35,7 @@ VERSION: Final = version("dwcp")
 REVISION: Final = "DWCP_REVISION"
 """The environment variable with a process's *revision*, which identifies the process's settings.
 
-From this variable, a later supervisor learns with which settings the process was started.
+A later supervisor reads this variable to learn which settings the process uses.
 """
 REPLICA_MODULE: Final = "dwcp_replica"
 SUPERVISOR_MODULE: Final = "dwcp_operator.local"

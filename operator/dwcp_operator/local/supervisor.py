@@ -44,7 +44,7 @@ WRITE_S: Final = 1.0
 
 
 class Supervisor:
-    """One cluster's supervisor. `run` returns after `stop`, once all members have exited.
+    """One cluster's supervisor. Calling `stop` makes `run` shut down the members and return.
 
     `emit` is called with a line for each event. `on_status` is called after each round.
 

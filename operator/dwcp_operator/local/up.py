@@ -81,7 +81,7 @@ def dry_run(data_dir: Path, wanted: DWCPCluster) -> Update:
 
 
 def missing_policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
-    """If there is no policy yet, return the YAML lines that this site needs in the first policy.
+    """If there is no policy yet, return the YAML lines that add this site to the first policy.
 
     Raises LocalError.
     """
@@ -105,7 +105,7 @@ def update_warnings(data_dir: Path, update: Update) -> Iterator[str]:
             )
         elif status.store.overflows(spec.quota_bytes, with_history=spec.settings.has_retention):
             yield (
-                "with spec.compaction, the history counts towards the quota, and it does not "
+                "with spec.compaction, the history counts towards the quota. The history does not "
                 "fit. Puts fail until it is compacted, or until you raise the quota."
             )
     if update.changes and spec.policy and layout.admin_key.exists():

@@ -34,7 +34,8 @@ DESCRIBED_MAX: Final = 3
 class Retained:
     """The volumes and other remains of one earlier cluster.
 
-    - `members`: the cluster's last members. None if its genesis (its founding record) is missing.
+    - `members`: the cluster's most recent members. None if the cluster's genesis (its founding
+      record) is missing.
     - `quorum`: the number of members that make a quorum.
     - `originals`: the members, including former members, whose original volume exists.
     - `copies`: the members, including former members, whose volume is a copy.
@@ -67,7 +68,7 @@ class Retained:
         return self.cluster_id[:TAG_LENGTH]
 
     def last(self, names: frozenset[str]) -> list[str]:
-        """Return the names that are among the cluster's last members, in sorted order."""
+        """Return `names` in sorted order, without the members that had left the cluster."""
         return sorted(names if self.members is None else names & {*self.members})
 
     @property
@@ -177,7 +178,7 @@ def _options(resource: NewResource, earlier: Retained) -> Iterator[str]:
         counts += f", {missing} missing"
     yield f"Volumes of cluster {earlier.tag}: {counts}."
     if earlier.has_lost_history:
-        yield "Its history went back, so adopt it only if the right volumes are in place again."
+        yield "That cluster lost log entries, so adopt it only if its newest volumes are in place."
     if earlier.is_adoptable:
         yield f"To adopt it: {resource.command(f'adopt:{earlier.tag}')}."
     elif earlier.obstacle:
@@ -189,7 +190,8 @@ def _options(resource: NewResource, earlier: Retained) -> Iterator[str]:
         )
     if copies and not earlier.obstacle:
         yield (
-            "To adopt it if these claims hold the original disks (never do this for snapshots): "
+            "To adopt it if the copied volumes are in fact the original disks "
+            "(never do this for snapshots): "
             f"`kubectl annotate pvc -n {resource.namespace} "
             f"-l dwcp.dev/cluster-id={earlier.cluster_id} "
             f"--overwrite {ORIGINAL_ANNOTATION}={resource.uid}`."

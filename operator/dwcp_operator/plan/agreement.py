@@ -77,9 +77,9 @@ def verified_reports(observed: Observed) -> dict[str, Report]:
 
 def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -> Agreement:
     """Find the values on which f+1 reports agree. `names` are all members of the cluster."""
-    # `f` counts both liars and members that are cut off, because either kind can agree on a wrong
-    # value. Liars could all accuse the same honest member. The members of an isolated zone would
-    # all report the same outdated values.
+    # Up to `f` members may report the same wrong value, because they lie or are cut off. Liars
+    # could all accuse the same honest member. The members of an isolated zone would all report the
+    # same outdated values.
     n = len(names)
     f = faulty_max(n, trust)
     active = [report for report in reports.values() if report.active]

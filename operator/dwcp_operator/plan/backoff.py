@@ -40,7 +40,7 @@ def restart_delay_ms(attempts: int, last_exit: int | None) -> int | None:
 
 def machine_cause(log: str) -> Cause:
     """Explain why a member exited with `EXIT_MACHINE`. `log` is the end of its log output."""
-    text = _detail(log, "machine-refused") or "it refuses the machine's code: its log says why"
+    text = _detail(log, "machine-refused") or "state machine rejected: see the member's log"
     return Cause(CauseReason.MACHINE, text)
 
 

@@ -84,10 +84,10 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
     ][:need]
     prefix = desired.prefix
     taken = {*known.used, *observed.retained, *(member.name for member in observed.joining)}
-    # Each name ends in a number. A single operator continues after the highest number ever used.
-    # A site (`has_policy`) ignores the numbers of its former members. Suppose that an attacker once
-    # had the site's signing key, and added a member with the highest possible number. If the site
-    # had to continue after that number, it could never name a new member.
+    # Each name ends in a number. Normally, a new number is higher than all numbers ever used. At a
+    # site (`has_policy`), it only has to be higher than those of the site's current members and
+    # learners. Otherwise an attacker who briefly had the site's signing key could block new names
+    # forever, by adding a member with the highest possible number.
     ours = {member.name for member in (*observed.own(known.members), *observed.joining)}
     predecessors = ours if desired.has_policy else taken
     suffixes = (name.removeprefix(prefix) for name in predecessors)
@@ -107,7 +107,8 @@ def never_joined(observed: Observed) -> list[str]:
 
     Suppose that in epoch 3 we order an epoch that includes the learner demo-5, and then abandon
     demo-5. The order stays valid until epoch 3 ends, so demo-5 may still become a member and need
-    its volume. Once demo-6 is a member, epoch 3 must have ended, so the order has expired.
+    its volume. Later, the next learner, demo-6, becomes a member. That takes a new epoch, so the
+    order for demo-5 has expired.
     """
     known = observed.membership
     if known is None or not known.is_current:

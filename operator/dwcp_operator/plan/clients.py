@@ -32,7 +32,7 @@ def next_client(
     if key is None:
         if current is None:
             return None
-        # The operator has no usable copy of the key, but applications may still use it. Keep it.
+        # Keep the key from the current record, because applications may still be using that key.
         key = current.key
     held = current.rights if current is not None and current.key == key else NO_RIGHTS
     must_wait = is_rotating and exceeds(wanted.rights, held)

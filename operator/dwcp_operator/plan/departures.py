@@ -7,7 +7,7 @@ A member leaves in these cases:
   other members have a quorum. Without a quorum, we cannot tell a failed member from a network
   problem.
 - Its node is drained, and its volume cannot move to another node.
-- Its volume has the wrong StorageClass, or ties the member to a crowded node or zone
+- Its volume has the wrong StorageClass, or keeps it on a node or in a zone with too many members
   (placement.py). Such members leave one at a time, and only while all members are healthy.
 - The cluster scales down. Members that do not vote leave first, then members on crowded nodes.
 
@@ -91,8 +91,8 @@ def leaving(
     """Return the members that should leave, each with a reason. Broken members come first."""
     agreed = agreement(verified_reports(observed), present, desired.trust)
     members = list(observed.own(present))
-    # The rules that test `may_time_out` need a voting quorum to start a replacement. Once a new
-    # member is joining, they need no quorum, so that a brief outage doesn't cancel the replacement.
+    # Some rules below start a replacement only while a quorum is voting. Once a new member is
+    # joining, they no longer need the quorum, so a brief outage doesn't cancel the replacement.
     may_time_out = len(agreed.good) >= quorum(len(present), desired.trust) or bool(observed.joining)
     reasons: dict[str, DepartureReason] = {}
     for member in members:
@@ -165,7 +165,7 @@ def _has_failed(desired: Desired, observed: Observed, member: MemberObserved) ->
 
 
 def _may_have_successor(observed: Observed) -> bool:
-    """True if DNS works, or if a change has already begun. New members cannot join without DNS."""
+    """True if DNS works, or if a new member is already joining. Joining requires DNS."""
     return observed.dns_problem is None or bool(observed.joining)
 
 

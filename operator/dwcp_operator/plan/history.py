@@ -12,8 +12,8 @@ Each of the following symptoms proves that history was lost. Up to f members may
 too few to fake any of these symptoms.
 
 1. A quorum of members have logs that end before the remembered entry. A quorum also executed that
-   entry, and any two quorums share an honest member. So an honest member has lost the entry. Fewer
-   short logs prove nothing, because some members may lag and others may lie. We look at the end of
+   entry, and any two quorums share an honest member. So an honest member has lost the entry. We
+   require a quorum because some members may just lag, and others may lie. We look at the end of
    each log, not at the commit index, because a mere power failure can lower the commit index.
 2. A quorum votes in an epoch that is older than the remembered record. These members have forgotten
    that their epoch has ended.
@@ -73,8 +73,8 @@ def next_history(
     known: VerifiedHistory, chain: RecordChain, reports: Mapping[str, Report]
 ) -> VerifiedHistory:
     """Update the remembered history from the verified reports of the current members."""
-    # Ignore late answers to earlier queries. They may date from before the member reached the
-    # position, and would look like a loss.
+    # Ignore late answers to earlier queries. An old answer may show a shorter log, which would look
+    # like a loss.
     reports = {name: report for name, report in reports.items() if report.query == known.query}
     shorter = {name for name, report in reports.items() if _is_shorter(known, report)}
     outdated = {name for name, report in reports.items() if _is_in_ended_epoch(known, report)}
@@ -91,9 +91,9 @@ def next_history(
     if not (known.went_back or is_contradicted):
         return _advanced(known, chain.current, reports)
     lacking = {*known.lacking, *shorter, *outdated, *different}
-    # While `lacking` is a quorum, the operator may keep the other members stopped to protect their
-    # data (see `_protected`). A liar must not be able to end that protection by claiming that it
-    # has the position again. So `lacking` shrinks only if more than f of its members claim this.
+    # Remove members from `lacking` only if more than f of them report that they have recovered.
+    # Otherwise a liar could shrink `lacking` below a quorum, and the operator would no longer
+    # protect the intact members' data (see `_protected`).
     if len(confirming & lacking) > _liars(chain.current):
         lacking -= confirming
     known = replace(known, went_back=True, lacking=tuple(sorted(lacking)))
@@ -142,8 +142,8 @@ def _protected(
 
     The members that lost history keep writing new entries, so their logs eventually reach the
     remembered index again. From then on, an intact member could think that it is behind, and
-    replace its good data with theirs. So we stop the intact members at that point. We don't stop
-    them earlier, because the other members may still copy the lost entries from them.
+    replace its good data with theirs. So we stop the intact members at that point. Until then, the
+    intact members keep running, because they may still pass on the lost entries.
     """
     if not _is_quorum(known.lacking, record):
         return ()

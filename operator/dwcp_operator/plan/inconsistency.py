@@ -85,8 +85,8 @@ def stuck_entry(desired: Desired, observed: Observed) -> str | None:
     own = observed.own(desired.members)
     causes = [member.cause for member in own if member.cause and member.report is None]
     texts = [cause.text for cause in causes if cause.reason is CauseReason.STUCK]
-    # Normally, f+1 members must hang. But several operators may share the cluster, and each sees
-    # only whether its own members hang. If this operator has fewer than f+1, all of them must hang.
+    # Report the fault only if at least f+1 members hang. If several operators share the cluster,
+    # each sees only whether its own members hang. So it is also enough if all our members hang.
     needed = min(faulty_max(n, desired.trust) + 1, len(own))
     has_quorum = len(verified_reports(observed)) >= quorum(n, desired.trust)
     if not texts or len(texts) < needed or has_quorum:

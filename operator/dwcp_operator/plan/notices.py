@@ -166,7 +166,8 @@ class Notices:
         for (genesis, configuration), sites in groups.items():
             # The founder is a site that ran the cluster alone before sharing it. While policy
             # version 1 is pending, the founder still has full control, so its notice is enough.
-            # Otherwise the agreeing sites must together run more members than can be faulty.
+            # Otherwise the agreeing sites must run at least f+1 members in total, where f is the
+            # number of members that may be faulty.
             has_founder = policy.version == 1 and any(s.name == policy.founder for s in sites)
             if has_founder or sum(site.members for site in sites) > faults(policy.size):
                 return genesis, configuration, [self.heard[site.key].url for site in sites]

@@ -66,8 +66,8 @@ class Node:
 class Reach:
     """Where a volume can be used.
 
-    A local volume is tied to one node. For other volumes, `zones` lists the zones in which the
-    volume can be attached. `nodes` lists the nodes to which the member could move now.
+    A local volume is tied to one node, and leaves `zones` and `nodes` empty. Any other volume can
+    be attached in `zones`, and its member could now move to any of `nodes`.
     """
 
     volume: str
@@ -150,7 +150,7 @@ class Desired:
     - `storage_class`: a member whose volume has a different class is replaced.
     - `removals`: members that the user removes. They are replaced unless the cluster scales down.
     - `has_zones`: `spec.placement` lists zones, and members must run in those zones.
-    - `hand_over`: a view, written as "EPOCH/VIEW". The leader of that view must step down.
+    - `hand_over`: asks a leader to step down. The value is that leader's view, as "EPOCH/VIEW".
     - `settings`: changes that the members have yet to agree on, such as "mode Datacenter".
     - `mode`: the rules for choosing the mode.
     - `site`: set if this operator runs one site. `count` then covers only that site's members.
@@ -171,7 +171,7 @@ class Desired:
     removals: frozenset[str] = frozenset()
     settings: tuple[str, ...] = ()
     pending_clients: tuple[str, ...] = ()
-    """The clients whose signing key or rights have yet to change. `settings` has the changes."""
+    """Clients with a pending change of signing key or rights. `settings` also lists them."""
     mode: ModePolicy = _AUTO
     hand_over: str | None = None
     has_zones: bool = False
@@ -241,8 +241,8 @@ class Report:
     - `clock_skew_ms`: how far the member's wall clock is ahead of most other members' clocks.
     - `clock_ms`: the member's reading of the cluster's clock.
     - `age_ms`: the age of the report. It is set only for a member of another site.
-    - `activity`: the pair (store revision, is stalled). The store revision counts writes, as in
-      etcd. A member is stalled if it has waiting requests, but has committed nothing for a second.
+    - `activity`: the store's revision (as in etcd), and whether the member is stalled. A member is
+      stalled if it has waiting requests, but has committed nothing for a second.
     - `query`: the operator's request for the hashes of certain log entries and epoch records.
     - `entry_hashes`, `record_hashes`: the member's answer to `query`.
     - `silences_ms`: the time since the last message from each of the other members.

@@ -5,8 +5,8 @@ decisions use one measure, `Crowding`. A new member takes the least crowded node
 changes nodes only if the new node is strictly less crowded. Every change improves the spread, so
 members cannot move in circles.
 
-A node autoscaler may undo a move by packing the members together again. kube/moves.py then pauses
-all moves in the affected zone. Such a zone is *resting*.
+A node autoscaler may pack the members together again. kube/moves.py then stops spreading them
+within the affected zone for a while. Such a zone is *resting*.
 
 If a member's volume can be attached to the new node, the member *moves*: it restarts there
 (roll.py). Otherwise the member is *replaced*, and its successor must copy all data.
@@ -131,7 +131,8 @@ def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserv
     for member in members:
         # In a resting zone, don't start a replacement that an autoscaler could undo. That risk
         # exists if the member's volume is local, or if its kind is unknown (`reach` is None). A
-        # zonal volume has no such risk, because the successor's volume is tied to another zone.
+        # member with a zonal volume is only replaced by a member in another zone. The new volume
+        # cannot leave that zone, so an autoscaler cannot bring the new member back.
         may_be_undone = member.reach is None or member.reach.is_local
         if not learner and may_be_undone and member.zone in observed.resting_zones:
             continue

@@ -97,9 +97,9 @@ def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[
     This happens even during a membership change, which may need the votes of the stuck members.
     """
     causes = [(m, m.cause.reason) for m in members if m.cause and m.report is None]
-    # `fails` means that some member cannot start with the new revision either, so an update may not
-    # help. In that case, leave members that have crashed or run out of memory on the old revision,
-    # where they may still recover.
+    # If a member is stuck on the new revision too (`fails`), that revision may be broken. Then
+    # do not update members that have crashed or run out of memory. They may still recover on
+    # the old revision.
     fails = not desired.rolling.settled and any(m.revision == desired.revision for m, _ in causes)
     spared = (CauseReason.MEMORY, CauseReason.CRASH) if fails else ()
     for member, reason in causes:

@@ -81,8 +81,8 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
         return
     others = tuple(member for member in members if member not in outdated)
     busy = tuple(member for member in others if _is_returning(member, agreed))
-    # The deadline also applies to members that vote again but whose Pods stay unready, for example
-    # because a sidecar fails. Mute members have no deadline, because we do not wait for them.
+    # A member is late if its Pod stays unready for `deadline_ms`. Even a voting member can be late,
+    # for example if a sidecar fails. Mute members are never late: we do not wait for them.
     expected = (
         member
         for member in others
@@ -143,8 +143,8 @@ def _next(
     # An *idle* member seems not to vote, so it can be restarted without checking the quorum. We
     # require two signs: the member fails its readiness check, and no report shows that it votes.
     idle = [member.name for member in outdated if not member.serving and member.name not in good]
-    # With several sites, a restart at another site can make a healthy member idle for a moment.
-    # Such a member keeps reporting and is not mute. Remove it from the list.
+    # A restart at another site can make a healthy member look idle for a moment. So with several
+    # sites, a member counts as idle only if it also sends no report or is mute.
     if desired.has_policy:
         idle = [name for name in idle if _is_stuck(observed.member(name))]
     if idle:
@@ -182,8 +182,8 @@ def _has_turn(desired: Desired, observed: Observed, staying: frozenset[str]) -> 
     if clock_ms is None or len(fresh) < quorum(n):
         return False
     cycle_ms = sites * TURN_MS
-    # A node drain must wait for this site's turn too (`may_drain`). If the cycle were a multiple of
-    # the drain's retry interval, every retry could miss the first OPEN_MS of the turn.
+    # Lengthen the cycle if it is a multiple of DRAIN_RETRY_MS. Otherwise a node drain would always
+    # retry at the same points of the cycle, and could miss our turn forever (see `may_drain`).
     if cycle_ms % DRAIN_RETRY_MS == 0:
         cycle_ms += OPEN_MS
     return (clock_ms - position * TURN_MS) % cycle_ms < OPEN_MS

@@ -46,9 +46,9 @@ def machine_obstacle(
 ) -> str | None:
     """Return why the next epoch cannot have the wanted machine yet, or None if it can.
 
-    All members need the machine's code first. We tell from a member's Pod template which code the
-    member has. The argument `template` must be a Pod template that is known to work. A member that
-    runs this template has the code of `template.machine`.
+    All members need the machine's code first. A member counts as having the code if the member runs
+    `template`, and `template` includes the wanted machine. So pass only a Pod template that is
+    known to work.
     """
     old = record.settings.machine
     new = wanted.machine
@@ -94,7 +94,8 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
         )
     quota_bytes = spec.quota_bytes
     # The history (old versions of keys) does not count towards the quota, but it must fit on the
-    # volume. Data and history together may take 1.5 times the largest quota that the volume allows.
+    # volume. A volume is much larger than its maximum quota, so allow 1.5 times that quota for
+    # data and history together.
     volume_bytes = 3 * largest_quota(None, spec.storage.size, spec.log_retention) // 2
     for what, size_bytes, bytes_max in (
         ("data", origin.data_bytes, quota_bytes),

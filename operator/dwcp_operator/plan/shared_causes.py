@@ -6,8 +6,8 @@ successor too. departures.py then keeps the old member.
 
 There are three shared causes. Here f is the number of members that may lie.
 
-- DNS is broken. Either the operator's own lookups fail, or the member answers the operator but more
-  than f members cannot resolve its name.
+- DNS is broken. We assume this if the operator's own lookups fail, or if more than f members cannot
+  resolve the name of a running member.
 - Kubernetes refuses to create the member's Pod, for example because of a quota or a broken webhook.
 - Neither the member nor its successor can get an image, a disk or an address.
 

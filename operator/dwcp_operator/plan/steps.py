@@ -100,7 +100,7 @@ class AdoptGenesis(MemberAction):
 
 
 class DeliverGenesis(MemberAction):
-    """Send the member the genesis with the signatures so far, and store the member's signature."""
+    """Send the genesis, as signed so far, for the member to sign. Store the new signature."""
 
 
 @dataclass(frozen=True, slots=True)

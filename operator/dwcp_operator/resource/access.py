@@ -96,8 +96,8 @@ class ClientSpec(Model):
     commands to a custom state machine, a client needs the prefix `machine/`."""
     admin: bool = False
     """The client may compact, defragment, handle alarms and move the leader. It may also manage
-    gateway users and document settings. Not allowed in a cluster that several sites share
-    (spec.policy)."""
+    gateway users, and change the settings for documents (see spec.documents). Not allowed in a
+    cluster that several sites share (spec.policy)."""
     audit: bool = False
     """The client may read and archive the audit trail. The trail shows who changed which key. It
     covers all keys, but contains no values. No other right includes this one."""

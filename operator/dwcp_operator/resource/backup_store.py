@@ -15,12 +15,12 @@ from pydantic import Field, model_validator
 from dwcp_operator.resource.clouds import AZURE, S3, Cloud, cloud_of
 from dwcp_operator.resource.fields import ClaimName, Model, SecretName
 
-ONE_STORE: Final = "must have either claim, for a volume, or bucket"
+ONE_STORE: Final = "must have either claim (for a volume) or bucket"
 ENDPOINT_NEEDS_SECRET: Final = (
-    "has an endpoint, which must not get the credentials of a ServiceAccount: set secretName, or "  # noqa: S105
-    "remove endpoint"
+    "has an endpoint but no secretName, which would expose the ServiceAccount credentials to that "  # noqa: S105
+    "endpoint: set secretName, or remove endpoint"
 )
-ACCOUNT_FOR_AZURE: Final = "must have storageAccount if url begins with az://, and only then"
+ACCOUNT_FOR_AZURE: Final = "must have storageAccount if and only if url begins with az://"
 REGION_FOR_S3: Final = "can have region only if url begins with s3://"
 NOT_AN_AWS_REGION: Final = "has no secretName, so region must be an AWS region, such as eu-west-1"
 AWS_REGION_PATTERN: Final = "^[a-z]{2,4}(-[a-z]+)+-[0-9]+$"

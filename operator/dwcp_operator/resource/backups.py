@@ -21,9 +21,10 @@ SINGULAR: Final = "dwcpbackup"
 SHORT_NAMES: Final = ("dwcpb",)
 
 ONLY_FOR_BACKUPS: Final = (
-    "has auditClient, so it takes no backups and deletes nothing: move incremental, keep, keepDays "
-    "and fromVolume to another DWCPBackup"
+    "has auditClient, so it takes no backups and deletes nothing: move the fields incremental, "
+    "keep, keepDays and fromVolume to another DWCPBackup"
 )
+"""An error message. The word "spec" is printed in front of it."""
 KEEP_DEFAULT: Final = 7
 
 
@@ -134,8 +135,8 @@ class BackupStatus(Model):
     """The observed state of the backups."""
 
     observed_generation: int = 0
-    """The last generation of the spec that the operator has acted on. Kubernetes fills in -1 until
-    the operator writes the first status."""
+    """The last generation of the spec that the operator has acted on. Until the operator writes the
+    first status, Kubernetes shows a placeholder status with the value -1."""
     last: BackupTaken | None = None
     """The newest backup. Its signatures were checked, and it was read back from the storage. If
     spec.auditClient is set, this describes the last update of the archive."""

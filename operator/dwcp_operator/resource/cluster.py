@@ -220,9 +220,9 @@ class ClusterSpec(Model):
     ] = 4
     """Number of members. If spec.trust is Byzantine, use 4 to 13. Four members tolerate one member
     that lies or is down. Seven tolerate two, 10 tolerate three, and 13 tolerate four. Six members
-    tolerate two that are down, or one that is down and one that lies. So 6 are enough to survive
-    the loss of one of three zones. If spec.trust is Crash, use 1, 3 or 5. A majority must then be
-    up."""
+    are a special case: they tolerate two faulty members, if at most one of the two lies. So six are
+    enough to survive the loss of one of three zones. If spec.trust is Crash, use 1, 3 or 5. A
+    majority must then be up."""
     mode: Literal["Auto", "Datacenter", "Hybrid", "Internet"] = "Auto"
     """Selects the consensus protocol. Datacenter and Hybrid run Raft, and fall back to PBFT after
     failures. Internet always runs PBFT. Auto starts in Internet mode, and then chooses a mode from
@@ -351,9 +351,8 @@ class ClusterSpec(Model):
         """The image for backup and restore Pods, or None for the operator's image.
 
         If the cluster has a custom state machine, these Pods need its code from the user's image.
-        A site cannot always tell whether there is a custom state machine: the policy names the
-        machine, and a site that is being recovered has no policy yet. So a site always uses the
-        user's image.
+        A site always uses the user's image. During a recovery, the site has no policy yet, and so
+        cannot tell whether there is a custom state machine.
         """
         return self.image if self.machine or self.site else None
 

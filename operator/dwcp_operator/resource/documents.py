@@ -124,8 +124,8 @@ class Documents(Model):
 
     keep_edits_days: Annotated[int, Field(ge=1, le=3650)] | None = None
     """How many days the members keep individual edits. Afterwards they keep only the resulting
-    document. If a document has many edits, they are deleted sooner. A client that was offline for
-    longer can still merge its own edits. Absent: 7."""
+    document. If a document has many edits, they are deleted sooner. A client can merge its own
+    edits even after being offline for more than this many days. Absent: 7 days."""
 
     client_edits_mib: Annotated[int, Field(ge=1, le=1_048_576)] | None = None
     """The maximum size of one client's edits in all documents together, in MiB. Further edits wait

@@ -33,7 +33,7 @@ EMPTY: Final[dict[str, JsonValue]] = {"default": {}}
 
 
 def refuse(problem: str | None) -> None:
-    """Fail the validation if `problem` is a message. Users see it after "spec.field=value"."""
+    """Fail the validation unless `problem` is None. Users see "spec.field=value <problem>"."""
     if problem is not None:
         raise PydanticCustomError("dwcp", "{problem}", {"problem": problem})
 

@@ -27,8 +27,8 @@ MANIFEST_BYTES_MAX: Final = 1_000_000
 _PLAIN: Final = re.compile(r"[A-Za-z_][\w.:/-]{0,79}|[0-9]+[A-Za-z]{1,2}")
 """Matches the strings that error messages show without quotes.
 
-For example, the string "4" does not match, so it is shown in quotes. The user can then see that a
-number was quoted by mistake.
+Other strings, such as "4", are shown in quotes. The user can then see that a number was quoted by
+mistake.
 """
 
 Location = tuple[str | int, ...]

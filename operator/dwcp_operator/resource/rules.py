@@ -49,8 +49,9 @@ that Secret as soon as it exists.
 OWN_CLAIM_PATTERN: Final = "-[0-9]+-[0-9a-f]{8}$"
 
 OWN_SECRET: Final = (
-    "is reserved for the operator's Secrets: use a name that does not end like -client, "  # noqa: S105
-    "-client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten digits"
+    "is reserved for the operator's Secrets: use a name that does not end in -client, "  # noqa: S105
+    "-client-NAME, -gateway-ca, -gateway-tls, -ID-WORD (where ID is eight hex digits) "
+    "or ten digits"
 )
 OWN_CLAIM: Final = (
     "is reserved for a member's volume, which holds its signing key: use another claim"
@@ -214,13 +215,13 @@ FIXED: Final = (
 
 FIRST_CLIENT: Final = (
     "the first name in spec.clients cannot be changed, since programs use this client by default: "
-    "keep `default` first, unless the cluster began with another name. "
+    "keep `default` first (or whichever client was first when the cluster was created). "
     "Add and remove other clients after it"
 )
 SITE_NAME: Final = "spec.site.name cannot be changed: the members' names contain it"
 SHRINKS: Final = (
     "spec.storage.size cannot be reduced, because volumes cannot shrink; "
-    "you can only undo a refused increase"
+    "if Kubernetes refused to enlarge the volumes, you can go back to status.storageSize"
 )
 
 

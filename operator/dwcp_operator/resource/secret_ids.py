@@ -7,7 +7,7 @@ table, NAME is the cluster's name, and ID is the first few characters of the clu
     admin       the admin's keys               NAME-ID-admin        admin.key, admin.next.key
     site        the site's key                 NAME-ID-site         site.key
     client      a client's newest key          NAME-ID-key-CLIENT   client.key, clients/CLIENT.key
-    published   files for a client's Pod        NAME-client-CLIENT   nothing
+    published   files for a client's Pod       NAME-client-CLIENT   nothing
     token       a replica's one-time token     MEMBER-ID-token      tokens/MEMBER
 
 All keys here are private signing keys. The admin key signs changes of the configuration. If a

@@ -30,7 +30,7 @@ _IPV6: Final = "|".join(
     ]
 )
 _REST: Final = "([a-z0-9-]{0,61}[a-z0-9])?"
-"""A DNS label after its first character."""
+"""Matches all but the first character of a DNS label."""
 _NAME: Final = f"^(([*][.])?([a-z0-9]{_REST}[.])*[a-z]{_REST}|{_IPV4}|{_IPV6})$"
 _RANGE: Final = f"^({_IPV4}/(3[0-2]|[12]?[0-9])|({_IPV6})/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$"
 _HOST: Final = rf"([a-z0-9]{_REST}[.])*[a-z]{_REST}|{_IPV4}|\[({_IPV6.replace('A-F', '')})\]"

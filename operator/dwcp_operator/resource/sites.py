@@ -152,8 +152,8 @@ class PolicyOrigin(Model):
     revision: Annotated[int, Field(ge=1, le=10**14 - 1)]
     """The first revision."""
     hash: Hex
-    """A hash of the backup's data and the first revision. If the user has accepted a loss of data,
-    the hash also covers the description of that loss."""
+    """A hash of the backup's data and the first revision. If you have accepted a warning that the
+    backup may lack data, the hash also covers that warning."""
 
 
 class SharedPolicy(Model):

@@ -31,8 +31,8 @@ VOLUME_TOO_SMALL: Final = (
 )
 QUOTA_TOO_LARGE: Final = f".quota is too large: use at most {QUOTA_BYTES_MAX // 1024 // MIB}Gi"
 QUOTA_DOES_NOT_FIT: Final = (
-    f".quota does not fit the volume: spec.storage.size must be {VOLUME_PER_QUOTA} times as large, "
-    "plus spec.logRetention. Raise the size, or lower the quota"
+    f".quota does not fit the volume: spec.storage.size must be {VOLUME_PER_QUOTA} times as large "
+    "as the quota, plus spec.logRetention. Raise the size, or lower the quota"
 )
 
 AppendOnly = Annotated[

@@ -125,7 +125,7 @@ _OWN_CONTAINER_RULES: Final = (
     _ours(
         " && ".join(f"!has(self.{name})" for name in (*_SET_BY_US, *_PROBES, "restartPolicy")),
         lambda container: container.keys().isdisjoint((*_SET_BY_US, *_PROBES, "restartPolicy")),
-        f"is the operator's container, which needs its own {', '.join(_SET_BY_US)}, probes and "
+        f"is the operator's container, so you cannot set its {', '.join(_SET_BY_US)}, probes and "
         "restartPolicy: remove them; spec.image sets the image",
     ),
     _ours_lacks(

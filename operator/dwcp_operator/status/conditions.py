@@ -146,7 +146,7 @@ ABOUT_MISSING_MEMBERS: Final = (f"member {_DOWN}", f"members {_DOWN}", _NOT_VOTI
 """A summary ends with one of these phrases if members are missing and the cause is unknown."""
 STARTING: Final = "Starting"
 WORKING: Final = ("Healthy", "At a limit", *SUMMARIES.values())
-"""The summaries of a working cluster. A caller that knows of a worse problem may override them."""
+"""The summaries of a working cluster. reconciler.py may replace them to show another problem."""
 REJOIN_MS_MAX: Final = 10_000
 """The time that a running member is given to catch up with a new term or epoch."""
 
@@ -568,7 +568,8 @@ def _progressing(seen: Situation) -> Verdict:
         return Verdict("False", Reason.PAUSED, message)
     acts = [step for step in seen.steps if isinstance(step, steps.PlanAction)]
     waits = [step for step in seen.steps if isinstance(step, WaitFor)]
-    if not seen.hibernates:  # then StopMember only protects a member's data, which is not progress
+    # Outside hibernation, a member is stopped only to protect its data. That is not progress.
+    if not seen.hibernates:
         acts = [step for step in acts if not isinstance(step, steps.StopMember)]
     if acts:
         return Verdict("True", _ACTION_REASONS[type(acts[0])], activities(acts))
@@ -590,9 +591,9 @@ def _progressing(seen: Situation) -> Verdict:
         return Verdict("False", Reason.NEEDS_ATTENTION, "manual action is needed: see Degraded")
     rule = seen.desired.mode
     runs = seen.agreed.mode
-    # The mode is the setting that selects Raft or PBFT. Report a switch only if the settings have
-    # to change. After a failure, members may temporarily fall back from Raft to PBFT. That is not
-    # a switch, because the mode stays the same.
+    # The mode selects Raft or PBFT. Report SwitchingMode while the mode or another setting differs
+    # from the spec. A temporary fallback from Raft to PBFT after a failure is not reported, because
+    # a fallback does not change the mode.
     if runs and (seen.desired.settings or rule.fixed not in (None, runs)):
         # Leave the measured round-trip time out of the message. That time keeps changing, and each
         # change would cause a status write.
@@ -735,7 +736,7 @@ def _fault(seen: Situation) -> _Problem | None:
         if member.report is not None and member.report.mute is not None:
             message = (
                 f"{member.name} signs nothing ({member.report.mute}): it still copies the log and "
-                f"answers requests, but counts as one of the {seen.down_max} that may fail"
+                f"answers requests, but counts as one of the {seen.down_max} members that may fail"
             )
             if member.has_lost_its_log:
                 message += (
@@ -837,7 +838,7 @@ def _byzantine_fault(seen: Situation) -> Verdict:
         return Verdict("True", Reason.EVIDENCE, "; ".join(seen.agreed.faulty.values()))
     if seen.agreed.claimed:
         claims = "; ".join(seen.agreed.claimed)
-        return Verdict("Unknown", Reason.CLAIM, f"too few members confirm it: {claims}")
+        return Verdict("Unknown", Reason.CLAIM, f"too few members confirm the evidence: {claims}")
     if seen.desired.trust == "Crash":
         return Verdict(
             "False",
@@ -856,8 +857,9 @@ def _store_full(seen: Situation) -> Verdict:
         return Verdict("Unknown", Reason.NO_AGREEMENT, "too few members report the store's size")
     if store.retained_bytes:
         advice = (
-            "spec.compaction keeps the history, which counts too. Raise the quota (spec.storage."
-            "size, and spec.quota if it is set), shorten or remove spec.compaction, or compact"
+            "spec.compaction keeps the history, which counts against the quota. Raise the quota "
+            "(spec.storage.size, and spec.quota if it is set), shorten or remove spec.compaction, "
+            "or compact"
         )
     low = [
         member.name

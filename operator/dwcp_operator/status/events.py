@@ -204,10 +204,10 @@ class _Problem:
 
 
 class Warnings:
-    """Reports each problem of one cluster once, and again if the operator restarts.
+    """Reports each problem of a cluster once. A restarted operator may repeat a warning.
 
-    Members briefly stop voting whenever they restart, or change their leader or membership. So
-    the time at which we warn about missing votes depends on the situation:
+    Members briefly stop voting whenever they restart, or change their leader or membership. So we
+    warn about missing votes as follows:
 
     - during a planned start or update: never
     - if a member's process has stopped unexpectedly: at once

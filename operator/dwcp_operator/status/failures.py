@@ -43,8 +43,8 @@ class FailureClock:
     The monotonic age is the time since this process first read the timestamp. The two ages are
     normally about equal, so a large difference is a jump.
 
-    If the operator was down, only the wall-clock age includes the downtime. So downtime looks like
-    a jump, and does not count towards any member's failure time.
+    If the operator was down, only the wall-clock age includes the downtime. So downtime is treated
+    as a jump too. As a result, the members' timers pause while the operator is down.
     """
 
     def __init__(self) -> None:
@@ -136,7 +136,7 @@ def with_failing(
 def _ms_between(since: str, now: str, watched_s: float, after_s: float) -> int:
     """How long a member has been failing, in milliseconds.
 
-    During the grace period `after_s`, only the time that this process has watched is counted.
+    During the grace period `after_s`, the result is capped at `watched_s` seconds.
     """
     span_s = _seconds_between(since, now)
     # The stored time may predate an outage of the operator or the cluster. If we trusted that time

@@ -37,8 +37,11 @@ _ACTIVITIES: Final[dict[type[PlanStep], str]] = {
     steps.RemoveMember: "stopping {0} (not among the members)",
     steps.ChangeKey: "changing the key of {0}",
 }
+# Each phrase follows the words "waiting for".
 _WAITS: Final[dict[WaitReason, str]] = {
-    WaitReason.ADOPTED_VOLUME: "the volumes of {0}. If the cluster has run, restore its genesis",
+    WaitReason.ADOPTED_VOLUME: (
+        "the volumes of {0}. If the cluster has run before, restore its genesis"
+    ),
     WaitReason.BACK_OFF: "a moment before starting {0} again",
     WaitReason.IDENTITY: "the identity of {0}",
     WaitReason.START: "{0} to start or to answer",

@@ -35,7 +35,7 @@ def held_conditions(status: ClusterStatus | None, generation: int) -> set[Condit
 
 
 def inconsistency_in(status: ClusterStatus | None) -> StatusCondition | None:
-    """The condition Consistent, if it is False."""
+    """Return the `Consistent` condition if its status is False. Otherwise return None."""
     conditions = status.conditions if status else ()
     return next((c for c in conditions if (c.type, c.status) == ("Consistent", "False")), None)
 

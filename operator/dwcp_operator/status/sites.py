@@ -140,8 +140,8 @@ def pending_text(notices: Notices) -> str | None:
         verb = "approved"
         names = [approval.site for approval in notices.approvals(policy)]
         if not names:
-            # A site first applies a manifest with the policy, then checks any newly added sites,
-            # and only then approves. Nobody has approved yet, so show who has taken the first step.
+            # No site has approved yet, so list the sites that have the policy in their manifest.
+            # Such a site approves only after it has checked any newly added sites.
             verb = "applied"
             names = [site.name for site in notices.supporters(policy)]
         missing = approvals_missing(standing.agreed, names)
@@ -153,7 +153,7 @@ def pending_text(notices: Notices) -> str | None:
         # Other sites are joining a cluster that one site, the founder, has run alone so far. The
         # founder is not ready yet, and the other sites cannot start their members until it is. So
         # report only the founder's progress.
-        problem = notices.problem(founder) or "is still moving its members to its address"
+        problem = notices.problem(founder) or "is still making its members reachable by other sites"
         return f"version {policy.version}: {founder.name} {plain(problem)}"
     obstacles = list(notices.obstacles())
     parts.extend(obstacles or _delays(notices, policy))
@@ -193,11 +193,11 @@ def site_concerns(standing: Standing, *, was_listed: bool) -> Iterator[Concern]:
         yield Concern(
             Reason.SITE_EVICTED,
             "Evicted" if was_listed else "Not joined",
-            f"{standing.name} {what}: version {agreed.version} of the policy does not have its "
-            f"key. To join, see {HOW_TO}#add-a-site",
+            f"{standing.name} {what}: version {agreed.version} of the policy does not have this "
+            f"site's key. To join, see {HOW_TO}#add-a-site",
         )
     elif _policy_differs(standing):
-        what = "; ".join(differences(wanted, agreed)) if wanted else "the manifest has none"
+        what = "; ".join(differences(wanted, agreed)) if wanted else "the manifest has no policy"
         yield Concern(
             Reason.POLICY_DIFFERS,
             "Policy differs",

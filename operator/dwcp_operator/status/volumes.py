@@ -30,7 +30,7 @@ def volume_advice(members: Sequence[MemberObserved]) -> Iterator[str]:
         elif member.is_unschedulable:
             yield (
                 f"{member.name} keeps its volume and waits for a node{where}, "
-                "up to spec.replaceAfter"
+                "until spec.replaceAfter has passed"
             )
     if dead_nodes:
         volumes = " and ".join(held_volumes)

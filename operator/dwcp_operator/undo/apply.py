@@ -6,7 +6,7 @@ each affected key with its old value (plan.py).
 By default, we skip keys that somebody has changed since the mistake. To find them, `compare` looks
 up each key's latest change in the store's history. The key's current state would not be enough.
 Suppose that the mistake deleted a key, and that somebody later created the key and deleted it
-again. Only the history shows those later changes, and only until the history is compacted.
+again. The key now looks untouched. The history shows both changes, unless it has been compacted.
 
 `write` sends one transaction for each batch of keys. If a key has changed since `compare`, the
 transaction fails, and we send the batch again without that key. The cluster may also refuse a
@@ -94,8 +94,8 @@ class Undo:
     def _compare_row(self, row: Row, last: LastChange) -> None:
         row.seen_revision = last.revision if last.value_hash else 0
         if last.revision > self._plan.revision:
-            # Mark the key as changed in the plan: `NO_REVISION` matches no real revision. A later
-            # run of this undo needs the mark, because a compaction may erase the key's history.
+            # The key has changed since the mistake. Save that fact in the plan (`NO_REVISION`),
+            # because a compaction may erase the key's history before the undo is run again.
             row.mod_revision = NO_REVISION
         has_changed = row.seen_revision != row.mod_revision
         row.reason = ""

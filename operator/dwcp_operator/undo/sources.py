@@ -164,7 +164,7 @@ class Backup:
         plan.complete(target.revision, file_version)
 
     def resume(self, plan: Plan, target: Target, with_client: WithClient) -> None:
-        """Add the keys that were created after an earlier run saved the plan. Raises UndoError."""
+        """Update an earlier run's plan with the keys created since that run. Raises UndoError."""
         if self._file_version() not in ("", plan.source_version):
             raise UndoError(
                 f"{self.name} has changed since an earlier run saved its values. To use the "

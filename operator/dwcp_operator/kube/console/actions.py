@@ -101,9 +101,9 @@ class _ReadOnlyPlatform(KubePlatform):
 
     def _genesis(self) -> StoredGenesis | None:
         """Return the genesis (the cluster's initial configuration) without reading a Secret."""
-        # The genesis is stored twice. `published` comes from a Secret, and has the members'
-        # signatures. `record` comes from a ConfigMap, and lacks them. We use `record` for both
-        # fields. The signatures are fetched from the members later.
+        # Normally `stored.published` is read from a Secret, and includes the members' signatures.
+        # Use `stored.record` instead: the same genesis without signatures, read from a ConfigMap.
+        # The signatures are fetched from the members later.
         stored = super()._genesis()
         return None if stored is None else replace(stored, published=stored.record)
 

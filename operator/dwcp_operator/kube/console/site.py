@@ -1,4 +1,4 @@
-"""The web console's access to clusters on Kubernetes. ("Site" here means the web site.)
+"""The web console's access to clusters on Kubernetes.
 
 A user signs in with a Kubernetes token. Each web request says which cluster it is for. `KubeSite`
 provides two objects for that cluster:
@@ -56,7 +56,7 @@ IDLE_S: Final = 600.0
 """Monitors and backends are closed after they have been idle for this long."""
 KEPT_MAX: Final = 10
 KEPT_S: Final = 7 * 86_400.0
-"""Extra idle time for the `KEPT_MAX` most recently used monitors.
+"""The most recently used monitors (at most `KEPT_MAX`) stay open this much longer.
 
 These monitors keep collecting data, so that a returning user can see the cluster's history.
 """

@@ -20,7 +20,7 @@ from dwcp_operator.resource.access import Tls
 def members(subject: Subject) -> Object:
     """One certificate that covers the names of all current and future members."""
     tls = subject.cluster.spec.tls
-    assert tls is not None, "asked for"
+    assert tls is not None, "spec.tls must be set"
     hosts = (
         f"*.{subject.members_service}.{subject.namespace}.svc",
         f"{subject.client_service}.{subject.namespace}.svc",
@@ -31,7 +31,7 @@ def members(subject: Subject) -> Object:
 def gateways(subject: Subject) -> Object:
     """The gateways' server certificate."""
     wanted = subject.cluster.spec.gateway
-    assert wanted is not None, "asked for"
+    assert wanted is not None, "spec.gateway must be set"
     return _certificate(subject, subject.gateway_name, wanted.tls, gateway.names(subject, wanted))
 
 
@@ -48,7 +48,7 @@ def names_and_addresses(hosts: Iterable[str]) -> tuple[list[str], list[IPv4Addre
 
 
 def _certificate(subject: Subject, name: str, tls: Tls, hosts: tuple[str, ...]) -> Object:
-    assert tls.issuer is not None, "asked for"
+    assert tls.issuer is not None, "an issuer must be set"
     dns_names, addresses = names_and_addresses(hosts)
     spec = {
         "secretName": tls.secret_name,

@@ -307,7 +307,7 @@ def _limit_alert(subject: Subject) -> Object:
         "5m",
         "warning",
         f"{subject.namespace}/{subject.name}: the limit "
-        "{{ $labels.limit }} keeps refusing {{ $labels.owner }}.",
+        "{{ $labels.limit }} is being hit repeatedly by {{ $labels.owner }}.",
     )
 
 
@@ -369,10 +369,9 @@ def _audit_alerts(subject: Subject) -> Iterator[Object]:
     gap_time = "dwcp_operator_audit_gap_timestamp_seconds"
     every = _of_schedules(subject, gap_time)
     started = _of_schedules(subject, gap_time, f',archive!="{NO_ARCHIVE}"')
-    # `schedules` must have one series for each DWCPBackup, but `every` can have two. The label
-    # `archive` changes from NO_ARCHIVE to the archive's id when the DWCPBackup first succeeds.
-    # While the operator is down, `every` looks back 30 days, and so finds both label values. We
-    # then prefer the series with the id, which `started` selects.
+    # Keep only one series per DWCPBackup. At a DWCPBackup's first success, the label `archive`
+    # changes from NO_ARCHIVE to the archive's id, which starts a second series. While the operator
+    # is down, the query looks back 30 days and may find both series. Prefer the one with the id.
     schedules = f"max by (backup, archive) (({started}) or on (backup) ({every}))"
 
     def members_report(metric: str, above: float) -> str:

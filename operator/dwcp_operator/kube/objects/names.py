@@ -111,8 +111,9 @@ class Subject:
     def first_backup(self) -> BackupSource | None:
         """The backup from which the cluster starts, as set in `spec.bootstrap`.
 
-        In a recovery, only a cluster with sites uses this backup. A cluster without sites takes its
-        data from the old volumes, so the result is None.
+        None during the recovery of a cluster without sites, because the data comes from the old
+        volumes. A cluster with sites recovers from this backup instead, and uses the old volumes
+        only to check the backup.
         """
         spec = self.cluster.spec
         return spec.restore if spec.site or self.recovered_from is None else None
@@ -137,7 +138,7 @@ class Subject:
         return site is not None and member.rpartition("-")[0] == f"{self.name}-{site.name}"
 
     def has_named(self, member: str) -> bool:
-        """True if the member's name shows that this operator created it, and not another site's."""
+        """True if the member's name shows that this site's operator created the member."""
         return member.rpartition("-")[0] == self.name or self.is_exposed(member)
 
     # --- names -----------------------------------------------------------------------------

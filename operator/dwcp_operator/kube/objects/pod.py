@@ -115,8 +115,8 @@ def pod(
     affinity = anti_affinity(voters)
     spread = even_spread(voters)
     if is_local(subject):
-        # Put all members of this site on one node. They share a Service with
-        # `externalTrafficPolicy: Local`, so a node passes traffic only to its own Pods. Suppose
+        # This site's members share a Service with `externalTrafficPolicy: Local`, so a node passes
+        # traffic only to its own Pods. The members must therefore all run on one node. Suppose
         # that members A and B ran on different nodes. The load balancer could then send A's traffic
         # to B's node, which would drop it.
         affinity = {"podAffinity": affinity["podAntiAffinity"]}

@@ -1,4 +1,4 @@
-"""Builds and decodes a cluster's Kubernetes Secrets. The argument `subject` names the cluster.
+"""Builds and decodes a cluster's Kubernetes Secrets. In this module, `subject` is the cluster.
 
 Secrets with signing keys are kept for as long as the members' volumes, because the volumes are
 useless without the keys. The other Secrets are deleted together with the DWCPCluster.

@@ -77,9 +77,11 @@ def _name(port: int) -> str:
 def is_local(subject: Subject) -> bool:
     """True if the Service uses `externalTrafficPolicy: Local`, which preserves source addresses.
 
-    With that policy, all members of the site must run on one node. If the cluster has only one
-    site, the loss of that node would stop every member. So we use the policy only if there are
-    other sites.
+    With that policy, a node forwards traffic only to its own Pods. But the load balancer does not
+    know which member is on which node. All members of the site must therefore run on one node.
+
+    If the cluster has only one site, the loss of that node would stop every member. So we use the
+    policy only if there are other sites.
     """
     site = subject.cluster.spec.site
     if site is None or site.service.type == "ClusterIP" or not subject.has_other_sites:

@@ -2,11 +2,11 @@
 
 A member must never run on a restored copy of its volume. The copy may lack the member's latest
 votes, so the member could vote twice. To recognize copies, we give each claim an annotation, called
-the *stamp*. The value of the stamp shows what kind of claim it is:
+the *stamp*. The stamp normally holds the claim's own UID. A restored claim keeps the old stamp but
+gets a new UID, so the two no longer match.
 
-    the DWCPCluster's UID   a new original (the claim had no UID yet when we built it)
-    the claim's own UID     an original (we switch to this stamp once the cluster is bootstrapped)
-    anything else           a copy (a restored claim keeps its old stamp but gets a new UID)
+A claim has no UID yet when we build it. So its first stamp is the DWCPCluster's UID, which also
+marks the claim as an original. Once the cluster is bootstrapped, we switch to the claim's own UID.
 
 In all functions, `subject` describes the cluster. Most functions that build a patch return None if
 nothing needs to change.
@@ -94,8 +94,8 @@ def blank_generation(existing: Mapping[str, Any]) -> str | None:
 def is_unused(existing: Mapping[str, Any]) -> bool:
     """True if the claim's cluster was never bootstrapped.
 
-    Such a claim still has its first stamp, the UID of the DWCPCluster that created the claim. The
-    cluster id in the claim's label is that same UID without dashes.
+    Such a claim still has its first stamp, the UID of the DWCPCluster that created the claim. To
+    recognize that stamp, we compare it with `CLUSTER_ID_LABEL`, which holds the UID without dashes.
     """
     cluster_id: str | None = existing["metadata"]["labels"].get(CLUSTER_ID_LABEL)
     return _stamp(existing).replace("-", "") == cluster_id

@@ -45,8 +45,8 @@ def configure(settings: kopf.OperatorSettings) -> None:
     settings.scanning.disabled = True  # scanning would download every CRD: see scope.py
     settings.peering.standalone = True  # we use a Lease
     settings.posting.enabled = False
-    # We use no finalizer, so kopf removes any finalizer that has the name below. With the default
-    # name, kopf would remove the finalizers of other operators that are built on kopf.
+    # kopf treats any finalizer with this name as its own, and removes it because our handlers need
+    # none. With the default name, kopf would remove the finalizers of other kopf-based operators.
     settings.persistence.finalizer = "dwcp.dev/unused"
     settings.persistence.progress_storage = kopf.MultiProgressStorage([])
     settings.persistence.diffbase_storage = kopf.MultiDiffBaseStorage([])

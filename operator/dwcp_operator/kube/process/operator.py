@@ -45,7 +45,7 @@ EXIT_LEASE_LOST: Final = 75
 SCOPE_EVERY_S: Final = 5.0
 PLACEMENT_EVERY_S: Final = 5.0
 STANDBY_CHECK_S: Final = 60.0
-"""How often each daemon in a standby process checks whether its resource was deleted."""
+"""How often a standby process checks whether a resource was deleted."""
 GONE_CHECK_S: Final = 5.0
 AGE_S_MAX: Final = 120.0
 """A loop is considered stuck if it finishes no round (one pass of the loop) for this long.

@@ -41,9 +41,9 @@ def from_environment() -> OperatorOptions:
     """Read the `DWCP_*` environment variables. Raises OptionError."""
     api_host = os.environ.get(IN_CLUSTER)
     host = _text("DWCP_HTTP_HOST", "127.0.0.1" if api_host is None else "")
-    # To us, an empty `host` means all addresses. The liveness probe is served by the framework
-    # kopf, to which an empty host means localhost. So give kopf "*" instead, which glibc resolves
-    # to all IPv4 and IPv6 addresses.
+    # To us, an empty `host` means all addresses. But the kopf framework, which serves the liveness
+    # probe, treats an empty host as localhost. So give kopf "*" instead, which glibc resolves to
+    # all IPv4 and IPv6 addresses.
     liveness = join_address(host or "*", _port("DWCP_LIVENESS_PORT", 8081))
     lease_namespace = _text("DWCP_LEASE_NAMESPACE", "dwcp-system")
     pod = PodSettings(

@@ -29,7 +29,7 @@ _OWNER_LABELS: Final = {
     READER_LABEL: CLUSTER.kind,
     RESTORE_LABEL: CLUSTER.kind,
 }
-"""The labels that identify an object's resource.
+"""The labels that name the DWCPCluster or DWCPBackup to which an object belongs.
 
 Owner references would not be enough. Gateway Pods are owned by a ReplicaSet, and volume claims have
 no owner if they must outlive the cluster.
@@ -37,7 +37,7 @@ no owner if they must outlive the cluster.
 
 
 def owner_of(body: Mapping[str, Any]) -> Name | None:
-    """Find an object's resource from the object's labels. A resource is its own owner."""
+    """Find the resource that owns an object, using the object's labels. A resource owns itself."""
     metadata = body["metadata"]
     if body["kind"] in _RESOURCES:
         return Name(body["kind"], metadata["namespace"], metadata["name"])
