@@ -69,7 +69,11 @@ def anchor(data_dir: Path) -> None:
     # a site would prove nothing. Clients learn the sites' keys from the chain itself, so a forged
     # chain could simply list the attacker's key as a site's key.
     if chain.current.has_sites:
-        fail(EXIT_REFUSED, f"with spec.policy, no admin key can sign an anchor. {_SITES_ADVICE}")
+        fail(
+            EXIT_REFUSED,
+            "several sites share this cluster. In a cluster with spec.policy, no admin key can "
+            f"sign an anchor. {_SITES_ADVICE}",
+        )
     signer = admin_key_of(data_dir, chain.current)
     show(msgspec.to_builtins(anchor_file(chain, signer)))
 

@@ -129,7 +129,7 @@ def verify(url: str, key_file: Path | None, **voucher: Any) -> None:
     with progress(lambda: history.progress):
         find_voucher(history, None, **voucher)
         rows = sum(1 for _ in history.rows())
-    assert history.archive is not None, "there is a location"
+    assert history.archive is not None, "there is a location, so its archive must have been read"
     summary = report.summary(history)
     print_coverage(summary)
     row = {"archive": history.archive.id.hex(), "rows": rows, "parts": history.archive.parts}

@@ -209,7 +209,7 @@ def print_coverage(summary: Fields) -> None:
         "Not verified: TIME is reported by the leader, and USER is reported by the client.",
     ]
     if summary["offline"]:
-        lines.append("Offline: only the members can tell whether the archive had newer rows.")
+        lines.append("Offline: only the members can tell whether the archive lacks newer rows.")
     click.echo("\n".join(lines), err=True)
     for warning in summary["warnings"]:
         warn(cell_text(warning))

@@ -299,9 +299,9 @@ def verify(
     By default, every backup must be proven genuine. A backup becomes unproven when the members
     that signed it are replaced, because their old keys may have leaked.
 
-    With --max-age, one recent proven backup is enough. If the configuration in --data has changed
-    since the newest backup, its signers may just have been replaced. In that case, a recent
-    unproven backup passes too, with a warning.
+    With --max-age, one recent proven backup is enough. A recent unproven backup passes with a
+    warning if the cluster's configuration (in --data) has changed since the newest backup. This
+    avoids a false alarm right after members are replaced.
     """
     from dwcp_operator.backups.verification import is_excused, judge_all, judge_recent, verify_all
 
@@ -325,7 +325,7 @@ def verify(
         return
     finding = judge_recent(chains, trusted)
     if is_excused(finding, chains[-1], data_dir):
-        warn(f"{finding}. The records have changed since this backup: take a new backup")
+        warn(f"{finding}. The configuration has changed since this backup: take a new backup")
     else:
         conclude(finding)
 
@@ -355,8 +355,8 @@ def export(
 ) -> None:
     """Check SOURCE, and write one file from which `dwcp up` can restore a cluster.
 
-    SOURCE can also be a stopped member's volume. If you name several sources, the keys come from
-    the source with the longest log. Shared documents are merged from all sources.
+    SOURCE can also be a stopped member's volume. If you name several sources, the key-value data
+    comes from the source with the longest log. Shared documents are merged from all sources.
     """
     from dwcp_operator.backups.sources import Sources
 

@@ -124,7 +124,7 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     _change(data_dir, lambda layout: RotateClientKey(layout, name), timeout_s)
     say(
         f"If you have exported {name}, export it again now. "
-        "Programs that use this client are waiting for the new key."
+        "Programs that use this client cannot send requests until they have the new key."
     )
 
 

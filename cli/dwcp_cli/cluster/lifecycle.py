@@ -227,7 +227,10 @@ def _apply(
     if waiting := waits_for_sites(status):
         show(status.manifest(), f"{file} is saved, and this site is {cell_text(waiting)}")
     elif status.policy is not None and status.policy.differs:
-        show(status.manifest(), f"{file} is saved, but its policy has no effect.")
+        show(
+            status.manifest(),
+            f"{file} is saved, but its policy has no effect: the sites agreed on another policy.",
+        )
     elif not _print_policy_lines(layout):
         show(status.manifest(), f"{file} is applied. Mode {status.mode_reason}.")
 

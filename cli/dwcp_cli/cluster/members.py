@@ -38,7 +38,7 @@ CHANGE_OPTIONS: Final = stacked(DATA, TIMEOUT, RESULT)
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @CHANGE_OPTIONS
 def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
-    """Remove members permanently. Their keys are erased, and their names are never reused."""
+    """Remove members permanently. Their signing keys are erased. Their names are never reused."""
     from dwcp_operator.cluster.changes import RemoveMembers
 
     _make(data_dir, RemoveMembers(names), timeout_s)

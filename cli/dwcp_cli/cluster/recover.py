@@ -37,8 +37,8 @@ from dwcp_cli.common.trust import (
 )
 
 OLD_EXPORTS_WARNING: Final = (
-    "exported clients need new files, because their old files work only with the old cluster. "
-    "Once the new cluster runs, export the clients again with `dwcp admin client export`"
+    "exported clients need new files, because the files that you exported work only with the old "
+    "cluster. Once the new cluster runs, export the clients again with `dwcp admin client export`"
 )
 
 

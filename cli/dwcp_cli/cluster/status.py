@@ -44,8 +44,8 @@ def status(data_dir: Path, output: str, *, watch: bool) -> None:
     agree on them, for example two of four.
 
     The status normally comes from the supervisor, the process that `dwcp up` starts. If the
-    supervisor isn't running, this command asks the members directly. DIR can also be a client's
-    directory, on any machine that can reach the members.
+    supervisor isn't running, this command asks the members directly. To check the cluster from
+    another machine, pass a client's directory to --data.
 
     The exit code is 0 if the cluster can accept writes, and 1 if it cannot. It can take 3 s to
     notice a lost quorum. For all details, use `-o yaml`.

@@ -39,9 +39,9 @@ _directory: Final = partial(
 data_option: Final = partial(_directory, "--data", "data_dir")
 """Creates the decorator for --data. Keyword arguments override the settings above.
 
-The option refuses a copy of a running cluster's directory. The copy has the same addresses, so a
-command that is meant for the copy would change the original cluster (see copies.py). A harmless
-command can skip that check with `callback=None`.
+The option refuses a directory that was copied from a cluster that is still running. The copy has
+the same addresses, so a command that is meant for the copy would change the original cluster (see
+copies.py). A harmless command can skip that check with `callback=None`.
 """
 ANY_DIRECTORY: Final = data_option(
     type=click.Path(path_type=Path), help="The local cluster's directory, or a client's."

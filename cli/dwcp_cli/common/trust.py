@@ -137,7 +137,7 @@ def refute(reason: object) -> NoReturn:
 
 @contextmanager
 def exit_on_backup_errors() -> Iterator[None]:
-    """Exit if the block raises a BackupError. An error with a verdict gets that verdict's code."""
+    """Exit if the block raises a BackupError. The verdict, if any, sets the exit code."""
     from dwcp_operator.backups.errors import BackupError, RefutedBackupError, UnprovenBackupError
 
     try:

@@ -39,7 +39,8 @@ from dwcp_cli.data.keys import until_the_reader_leaves
 EXIT_LOCAL: Final = 6
 EPILOG: Final = (
     "Exit codes: 0 done; 1 refused, or no such document; 2 wrong usage; 3 no cluster in DIR; "
-    "6 the edit is not confirmed, but may take effect. With --documents, it is sent again later."
+    "6 the edit is not confirmed, but may take effect. With --documents, the edit is sent again "
+    "later."
 )
 MAY_BE_SAVED: Final = "The edit may still take effect: read the document before you edit again."
 TOKEN_S: Final = 3600

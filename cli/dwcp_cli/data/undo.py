@@ -159,8 +159,8 @@ def _resume(
         with progress("looking for newer keys"):
             old_values.resume(plan, target, connected)
     elif old_values.last is None and target.revision > plan.revision:
-        # An open range such as `7..` ends where it ended in the first run. Otherwise, running the
-        # command again after a crash would also undo what others have written in the meantime.
+        # For an open range such as `7..`, keep the end revision that the first run chose. Otherwise
+        # a second run would also undo what others have written in the meantime.
         warn(
             f"this undo ends at revision {plan.revision}, the newest when you first ran it. "
             f"To undo later writes too, give the range {old_values.first}..{target.revision}"

@@ -48,7 +48,10 @@ def verify(file: Path, genesis: bytes | None, anchor: Path | None, data_dir: Pat
             fail(EXIT_REFUSED, error)
         refute(error)
     if receipt.trust == "Crash":
-        warn("this cluster has Crash trust, so any one member could have forged this receipt")
+        warn(
+            "this cluster trusts all members (Crash trust), "
+            "so any one member could have forged this receipt"
+        )
     lines = [
         (
             f"The receipt says that cluster {receipt.cluster} executed this request of client "

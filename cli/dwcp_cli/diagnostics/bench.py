@@ -49,9 +49,9 @@ def bench(
 
     The command writes keys that begin with "dwcp-bench/". It exits with 1 if there were errors.
 
-    In the result, the field `reads` counts the reads by category. Reads in the categories `fast`
-    and `serializable` bypassed the replicated log. All other reads went through the log, and their
-    category says why. The fields `reads` and `operations_per_envelope` include the warm-up.
+    In the result, the field `reads` has a count for each kind of read. `fast` and `serializable`
+    reads bypassed the replicated log. All other kinds went through the log, and are named after the
+    reason. The fields `reads` and `operations_per_envelope` include the warm-up.
     """
     benchmark = Benchmark(kind, clients, value_bytes, seconds, warmup_s, keys, serializable)
     try:

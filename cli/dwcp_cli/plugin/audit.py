@@ -1,8 +1,8 @@
 """`kubectl dwcp audit` and `archive`: list who changed which key, and manage archives of that list.
 
-This module adapts the `dwcp` commands of the same names to Kubernetes. They take the cluster's NAME
-in place of --data, and get a client's signing key from a Secret. An auditor is a client with the
-`audit` permission.
+This module adapts the `dwcp` commands of the same names to Kubernetes. The adapted commands take
+the cluster's NAME in place of --data, and get a client's signing key from a Secret. An auditor is a
+client with the `audit` permission.
 """
 
 from __future__ import annotations

@@ -63,7 +63,10 @@ CLIENT_OPTION: Final = _option(
 
 
 def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
-    """Add NAME and kubectl's options. The command gets a KubeCluster as its first argument."""
+    """Give a command kubectl's options, and a command-line argument for the cluster's name.
+
+    The decorated function receives a KubeCluster as its first argument.
+    """
 
     @click.argument("name")
     @wraps(command)
@@ -192,7 +195,10 @@ class KubeCluster:
             raise OSError(error.message) from None
 
     def client_secret(self) -> Object:
-        """Read the Secret of --client. By default, take the first Secret that the user may read."""
+        """Read the Secret of the client that the user has chosen with --client.
+
+        Without that option, take the first client whose Secret the user may read.
+        """
         entries = self.raw["spec"].get("clients", [{"name": "default", "audit": True}])
         clients = [entry["name"] for entry in entries]
         first, *others = clients

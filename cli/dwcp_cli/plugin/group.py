@@ -102,7 +102,7 @@ class _PluginGroup(LazyGroup):
 @KUBECTL_OPTIONS
 @click.version_option(package_name="dwcp")
 def plugin() -> None:
-    """Use and manage a DWCPCluster on Kubernetes, with your own rights."""
+    """Use and manage a DWCPCluster, with the permissions of your Kubernetes user."""
 
 
 def main() -> None:

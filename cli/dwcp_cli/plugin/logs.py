@@ -78,7 +78,7 @@ def _lines(cluster: KubeCluster, pod: str, query: dict[str, str]) -> Iterator[_L
             while rest and not rest.endswith(b"\n"):
                 rest = log.readline(LINE_BYTES_MAX)
             stamp, _, text = line.decode(errors="replace").rstrip("\n").partition(" ")
-            # Skip lines without a timestamp. The kubelet sends one when the container is gone.
+            # If the container is gone, the kubelet sends a line without a timestamp. Skip it.
             if stamp[:1].isdigit():
                 yield _Line(stamp, pod, text)
 

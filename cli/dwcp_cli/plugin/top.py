@@ -60,7 +60,7 @@ class _Source:
                     if signed.record.cluster_id.hex() == cluster.raw["status"]["clusterId"]:
                         return signed.record
         except KubeError as error:
-            self._refusals = [("", f"The speed is not shown: {error}")]
+            self._refusals = [("", f"The cluster's write speed is not shown: {error}")]
         return None
 
     def status(self) -> dict[str, Any]:

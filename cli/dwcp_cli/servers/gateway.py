@@ -56,7 +56,8 @@ class HostPort(click.ParamType[tuple[str, int]]):
     default="127.0.0.1:2379",
     show_default=True,
     help="Where to listen. Use :PORT for all IPv4 and IPv6 addresses. By default, anyone who can "
-    "connect gets the permissions of the gateway's client. To restrict access, use "
+    "connect gets the permissions of the gateway's client (the identity that the gateway uses in "
+    "the cluster). To restrict access, use "
     "`etcdctl auth enable`, --users or --tls-client-authority.",
 )
 @click.option(

@@ -142,7 +142,7 @@ def proxy(
     files = tls_files(tls_certificate, tls_key, tls_client_authority)
     if sides.source.cert is not None and tls_client_authority is None:
         raise click.UsageError(
-            "with --cert, anyone who reaches the proxy would reach etcd without a certificate. "
+            "anyone who reaches the proxy could access etcd with your --cert certificate. "
             "Add --tls-certificate, --tls-key and --tls-client-authority, or leave out --cert if "
             "etcd doesn't ask for one"
         )
