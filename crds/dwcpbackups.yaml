@@ -84,8 +84,8 @@ spec:
                     minLength: 1
                     x-kubernetes-validations:
                     - message: 'is reserved for the operator''s Secrets: use a name that does not end
-                        like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten
-                        digits'
+                        in -client, -client-NAME, -gateway-ca, -gateway-tls, -ID-WORD (where ID is eight
+                        hex digits) or ten digits'
                       rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
               keySecretName:
                 description: 'Secret with the encryption key in its entry `backup.key`. Create the key
@@ -95,8 +95,9 @@ spec:
                 maxLength: 253
                 minLength: 1
                 x-kubernetes-validations:
-                - message: 'is reserved for the operator''s Secrets: use a name that does not end like
-                    -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten digits'
+                - message: 'is reserved for the operator''s Secrets: use a name that does not end in -client,
+                    -client-NAME, -gateway-ca, -gateway-tls, -ID-WORD (where ID is eight hex digits) or
+                    ten digits'
                   rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
               cluster:
                 description: Name of the DWCPCluster, in the same namespace.
@@ -173,25 +174,25 @@ spec:
                 default: false
             x-kubernetes-validations:
             - rule: has(self.claim) != has(self.bucket)
-              message: spec must have either claim, for a volume, or bucket
+              message: spec must have either claim (for a volume) or bucket
               reason: FieldValueInvalid
             - rule: '!has(self.bucket) || self.bucket.url.startsWith(''az://'') == has(self.bucket.storageAccount)'
-              message: spec.bucket must have storageAccount if url begins with az://, and only then
+              message: spec.bucket must have storageAccount if and only if url begins with az://
               reason: FieldValueInvalid
             - rule: '!has(self.bucket) || !has(self.bucket.region) || self.bucket.url.startsWith(''s3://'')'
               message: spec.bucket can have region only if url begins with s3://
               reason: FieldValueInvalid
             - rule: '!has(self.bucket) || has(self.bucket.secretName) || !has(self.bucket.endpoint)'
-              message: 'spec.bucket has an endpoint, which must not get the credentials of a ServiceAccount:
-                set secretName, or remove endpoint'
+              message: 'spec.bucket has an endpoint but no secretName, which would expose the ServiceAccount
+                credentials to that endpoint: set secretName, or remove endpoint'
               reason: FieldValueInvalid
             - rule: '!has(self.bucket) || has(self.bucket.secretName) || !has(self.bucket.region) || self.bucket.region.matches(''^[a-z]{2,4}(-[a-z]+)+-[0-9]+$'')'
               message: spec.bucket has no secretName, so region must be an AWS region, such as eu-west-1
               reason: FieldValueInvalid
             - rule: '!has(self.auditClient) || ((!has(self.incremental) || self.incremental == 0) && self.keep
                 == 7 && self.keepDays == 0 && !has(self.fromVolume))'
-              message: 'spec has auditClient, so it takes no backups and deletes nothing: move incremental,
-                keep, keepDays and fromVolume to another DWCPBackup'
+              message: 'spec has auditClient, so it takes no backups and deletes nothing: move the fields
+                incremental, keep, keepDays and fromVolume to another DWCPBackup'
               reason: FieldValueInvalid
             - rule: self.cluster == oldSelf.cluster && has(self.claim) == has(oldSelf.claim) && (!has(self.claim)
                 || self.claim == oldSelf.claim) && has(self.auditClient) == has(oldSelf.auditClient) &&
@@ -204,8 +205,9 @@ spec:
             type: object
             properties:
               observedGeneration:
-                description: The last generation of the spec that the operator has acted on. Kubernetes
-                  fills in -1 until the operator writes the first status.
+                description: The last generation of the spec that the operator has acted on. Until the
+                  operator writes the first status, Kubernetes shows a placeholder status with the value
+                  -1.
                 type: integer
                 default: 0
               last:

@@ -44,10 +44,10 @@ spec:
               replicas:
                 description: 'Number of members. If spec.trust is Byzantine, use 4 to 13. Four members
                   tolerate one member that lies or is down. Seven tolerate two, 10 tolerate three, and
-                  13 tolerate four. Six members tolerate two that are down, or one that is down and one
-                  that lies. So 6 are enough to survive the loss of one of three zones. If spec.trust
-                  is Crash, use 1, 3 or 5. A majority must then be up. This field is refused with spec.policy.
-                  Default: 4.'
+                  13 tolerate four. Six members are a special case: they tolerate two faulty members,
+                  if at most one of the two lies. So six are enough to survive the loss of one of three
+                  zones. If spec.trust is Crash, use 1, 3 or 5. A majority must then be up. This field
+                  is refused with spec.policy. Default: 4.'
                 type: integer
                 format: int32
                 default: 4
@@ -783,8 +783,8 @@ spec:
                               maxLength: 253
                               x-kubernetes-validations:
                               - message: 'is reserved for the operator''s Secrets: use a name that does
-                                  not end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
-                                  or in ten digits'
+                                  not end in -client, -client-NAME, -gateway-ca, -gateway-tls, -ID-WORD
+                                  (where ID is eight hex digits) or ten digits'
                                 rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       hostAliases:
                         type: array
@@ -828,7 +828,7 @@ spec:
                           required:
                           - name
                           x-kubernetes-validations:
-                          - message: 'is the operator''s container, which needs its own image, command,
+                          - message: 'is the operator''s container, so you cannot set its image, command,
                               args, workingDir, ports, lifecycle, probes and restartPolicy: remove them;
                               spec.image sets the image'
                             rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.image)
@@ -921,8 +921,9 @@ spec:
                                             maxLength: 253
                                             x-kubernetes-validations:
                                             - message: 'is reserved for the operator''s Secrets: use a
-                                                name that does not end like -client, -client-NAME, -gateway-ca,
-                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                                name that does not end in -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -ID-WORD (where ID is eight hex digits)
+                                                or ten digits'
                                               rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                           key:
                                             type: string
@@ -953,8 +954,8 @@ spec:
                                         maxLength: 253
                                         x-kubernetes-validations:
                                         - message: 'is reserved for the operator''s Secrets: use a name
-                                            that does not end like -client, -client-NAME, -gateway-ca,
-                                            -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                            that does not end in -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                            -ID-WORD (where ID is eight hex digits) or ten digits'
                                           rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                       optional:
                                         type: boolean
@@ -1369,8 +1370,9 @@ spec:
                                             maxLength: 253
                                             x-kubernetes-validations:
                                             - message: 'is reserved for the operator''s Secrets: use a
-                                                name that does not end like -client, -client-NAME, -gateway-ca,
-                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                                name that does not end in -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -ID-WORD (where ID is eight hex digits)
+                                                or ten digits'
                                               rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                           key:
                                             type: string
@@ -1401,8 +1403,8 @@ spec:
                                         maxLength: 253
                                         x-kubernetes-validations:
                                         - message: 'is reserved for the operator''s Secrets: use a name
-                                            that does not end like -client, -client-NAME, -gateway-ca,
-                                            -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                            that does not end in -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                            -ID-WORD (where ID is eight hex digits) or ten digits'
                                           rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                       optional:
                                         type: boolean
@@ -1764,8 +1766,8 @@ spec:
                                   maxLength: 253
                                   x-kubernetes-validations:
                                   - message: 'is reserved for the operator''s Secrets: use a name that
-                                      does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
-                                      -0123abcd-WORD, or in ten digits'
+                                      does not end in -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                      -ID-WORD (where ID is eight hex digits) or ten digits'
                                     rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                 defaultMode:
                                   type: integer
@@ -1851,8 +1853,9 @@ spec:
                                             maxLength: 253
                                             x-kubernetes-validations:
                                             - message: 'is reserved for the operator''s Secrets: use a
-                                                name that does not end like -client, -client-NAME, -gateway-ca,
-                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                                name that does not end in -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -ID-WORD (where ID is eight hex digits)
+                                                or ten digits'
                                               rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                           items:
                                             type: array
@@ -1957,8 +1960,8 @@ spec:
                                       maxLength: 253
                                       x-kubernetes-validations:
                                       - message: 'is reserved for the operator''s Secrets: use a name
-                                          that does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
-                                          -0123abcd-WORD, or in ten digits'
+                                          that does not end in -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                          -ID-WORD (where ID is eight hex digits) or ten digits'
                                         rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                             hostPath:
                               type: object
@@ -2556,8 +2559,8 @@ spec:
                               maxLength: 253
                               x-kubernetes-validations:
                               - message: 'is reserved for the operator''s Secrets: use a name that does
-                                  not end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
-                                  or in ten digits'
+                                  not end in -client, -client-NAME, -gateway-ca, -gateway-tls, -ID-WORD
+                                  (where ID is eight hex digits) or ten digits'
                                 rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       hostAliases:
                         type: array
@@ -2601,7 +2604,7 @@ spec:
                           required:
                           - name
                           x-kubernetes-validations:
-                          - message: 'is the operator''s container, which needs its own image, command,
+                          - message: 'is the operator''s container, so you cannot set its image, command,
                               args, workingDir, ports, lifecycle, probes and restartPolicy: remove them;
                               spec.image sets the image'
                             rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.image)
@@ -2694,8 +2697,9 @@ spec:
                                             maxLength: 253
                                             x-kubernetes-validations:
                                             - message: 'is reserved for the operator''s Secrets: use a
-                                                name that does not end like -client, -client-NAME, -gateway-ca,
-                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                                name that does not end in -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -ID-WORD (where ID is eight hex digits)
+                                                or ten digits'
                                               rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                           key:
                                             type: string
@@ -2726,8 +2730,8 @@ spec:
                                         maxLength: 253
                                         x-kubernetes-validations:
                                         - message: 'is reserved for the operator''s Secrets: use a name
-                                            that does not end like -client, -client-NAME, -gateway-ca,
-                                            -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                            that does not end in -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                            -ID-WORD (where ID is eight hex digits) or ten digits'
                                           rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                       optional:
                                         type: boolean
@@ -3142,8 +3146,9 @@ spec:
                                             maxLength: 253
                                             x-kubernetes-validations:
                                             - message: 'is reserved for the operator''s Secrets: use a
-                                                name that does not end like -client, -client-NAME, -gateway-ca,
-                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                                name that does not end in -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -ID-WORD (where ID is eight hex digits)
+                                                or ten digits'
                                               rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                           key:
                                             type: string
@@ -3174,8 +3179,8 @@ spec:
                                         maxLength: 253
                                         x-kubernetes-validations:
                                         - message: 'is reserved for the operator''s Secrets: use a name
-                                            that does not end like -client, -client-NAME, -gateway-ca,
-                                            -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                            that does not end in -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                            -ID-WORD (where ID is eight hex digits) or ten digits'
                                           rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                       optional:
                                         type: boolean
@@ -3537,8 +3542,8 @@ spec:
                                   maxLength: 253
                                   x-kubernetes-validations:
                                   - message: 'is reserved for the operator''s Secrets: use a name that
-                                      does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
-                                      -0123abcd-WORD, or in ten digits'
+                                      does not end in -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                      -ID-WORD (where ID is eight hex digits) or ten digits'
                                     rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                 defaultMode:
                                   type: integer
@@ -3624,8 +3629,9 @@ spec:
                                             maxLength: 253
                                             x-kubernetes-validations:
                                             - message: 'is reserved for the operator''s Secrets: use a
-                                                name that does not end like -client, -client-NAME, -gateway-ca,
-                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                                name that does not end in -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -ID-WORD (where ID is eight hex digits)
+                                                or ten digits'
                                               rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                           items:
                                             type: array
@@ -3730,8 +3736,8 @@ spec:
                                       maxLength: 253
                                       x-kubernetes-validations:
                                       - message: 'is reserved for the operator''s Secrets: use a name
-                                          that does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
-                                          -0123abcd-WORD, or in ten digits'
+                                          that does not end in -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                          -ID-WORD (where ID is eight hex digits) or ten digits'
                                         rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                             hostPath:
                               type: object
@@ -4025,9 +4031,9 @@ spec:
                         maxLength: 512
                     admin:
                       description: 'The client may compact, defragment, handle alarms and move the leader.
-                        It may also manage gateway users and document settings. Not allowed in a cluster
-                        that several sites share (spec.policy). This field is refused with spec.policy.
-                        Default: false.'
+                        It may also manage gateway users, and change the settings for documents (see spec.documents).
+                        Not allowed in a cluster that several sites share (spec.policy). This field is
+                        refused with spec.policy. Default: false.'
                       type: boolean
                       default: false
                     audit:
@@ -4139,7 +4145,8 @@ spec:
                   keepEditsDays:
                     description: 'How many days the members keep individual edits. Afterwards they keep
                       only the resulting document. If a document has many edits, they are deleted sooner.
-                      A client that was offline for longer can still merge its own edits. Absent: 7.'
+                      A client can merge its own edits even after being offline for more than this many
+                      days. Absent: 7 days.'
                     type: integer
                     maximum: 3650
                     minimum: 1
@@ -4164,8 +4171,8 @@ spec:
                     minLength: 1
                     x-kubernetes-validations:
                     - message: 'is reserved for the operator''s Secrets: use a name that does not end
-                        like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten
-                        digits'
+                        in -client, -client-NAME, -gateway-ca, -gateway-tls, -ID-WORD (where ID is eight
+                        hex digits) or ten digits'
                       rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                   issuer:
                     description: The cert-manager issuer that creates the Secret. This field is refused
@@ -4237,8 +4244,8 @@ spec:
                         minLength: 1
                         x-kubernetes-validations:
                         - message: 'is reserved for the operator''s Secrets: use a name that does not
-                            end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
-                            or in ten digits'
+                            end in -client, -client-NAME, -gateway-ca, -gateway-tls, -ID-WORD (where ID
+                            is eight hex digits) or ten digits'
                           rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       clients:
                         description: Additional clients that users may act as. The gateways get the signing
@@ -4276,8 +4283,8 @@ spec:
                         minLength: 1
                         x-kubernetes-validations:
                         - message: 'is reserved for the operator''s Secrets: use a name that does not
-                            end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
-                            or in ten digits'
+                            end in -client, -client-NAME, -gateway-ca, -gateway-tls, -ID-WORD (where ID
+                            is eight hex digits) or ten digits'
                           rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       issuer:
                         description: The cert-manager issuer that creates the Secret.
@@ -4922,8 +4929,8 @@ spec:
                                   maxLength: 253
                                   x-kubernetes-validations:
                                   - message: 'is reserved for the operator''s Secrets: use a name that
-                                      does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
-                                      -0123abcd-WORD, or in ten digits'
+                                      does not end in -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                      -ID-WORD (where ID is eight hex digits) or ten digits'
                                     rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                           hostAliases:
                             type: array
@@ -4967,7 +4974,7 @@ spec:
                               required:
                               - name
                               x-kubernetes-validations:
-                              - message: 'is the operator''s container, which needs its own image, command,
+                              - message: 'is the operator''s container, so you cannot set its image, command,
                                   args, workingDir, ports, lifecycle, probes and restartPolicy: remove
                                   them; spec.image sets the image'
                                 rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.image)
@@ -5061,9 +5068,9 @@ spec:
                                                 maxLength: 253
                                                 x-kubernetes-validations:
                                                 - message: 'is reserved for the operator''s Secrets: use
-                                                    a name that does not end like -client, -client-NAME,
-                                                    -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten
-                                                    digits'
+                                                    a name that does not end in -client, -client-NAME,
+                                                    -gateway-ca, -gateway-tls, -ID-WORD (where ID is eight
+                                                    hex digits) or ten digits'
                                                   rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                               key:
                                                 type: string
@@ -5094,8 +5101,9 @@ spec:
                                             maxLength: 253
                                             x-kubernetes-validations:
                                             - message: 'is reserved for the operator''s Secrets: use a
-                                                name that does not end like -client, -client-NAME, -gateway-ca,
-                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                                name that does not end in -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -ID-WORD (where ID is eight hex digits)
+                                                or ten digits'
                                               rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                           optional:
                                             type: boolean
@@ -5510,9 +5518,9 @@ spec:
                                                 maxLength: 253
                                                 x-kubernetes-validations:
                                                 - message: 'is reserved for the operator''s Secrets: use
-                                                    a name that does not end like -client, -client-NAME,
-                                                    -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten
-                                                    digits'
+                                                    a name that does not end in -client, -client-NAME,
+                                                    -gateway-ca, -gateway-tls, -ID-WORD (where ID is eight
+                                                    hex digits) or ten digits'
                                                   rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                               key:
                                                 type: string
@@ -5543,8 +5551,9 @@ spec:
                                             maxLength: 253
                                             x-kubernetes-validations:
                                             - message: 'is reserved for the operator''s Secrets: use a
-                                                name that does not end like -client, -client-NAME, -gateway-ca,
-                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                                name that does not end in -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -ID-WORD (where ID is eight hex digits)
+                                                or ten digits'
                                               rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                           optional:
                                             type: boolean
@@ -5907,8 +5916,8 @@ spec:
                                       maxLength: 253
                                       x-kubernetes-validations:
                                       - message: 'is reserved for the operator''s Secrets: use a name
-                                          that does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
-                                          -0123abcd-WORD, or in ten digits'
+                                          that does not end in -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                          -ID-WORD (where ID is eight hex digits) or ten digits'
                                         rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                     defaultMode:
                                       type: integer
@@ -5994,9 +6003,9 @@ spec:
                                                 maxLength: 253
                                                 x-kubernetes-validations:
                                                 - message: 'is reserved for the operator''s Secrets: use
-                                                    a name that does not end like -client, -client-NAME,
-                                                    -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten
-                                                    digits'
+                                                    a name that does not end in -client, -client-NAME,
+                                                    -gateway-ca, -gateway-tls, -ID-WORD (where ID is eight
+                                                    hex digits) or ten digits'
                                                   rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                               items:
                                                 type: array
@@ -6101,8 +6110,9 @@ spec:
                                           maxLength: 253
                                           x-kubernetes-validations:
                                           - message: 'is reserved for the operator''s Secrets: use a name
-                                              that does not end like -client, -client-NAME, -gateway-ca,
-                                              -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                              that does not end in -client, -client-NAME, -gateway-ca,
+                                              -gateway-tls, -ID-WORD (where ID is eight hex digits) or
+                                              ten digits'
                                             rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                                 hostPath:
                                   type: object
@@ -6262,8 +6272,8 @@ spec:
                             minLength: 1
                             x-kubernetes-validations:
                             - message: 'is reserved for the operator''s Secrets: use a name that does
-                                not end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
-                                or in ten digits'
+                                not end in -client, -client-NAME, -gateway-ca, -gateway-tls, -ID-WORD
+                                (where ID is eight hex digits) or ten digits'
                               rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       keySecretName:
                         description: 'Secret with the encryption key in its entry `backup.key`. Create
@@ -6275,8 +6285,8 @@ spec:
                         minLength: 1
                         x-kubernetes-validations:
                         - message: 'is reserved for the operator''s Secrets: use a name that does not
-                            end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
-                            or in ten digits'
+                            end in -client, -client-NAME, -gateway-ca, -gateway-tls, -ID-WORD (where ID
+                            is eight hex digits) or ten digits'
                           rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       file:
                         description: Path of the backup, relative to the claim's volume or to bucket.url.
@@ -6565,8 +6575,8 @@ spec:
                         maximum: 99999999999999
                         minimum: 1
                       hash:
-                        description: A hash of the backup's data and the first revision. If the user has
-                          accepted a loss of data, the hash also covers the description of that loss.
+                        description: A hash of the backup's data and the first revision. If you have accepted
+                          a warning that the backup may lack data, the hash also covers that warning.
                         type: string
                         pattern: ^[0-9a-f]{64}$
             x-kubernetes-validations:
@@ -6624,23 +6634,23 @@ spec:
             - rule: '!has(self.quota) || int(quantity(self.quota).asApproximateFloat()) <= (int(quantity(self.storage.size).asApproximateFloat())
                 - (has(self.logRetention) ? int(quantity(self.logRetention).asApproximateFloat()) : 0))
                 / 4194304 * 1048576'
-              message: 'spec.quota does not fit the volume: spec.storage.size must be 4 times as large,
-                plus spec.logRetention. Raise the size, or lower the quota'
+              message: 'spec.quota does not fit the volume: spec.storage.size must be 4 times as large
+                as the quota, plus spec.logRetention. Raise the size, or lower the quota'
               fieldPath: .quota
               reason: FieldValueInvalid
             - rule: '!has(self.compaction) || !has(self.compaction.age) || !has(self.compaction.revisions)'
               message: 'spec.compaction has both age and revisions: remove one'
               reason: FieldValueInvalid
             - rule: '!has(self.bootstrap) || has(self.bootstrap.backup.claim) != has(self.bootstrap.backup.bucket)'
-              message: spec.bootstrap.backup must have either claim, for a volume, or bucket
+              message: spec.bootstrap.backup must have either claim (for a volume) or bucket
               reason: FieldValueInvalid
             - rule: '!has(self.bootstrap) || has(self.bootstrap.backup.file) || has(self.bootstrap.backup.time)'
               message: spec.bootstrap.backup must have file, time or both
               reason: FieldValueInvalid
             - rule: '!(has(self.bootstrap) && has(self.bootstrap.backup) && has(self.bootstrap.backup.bucket))
                 || self.bootstrap.backup.bucket.url.startsWith(''az://'') == has(self.bootstrap.backup.bucket.storageAccount)'
-              message: spec.bootstrap.backup.bucket must have storageAccount if url begins with az://,
-                and only then
+              message: spec.bootstrap.backup.bucket must have storageAccount if and only if url begins
+                with az://
               reason: FieldValueInvalid
             - rule: '!(has(self.bootstrap) && has(self.bootstrap.backup) && has(self.bootstrap.backup.bucket))
                 || !has(self.bootstrap.backup.bucket.region) || self.bootstrap.backup.bucket.url.startsWith(''s3://'')'
@@ -6648,8 +6658,8 @@ spec:
               reason: FieldValueInvalid
             - rule: '!(has(self.bootstrap) && has(self.bootstrap.backup) && has(self.bootstrap.backup.bucket))
                 || has(self.bootstrap.backup.bucket.secretName) || !has(self.bootstrap.backup.bucket.endpoint)'
-              message: 'spec.bootstrap.backup.bucket has an endpoint, which must not get the credentials
-                of a ServiceAccount: set secretName, or remove endpoint'
+              message: 'spec.bootstrap.backup.bucket has an endpoint but no secretName, which would expose
+                the ServiceAccount credentials to that endpoint: set secretName, or remove endpoint'
               reason: FieldValueInvalid
             - rule: '!(has(self.bootstrap) && has(self.bootstrap.backup) && has(self.bootstrap.backup.bucket))
                 || has(self.bootstrap.backup.bucket.secretName) || !has(self.bootstrap.backup.bucket.region)
@@ -7251,14 +7261,14 @@ spec:
             || quantity(self.spec.storage.size).compareTo(quantity(oldSelf.spec.storage.size)) >= 0 ||
             has(oldSelf.status.storageSize) && quantity(self.spec.storage.size).compareTo(quantity(oldSelf.status.storageSize))
             >= 0'
-          message: spec.storage.size cannot be reduced, because volumes cannot shrink; you can only undo
-            a refused increase
+          message: spec.storage.size cannot be reduced, because volumes cannot shrink; if Kubernetes refused
+            to enlarge the volumes, you can go back to status.storageSize
           reason: FieldValueForbidden
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
             || self.spec.clients[0].name == oldSelf.spec.clients[0].name'
           message: 'the first name in spec.clients cannot be changed, since programs use this client by
-            default: keep `default` first, unless the cluster began with another name. Add and remove
-            other clients after it'
+            default: keep `default` first (or whichever client was first when the cluster was created).
+            Add and remove other clients after it'
           reason: FieldValueForbidden
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
             || !has(oldSelf.spec.site) || (has(self.spec) && has(self.spec.site) && has(self.spec.site.name))
