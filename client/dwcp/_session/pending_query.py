@@ -198,8 +198,8 @@ class PendingQuery(Struct, kw_only=True):
         second = self.with_results(second)
         results = (*(results_of(first.results) or ()), *(results_of(second.results) or ()))
         # If the query has several reads, a hash without results may hide a failed read, and so
-        # proves no lie. If the query has only one read, a hash means success, because members send
-        # that read's error in full.
+        # proves no lie. If the query has only one read, a hash means success. If the read had
+        # failed, the member would have sent the error instead of a hash.
         lacks_results = first.is_hash_only or second.is_hash_only
         has_several_reads = max(self.order) > 0
         if lacks_results and (has_several_reads or not results):

@@ -17,16 +17,17 @@ operation. A deleted element keeps its number and loses its content.
 
 To insert an element after a sibling, we must find the end of the sibling's subtree. We never walk
 the tree, because a hostile author could make it very deep. Instead, each element has a depth called
-`rights`: the number of right turns on the path from the root. Suppose that the sibling has
-`rights == 3`. Then the sibling's subtree ends just before the next element with `rights <= 3`. In
-the same way, `lefts` counts the left turns, and is used to find the start of a subtree. The class
-`Spans` does both searches in logarithmic time.
+`rights`: the number of right turns on the path from the root. In reading order, the sibling is
+followed by its right descendants, which all have a higher `rights`. So the subtree ends just before
+the next element whose `rights` is not higher than the sibling's. In the same way, `lefts` counts
+the left turns, and is used to find the start of a subtree. The class `Spans` does both searches in
+logarithmic time.
 
 An *image* is a snapshot of the sequence. To save space, it should leave out deleted elements. But a
 deleted element may be the parent of a visible element. So the image rearranges the tree:
 
 - *Old* elements were already in the previous image. They are linked into one chain, in reading
-  order: each element becomes the last right child of the element before it. We call the elements of
+  order: each element becomes a right child of the element before it. We call the elements of
   this chain *flat*. They no longer need their deleted parents.
 - *Recent* elements were inserted after the previous image. They normally keep their parents, so
   that they merge with concurrent edits exactly as before.
@@ -386,9 +387,10 @@ class ElementSequence:
     def _shifts(self, bounds: list[int], old_end: int, flattened: set[int]) -> dict[int, int]:
         """Choose the insertions that the next image keeps, and compute how to renumber them.
 
-        An insertion is kept if it is recent, if it contains the parent of a recent element, or if
-        part of it was visible in the last image. The result maps each kept insertion to its shift.
-        A shift of 5 means that 5 earlier elements are dropped, so element 12 becomes element 7.
+        Recent insertions are always kept. An old insertion is kept if it contains the parent of a
+        recent element. It is also kept if any of its elements was visible in the previous image,
+        even if that element is now deleted. The result maps each kept insertion to its shift. A
+        shift of 5 means that 5 earlier elements are dropped, so element 12 becomes element 7.
         """
         parents = [
             parent

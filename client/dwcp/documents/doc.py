@@ -327,7 +327,7 @@ class Doc:
             NotEnoughReplies: If that does not happen in time. The client keeps sending the edits,
                 so don't repeat them. Call `safe` again.
             Indeterminate: If some edits are too old to merge, and may be lost. This can happen if
-                an edit stays unconfirmed while 1,024 newer program runs edit the document with the
+                an edit stays unconfirmed while 1,024 newer processes change the document with the
                 same signing key. Check the document's content before you repeat the edits.
             DocumentDeleted: If the document was deleted.
 

@@ -133,7 +133,8 @@ class Channel:
         # as `window / took_ms`.
         #
         # Connections that share a link should get equal rates. So every target includes the same
-        # extra PART_BYTES, which lets slow connections catch up, as in TCP Vegas.
+        # extra PART_BYTES. These bytes speed up a slow connection by a higher percentage than a
+        # fast one, so the slow connection catches up.
         if (window - PART_BYTES) * took_ms > window * (self._round_trip_ms + BUFFERED_MS):
             self._window_bytes = max(2 * PART_BYTES, window - self._part_bytes // 2)
         elif 2 * (self._sent_bytes - self._confirmed_bytes + PART_BYTES) >= window:

@@ -45,9 +45,9 @@ async def _change(backend: Backend, change: Change) -> int:
         user = backend.rights.user()
         if user is None or newest.is_root(user):
             return change(newest)
-        # A caller who is not root must be defined in a user file, and so acts as a client. Refuse
-        # if the caller's client has changed since the request arrived. Otherwise the replicas
-        # decide whether that client may change the accounts.
+        # The caller is not root. Refuse unless a user file lets the caller act as a client. Also
+        # refuse if the caller's client has changed since the request arrived. Otherwise the
+        # replicas decide whether that client may change the accounts.
         client = backend.rights.client_name
         if not client or newest.client_of(user) != client:
             deny()

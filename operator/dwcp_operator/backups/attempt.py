@@ -258,7 +258,7 @@ class Attempt:
         if not chains or not (incremental or has_increments):
             return self._full(timeout_s)
         if max(chains[-1].files) < incremental:
-            # Ignore errors here. The code below takes a full backup, and then retries this chain.
+            # Try an incremental backup. If that fails, fall back to a full backup.
             with suppress(BackupError, NotTakenError, OSError):
                 verified = self._fetch(chains[-1])
                 if verified.finding.is_proven:
@@ -270,7 +270,7 @@ class Attempt:
             # Extend the old chain once more, so that it covers the time up to the new full backup.
             self._extend(chains[-1], self._fetch(chains[-1]))
         except (BackupError, NotTakenError, BadCluster, OSError) as error:
-            self._warnings.append(f"the log archive has a gap before this backup: {error}")
+            self._warnings.append(f"the previous backup chain has a gap at its end: {error}")
         return row
 
     def _note_test(self, chain: Chain, verified: Verified, incremental: int) -> None:
@@ -371,7 +371,7 @@ class Attempt:
         if replay.importer.documents.chain.current.epoch < self._record.epoch:
             raise BackupError(f"{sender.name}: its log does not reach epoch {self._record.epoch}")
         if replay.document_lists != document_lists:
-            raise BackupError(f"{sender.name}: its state has documents in it")
+            raise BackupError(f"{sender.name}: it sent documents that were not requested")
         if self._is_padded(replay.importer.used_bytes - used_bytes):
             raise BackupError(f"{sender.name}: it is much larger than its content")
         verified = self._add_documents(replay, files)
@@ -436,8 +436,9 @@ class Attempt:
             down = down_max(len(record.members), record.trust)
             self._other_sites = await self._downloader(http).witnesses(others, folder, down)
             # We must download the state soon after the documents. If a document is compacted in
-            # between, we cannot verify our copy. A malicious site can delay `members_of` by
-            # answering slowly. So if there are other sites, make that call before both downloads.
+            # between, we cannot verify our copy. Normally we ask the members for their statuses
+            # (`members_of`) between these two downloads. But if there are other sites, we ask
+            # first, because a malicious site could answer slowly.
             early = await download.members_of(http, records, self._trust) if others else None
             asked = replace(record, members=tuple(sources.values()))
             try:

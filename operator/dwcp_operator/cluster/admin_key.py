@@ -154,8 +154,8 @@ class AdminKey:
             return True
         # We don't remember ordering these rights. But the operator may have ordered them just
         # before it restarted, and a restart clears `_own`. Such an order applies only to the epoch
-        # in which it was signed, and expires after `VALID_MS`. So for `VALID_MS` after a restart,
-        # accept the rights if the epoch `old` began before that restart.
+        # in which it was signed, and expires after `VALID_MS`. So accept the rights only if such an
+        # order could still have been valid.
         assert self._first_seen is not None, "set with the first status"
         first_epoch, since_s = self._first_seen
         has_expired = time.monotonic() - since_s > VALID_MS / 1000

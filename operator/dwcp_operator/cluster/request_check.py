@@ -5,8 +5,9 @@ client sessions may be refused. So each check connects, opens a session, and sen
 changes nothing. The reconciler shows the result in the cluster's status.
 
 A check is too costly to run every few seconds. It also tells us little while other clients write
-successfully, or while nobody tries to write. So regular checks are rare. An extra check runs when
-the clients' writes stop, or when requests begin to queue up.
+successfully, or while nobody tries to write. So regular checks are rare. But if clients were
+writing and suddenly stop, their writes may be failing, so an extra check runs. An extra check also
+runs when requests begin to queue up.
 
 Requests can also succeed while the members' status reports show no quorum.
 Some members may be lying, or the operator may be unable to get their reports. `QuorumProof` detects

@@ -81,7 +81,7 @@ def dry_run(data_dir: Path, wanted: DWCPCluster) -> Update:
 
 
 def missing_policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
-    """If there is no policy yet, return the YAML lines that add this site to the first policy.
+    """If `spec.policy` is missing, return this site's YAML lines to help the user write it.
 
     Raises LocalError.
     """

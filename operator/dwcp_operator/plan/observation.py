@@ -66,8 +66,9 @@ class Node:
 class Reach:
     """Where a volume can be used.
 
-    A local volume is tied to one node, and leaves `zones` and `nodes` empty. Any other volume can
-    be attached in `zones`, and its member could now move to any of `nodes`.
+    A local volume is tied to one node, and leaves `zones` and `nodes` empty. For any other volume,
+    `zones` lists the zones in which the volume can be attached. `nodes` lists the nodes to which
+    the volume's member can move.
     """
 
     volume: str

@@ -152,8 +152,8 @@ class PolicyOrigin(Model):
     revision: Annotated[int, Field(ge=1, le=10**14 - 1)]
     """The first revision."""
     hash: Hex
-    """A hash of the backup's data and the first revision. If you have accepted a warning that the
-    backup may lack data, the hash also covers that warning."""
+    """A hash of the backup's data and the first revision. The hash also depends on
+    spec.bootstrap.backup.acceptedLoss, so that field must be the same at all sites."""
 
 
 class SharedPolicy(Model):
@@ -184,9 +184,9 @@ class SharedPolicy(Model):
     )
     """Like spec.requestTimeout. Absent: 2s."""
     keep_history: Annotated[str, DURATION, checked(rules.HISTORY_AGE.problem)] = "0s"
-    """How long old revisions are kept. 0s means: for as long as there is room. Old revisions take
-    up space, so each site may write only a limited amount within this time. Further writes are
-    refused."""
+    """How long old revisions are kept. 0s means: for as long as there is room. Any other value also
+    limits writes, because old revisions take up space. With 1h, for example, each site may write
+    only a limited amount per hour. Further writes are refused."""
     machine: MachineSpec | None = None
     """The custom state machine, like spec.machine. A site approves a new version of the machine
     only when its own members have that version's code."""

@@ -277,9 +277,9 @@ class Core:
         """True if the peer's rate limit allows a large answer now. If so, deduct its size."""
         if is_granted := self.peers.afford(peer, size_bytes, self.now_ms):
             # The network layer has a second limit, for peers that send many useless messages. This
-            # request has passed our limit, so tell the network layer that it was useful. The peer
-            # gets credit in proportion to the answer's size, so a flood of requests for tiny
-            # answers is still throttled.
+            # request has passed our limit, so tell the network layer that it was useful. A request
+            # for a tiny answer counts as only partly useful, so the network layer still throttles a
+            # flood of such requests.
             self.out.note_progress(size_bytes / ANSWER_BYTES_PER_MS)
         return is_granted
 
@@ -483,11 +483,11 @@ class Core:
     def save_final(self) -> None:
         """Write the latest final certificate to disk, if it is not there yet.
 
-        Callers may postpone this write to avoid a disk sync. But the certificate on disk must cover
-        every final entry except the newest. Suppose that executing entry 10 crashes every member.
-        The user then makes a backup from the disks, and a backup includes only entries that a
-        certificate proves final. The certificate for entry 9 is on disk, so entries 1 to 9 are
-        rescued.
+        Callers may postpone this write to avoid a disk sync. But the certificate on disk may be at
+        most one entry behind, because backups depend on it. Suppose that executing entry 10 crashes
+        every member. The user then makes a backup from the disks, and a backup includes only
+        entries that a certificate proves final. The certificate for entry 9 is on disk, so entries
+        1 to 9 are rescued.
         """
         certificate = self.certificates.take_unsaved_final()
         if certificate is not None:

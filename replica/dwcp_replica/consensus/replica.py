@@ -216,7 +216,7 @@ class Replica:
         return structs.replace(ready, send=addressed)
 
     def durable(self, saved: int = 0) -> list[Record]:
-        """The records with which a new log file begins.
+        """The disk records to write at the start of a new log file.
 
         They are enough to restart from the saved state, whose log index is `saved`.
         """

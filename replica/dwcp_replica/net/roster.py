@@ -153,7 +153,7 @@ class Roster:
         # - A Status, because our answer tells the sender that it was removed.
         # - Messages about shared documents, while it is leaving.
         # - Answers to our requests, until it is retired.
-        # Requests for data are denied whether or not the sender is retired. After a restart, we
+        # A former member may never ask us for data, even before it is retired. After a restart, we
         # briefly do not know who is retired, and a retired member must not get data in that time.
         if number not in self._former or isinstance(message, Status):
             return False

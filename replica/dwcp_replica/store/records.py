@@ -13,7 +13,7 @@ reading and writing:
 - *State transfer*, in which a replica catches up by copying the differing records from others.
 
 `seal` marks a checkpoint in memory. When the checkpoint is stable, `write` saves it to disk. So a
-member restarts from a stable checkpoint, which other replicas can copy at once.
+member restarts from a stable checkpoint.
 
 During a state transfer, `commit` saves the records that have been copied so far.
 

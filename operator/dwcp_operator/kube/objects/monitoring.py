@@ -326,7 +326,7 @@ def _member_alerts(subject: Subject) -> Iterator[Object]:
         f"max(dwcp_documents_size_bytes{selector} / dwcp_documents_share_bytes{selector}) > 0.8",
         "5m",
         "warning",
-        f"{where}: documents use more than 80% of their share.",
+        f"{where}: shared documents use more than 80% of the space allowed for them.",
     )
     yield _alert(
         "DWCPInternalError",

@@ -50,8 +50,8 @@ def seal_epoch(core: Core, trigger: Trigger) -> None:
 
     A mute replica stops taking part in the epoch, but signs no SEAL.
 
-    The call does nothing if this replica's stable checkpoint is too old. Its SEAL would list too
-    many entries, so the other members would refuse it. A SEAL cannot be corrected later, so the
+    The call does nothing if this replica's stable checkpoint is too old. The other members would
+    refuse the replica's SEAL for listing too many entries. A SEAL cannot be corrected later, so the
     replica waits for a newer checkpoint. The other members keep resending the trigger, which gives
     the replica another chance to seal.
     """

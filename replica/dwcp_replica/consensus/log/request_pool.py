@@ -332,8 +332,8 @@ class RequestPool:
         - The request is among the last `EXECUTED_REMEMBERED_MAX // 2` executed requests. Older
           requests may have dropped out of the leader's `_executed` cache.
         - The request was executed in `term`. Before this term, the leader may have restarted and
-          lost its cache. The store cannot replace the cache, because the store keeps no record of
-          requests that it refused.
+          lost its cache. The leader cannot rebuild the cache from the store, because the store does
+          not remember requests that it refused during execution.
         """
         known = max(self._executed_before_term, self._executed_count - EXECUTED_REMEMBERED_MAX // 2)
         is_recent = term == self._term and self._executed.get(digest, 0) > known

@@ -179,8 +179,11 @@ def work_per_round(protocol: Protocol, n: int) -> float:
     Byzantine trust is assumed. For each entry, a member checks two quorums of signatures, and
     receives these messages:
 
-    - PBFT: two votes from every other member, spread over three rounds.
-    - Raft: about four messages (the average over leader and followers), spread over four rounds.
+    - PBFT: two votes from every other member.
+    - Raft: about four messages (the average over leader and followers).
+
+    The total is divided by 3 for PBFT: the proposal and two rounds of votes. It is divided by 4 for
+    Raft, where sending the prepared certificate is an extra step.
     """
     messages, rounds = (2 * (n - 1), 3) if protocol == "pbft" else (4, 4)
     return (messages + 2 * quorum(n, "Byzantine")) / rounds

@@ -97,8 +97,8 @@ class KnownElections:
     def need(self, member: int, missing: FetchElections) -> None:
         """Note that a certificate from `member` cannot be verified without those in `missing`.
 
-        Only the first call after `begin_answer` has an effect. An answer's certificates are checked
-        oldest first. `needed` therefore shows what is missing for the oldest unverified one.
+        `needed` keeps only what is missing for the oldest unverified certificate in an answer.
+        Certificates are checked oldest first, so only the first call after `begin_answer` counts.
         """
         self.needed.setdefault(member, missing)
 

@@ -99,8 +99,8 @@ class _Wait:
             # Cap the estimate at the time that has really passed. On a fast link, `sending_ms` is
             # far too generous, and the leader could use the surplus to delay the request.
             self.work_ms = min(work_ms, timing.now_ms - self.since_ms)
-        # Only small entries use up `entries_left`. A large entry may have been full, so the leader
-        # is not blamed for leaving the request out.
+        # Only small entries use up `entries_left`. A large entry may have had no room for the
+        # request, so the leader is not blamed for leaving the request out.
         self.entries_left -= size_bytes <= SMALL_BYTES
         self.own_ms = timing.own_ms
         self.rounds = min(2, self.rounds + 1)

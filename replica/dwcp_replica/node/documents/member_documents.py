@@ -208,7 +208,8 @@ class MemberDocuments:
     def _forget(self, document: Document) -> None:
         name = document.name
         # Remove the document from the store first, so that we sign no more receipts for it.
-        # `writer.delete` forgets which operations are unsaved, so all of them would look saved.
+        # Otherwise we could sign a receipt for an unsaved operation: `writer.delete` clears the
+        # document's list of unsaved operations, and any operation not on that list counts as saved.
         self.store.reset(name, 0)
         self.writer.delete(document)
         self.quotas.remove(name)

@@ -302,7 +302,7 @@ class Mvcc:
                     self.records.note_gap(*gap)
                 return
             data = self.records.get(LIVE + key)
-            assert data is not None, "a key that is deleted exists"
+            assert data is not None, "the key to delete must exist"
             live = _decode_live(data)
             self._write(key, live, None, len(live.now.value))
             self._deleted_bytes += KEY_BYTE_WEIGHT * len(key) + len(data)
