@@ -6529,8 +6529,9 @@ spec:
                     maxLength: 18
                   keepHistory:
                     description: 'How long old revisions are kept. 0s means: for as long as there is room.
-                      Old revisions take up space, so each site may write only a limited amount within
-                      this time. Further writes are refused. Default: "0s".'
+                      Any other value also limits writes, because old revisions take up space. With 1h,
+                      for example, each site may write only a limited amount per hour. Further writes
+                      are refused. Default: "0s".'
                     type: string
                     pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
                     maxLength: 18
@@ -6575,8 +6576,9 @@ spec:
                         maximum: 99999999999999
                         minimum: 1
                       hash:
-                        description: A hash of the backup's data and the first revision. If you have accepted
-                          a warning that the backup may lack data, the hash also covers that warning.
+                        description: A hash of the backup's data and the first revision. The hash also
+                          depends on spec.bootstrap.backup.acceptedLoss, so that field must be the same
+                          at all sites.
                         type: string
                         pattern: ^[0-9a-f]{64}$
             x-kubernetes-validations:
