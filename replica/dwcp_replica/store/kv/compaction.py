@@ -104,7 +104,7 @@ class Compactor:
             if not keys.has_garbage:
                 if quota.counts_history:
                     return
-                # Unlike `advance`, we must not add an empty revision here. The client is told only
+                # Unlike `advance`, we must not add an empty revision here. The client receives only
                 # the revision after its whole request. To get each operation's revision, it counts
                 # backwards, one revision per write. An extra revision would shift those numbers.
                 if keys.head.compacted == keys.head.revision:
