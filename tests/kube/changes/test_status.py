@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -183,8 +184,14 @@ def test_a_creation_that_is_stuck_names_its_cause_and_warns(
     sandbox.kubectl("delete", "dwcpcluster", name, cluster.where, "--cascade=foreground")
 
 
-@pytest.mark.usefixtures("no_warning")
 def test_deletion_causes_no_warning(cluster: Cluster) -> None:
     sandbox = cluster.sandbox
+    before = warnings(sandbox, cluster.namespace)
     sandbox.helm("uninstall", cluster.name, cluster.where)
     sandbox.wait_until(lambda: "no Pods" if sandbox.get("pods", cluster.where)["items"] else "", 60)
+    after = warnings(sandbox, cluster.namespace)
+    new = [text for key, text in after.items() if key not in before]
+    # The garbage collector reaches the Secrets before a Deployment's Pods, and a kubelet may
+    # refresh a mount in between. The operator takes no part in a deletion.
+    missing_secret = re.compile(r'-gateway-.*: FailedMount: .* secret "\S+" not found')
+    assert not [text for text in new if not missing_secret.search(text)]
