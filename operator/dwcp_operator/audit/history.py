@@ -102,7 +102,7 @@ class History:
             if not found:
                 raise ArchiveError(
                     f"this cluster does not know the archive in {self.location.url}. If somebody "
-                    "ran `dwcp archive forget`, use --offline. If another cluster wrote the "
+                    "made the cluster forget it, use --offline. If another cluster wrote the "
                     "archive, use --offline with that cluster's --genesis or --anchor"
                 )
             self.archive = found[0]
