@@ -256,7 +256,7 @@ def _problems(spec: Mapping[str, Any], place: str, role: _Role) -> Iterator[str]
         here = f"{place}: the container {container['name']}"
         is_valid_sidecar = container["name"] != role.container and "image" in container
         if container is not ours and not is_valid_sidecar:
-            yield f"{here} needs an image and a name of its own ({role.container} is reserved)"
+            yield f"{here} needs an image and a name of its own; the operator's is {role.container}"
         for port in container.get("ports", ()):
             if any(value in role.ports for value in port.values()):
                 yield f"{here} uses a port of DWCP ({', '.join(map(str, role.ports))}): change it"
