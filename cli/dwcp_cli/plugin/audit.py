@@ -15,14 +15,14 @@ from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.data import on_kubernetes
 
 
-def _as_auditor(local: click.Command) -> click.Command:
+def _as_auditor(local: click.Command, exit_help: str | None = None) -> click.Command:
     """Adapt a command to sign as an auditor. It uses the first auditor with a readable Secret.
 
     Unlike `on_kubernetes`, this function does not add the option --client. The `audit` command
     already has an option of that name, which filters the rows.
     """
 
-    @click.command(local.name, help=local.help, epilog=local.epilog)
+    @click.command(local.name, help=local.help, epilog=exit_help)
     @on_cluster
     def command(cluster: KubeCluster, **arguments: object) -> None:
         assert local.callback is not None, "every command has a function"
@@ -46,7 +46,7 @@ def archive() -> None:
     """
 
 
-archive.add_command(_as_auditor(local_archive.verify))
+archive.add_command(_as_auditor(local_archive.verify, local_audit.EXIT_HELP))
 archive.add_command(_as_auditor(local_archive.list_))
 archive.add_command(on_kubernetes(local_archive.forget))
-audit = _as_auditor(local_audit.audit)
+audit = _as_auditor(local_audit.audit, local_audit.EXIT_HELP)
