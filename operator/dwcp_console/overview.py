@@ -32,8 +32,9 @@ unknown: its first poll has not ended yet
 
 TEXT_CHARS_MAX: Final = 300
 VERSION_CHARS_MAX: Final = 32
-MEASURED_MAX: Final = 3_600_000_000
-"""One hour in microseconds. A reported duration above this number is ignored as a lie."""
+DURATION_MS_MAX: Final = 3_600_000
+"""One hour. If a member reports a longer duration, the console ignores it."""
+DURATION_US_MAX: Final = 1000 * DURATION_MS_MAX
 _SUSPICIONS: Final = {
     "unheard": "the other members have never heard from it",
     "silent": "the other members hear nothing from it",
@@ -189,15 +190,15 @@ def agree(record: EpochRecord, reports: Sequence[StatusView]) -> AgreedValues:
         mode=newest_mode,
         revision=agreed_highest([report.revision for report in reports], f, 0),
         final_index=agreed_highest([report.final_index for report in reports], f, 0),
-        commit_ms=commit_ms if _is_plausible(commit_ms) else None,
+        commit_ms=commit_ms if _is_plausible(commit_ms, DURATION_MS_MAX) else None,
         rtt_us=max(0, agreed_highest(rtts, f, 0)) or None,
         convicted=tuple(sorted(agreed_values(accused, f))),
         store=agreed_store((report.store for report in reports), f),
     )
 
 
-def _is_plausible(measured: float | None) -> bool:
-    return measured is not None and 0 <= measured <= MEASURED_MAX
+def _is_plausible(measured: float | None, limit: int) -> bool:
+    return measured is not None and 0 <= measured <= limit
 
 
 def _suspected(record: EpochRecord, reports: Sequence[StatusView]) -> dict[str, str]:
@@ -273,6 +274,6 @@ def _links(rows: Sequence[MemberRow], reports: Sequence[StatusView]) -> Iterable
                 # A connection can still look open after its link has gone silent.
                 or not silent.isdisjoint(pairs)
             )
-            rtts = (end.rtt_us or 0 for end in ends if _is_plausible(end.rtt_us))
+            rtts = (end.rtt_us or 0 for end in ends if _is_plausible(end.rtt_us, DURATION_US_MAX))
             losses = (end.loss for end in ends if end.loss is not None and 0 <= end.loss <= 1)
             yield LinkRow(a, b, not is_down, max(rtts, default=None), max(losses, default=None))

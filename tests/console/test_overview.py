@@ -29,7 +29,7 @@ def test_a_liar_cannot_revive_an_old_term_or_inflate_the_round_trip() -> None:
     newer = [report(name, view=2, primary=NAMES[2]) for name in NAMES[2:]]
     assert overview_of(report(NAMES[0]), report(NAMES[1]), *newer).agreed.leader == NAMES[2]
     reports = (
-        report(name, modes=ModesView(network=NetworkView(rtt_us), commit_ms=1e308))
+        report(name, modes=ModesView(network=NetworkView(rtt_us), commit_ms=1e9))
         for name, rtt_us in zip(NAMES, (10**400, 900), strict=False)
     )
     agreed = overview_of(*reports).agreed
