@@ -36,7 +36,7 @@ def main() -> None:
         "",
         "| fault | times | longest pause of writes |",
         "|---|---|---|",
-        *(f"| {kind} | {times} | {pause} ms |" for kind, times, pause in result.tally.rows()),
+        *(f"| {kind} | {times} | {pause} |" for kind, times, pause in result.tally.cells()),
     ]
     if result.problems or not result.interrupted:
         PAGE.write_text(rewritten(PAGE.read_text(), "torture", "\n".join(lines)))

@@ -33,6 +33,8 @@ def test_a_short_run_passes_and_leaves_nothing_behind(tmp_path: Path) -> None:
     result = json.loads(done.stdout)
     assert result["passed"]
     assert sum(fault["times"] for fault in result["faults"]) >= 3
+    pauses_ms = [fault["longestPauseMs"] for fault in result["faults"]]
+    assert pauses_ms.count(None) == 1, "nobody writes during the last act"
     assert min(result["counts"][what] for what in ("writes", "reads", "events")) > 100
     assert result["counts"]["edits"] > 20
     assert list(tmp_path.iterdir()) == []

@@ -129,7 +129,7 @@ def _show(result: Result, seed: int, root: Path) -> None:
         "problems": result.problems,
         "kept": str(root) if result.problems else None,
     }
-    cells = [(kind, times, f"{pause_ms} ms") for kind, times, pause_ms in rows]
+    cells = result.tally.cells()
     lines = [table(("fault", "times", "longest pause"), cells, right_from=1), "", result.verdict()]
     lines += (f"  {problem:.2000}" for problem in result.problems)
     show(tree, "\n".join(lines), indent=2)

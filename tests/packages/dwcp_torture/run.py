@@ -118,6 +118,7 @@ class Run:
         fault = dice.choice(faults)
         self._log(f"last act: {fault.name}")
         self.result.tally.begin(fault.name, "")
+        self.result.tally.last_act = fault.name
         try:
             await fault.inject("", dice)
         except TortureError as error:

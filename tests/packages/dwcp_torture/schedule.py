@@ -114,6 +114,8 @@ class Tally:
     counts: dict[str, int] = field(default_factory=dict)
     pauses_ms: dict[str, int] = field(default_factory=dict)
     recent: deque[Injected] = field(default_factory=lambda: deque(maxlen=RECENT_MAX))
+    last_act: str | None = None
+    """The fault that ended the run. The clients had stopped, so its pause was not measured."""
 
     def begin(self, kind: str, member: str) -> Injected:
         """Count a fault that begins now."""
@@ -121,9 +123,19 @@ class Tally:
         self.recent.append(Injected(kind, member, time.monotonic()))
         return self.recent[-1]
 
-    def rows(self) -> list[tuple[str, int, int]]:
-        """Each kind of fault, how often it was injected, and its longest pause in ms."""
-        return [(kind, n, self.pauses_ms.get(kind, 0)) for kind, n in sorted(self.counts.items())]
+    def rows(self) -> list[tuple[str, int, int | None]]:
+        """Each kind of fault, how often it was injected, and its longest pause in ms, if known."""
+        return [
+            (kind, times, None if kind == self.last_act else self.pauses_ms.get(kind, 0))
+            for kind, times in sorted(self.counts.items())
+        ]
+
+    def cells(self) -> list[tuple[str, int, str]]:
+        """Like `rows`, with each pause as text."""
+        return [
+            (kind, times, "not measured" if pause_ms is None else f"{pause_ms} ms")
+            for kind, times, pause_ms in self.rows()
+        ]
 
     def paused(self, pause_ms: int) -> None:
         """Attribute a write pause that just ended to the faults that happened during it.
