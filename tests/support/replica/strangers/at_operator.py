@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from dwcp.net.member_client import HttpResponse, MemberError, checked_genesis
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import (
     Identity,
@@ -65,8 +66,14 @@ def shown_to_the_operator() -> list[Target]:
 
     def identified(body: bytes) -> str:
         shown = at_once(Canned(body).identity(TOKEN, None))
-        assert shown == msgspec.json.decode(identity, type=Identity)
-        return "same"
+        genuine = msgspec.json.decode(identity, type=Identity)
+        if shown == genuine:
+            return "same"
+        # The version is not signed. The operator uses at most its own, so a higher one changes
+        # nothing. A lower one would, as soon as there is a second cluster version.
+        assert shown.cluster_version > CLUSTER_VERSION, shown
+        assert msgspec.structs.replace(shown, cluster_version=CLUSTER_VERSION) == genuine, shown
+        return "of no consequence"
 
     def reported(body: bytes) -> str:
         at_once(Canned(body, sign).report(genesis, "now"))
