@@ -55,10 +55,8 @@ def record_numbers() -> None:
 
 
 def record_shapes() -> None:
-    is_frozen = CLUSTER_VERSION in FROZEN and not shapes.has_recorded_fingerprint()
-    if _may_write(shapes.FILE, is_frozen=is_frozen):
-        shapes.record()
-    _refuse(shapes.differences())
+    _refuse(shapes.breaks(FROZEN))
+    shapes.record()
 
 
 def record_data() -> None:

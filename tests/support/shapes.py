@@ -1,28 +1,27 @@
 """Describes all types that are sent or stored: their tags, fields, bounds and defaults.
 
 The description names no modules, so moving a type does not change it. It ends with the bytes
-that are signed, and the words that releases share. Its first line is a fingerprint of all this
-without the names that only Python sees. So a rename can be told from a change of a format.
+that are signed, and the words that releases share. compatibility.py compares two descriptions.
 """
 
 from __future__ import annotations
 
 import difflib
-import hashlib
 import pkgutil
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType, UnionType
 from typing import Any, Final, get_args
 
-from msgspec import NODEFAULT, Struct, inspect, structs, to_builtins
+from msgspec import NODEFAULT, Struct, inspect, structs
 
 from dwcp.wire.codes import Code
 from dwcp.wire.constants import CLUSTER_VERSION
-from support import shared_words, signed_bytes
+from support import compatibility, shared_words, signed_bytes
 
-FILE: Final = Path(__file__).parents[1] / f"release/shapes/{CLUSTER_VERSION}.txt"
+FOLDER: Final = Path(__file__).parents[1] / "release/shapes"
 _PACKAGES: Final = (
     "dwcp.wire",
     "dwcp.crdt",
@@ -99,18 +98,16 @@ def _roots() -> Iterator[tuple[str, Any]]:
 
 
 class _Description:
-    def __init__(self, *, has_names: bool) -> None:
-        self._has_names = has_names
+    def __init__(self) -> None:
         self.paragraphs: set[str] = set()
-        self._labels: dict[type, str] = {}
-        self._open: list[type] = []
+        self._seen: set[type] = set()
 
     def text_of(self, part: Any) -> str:
         """Describe a type, or a part of one. Each struct gets a paragraph of its own."""
         match part:
             case inspect.StructType() | inspect.DataclassType() | inspect.NamedTupleType():
                 self._add(part)
-                return self._labels.get(part.cls, "itself")
+                return part.cls.__name__
             case inspect.UnionType():
                 return " | ".join(sorted(map(self.text_of, part.types)))
             case inspect.EnumType():
@@ -128,47 +125,30 @@ class _Description:
         return repr(part)
 
     def _add(self, struct: Any) -> None:
-        if struct.cls in self._labels or struct.cls in self._open[-1:]:
+        if struct.cls in self._seen:
             return
-        self._open.append(struct.cls)
-        # Without names, a type is known by its tag, or else by its content.
-        label = struct.cls.__name__ if self._has_names else getattr(struct, "tag", None)
-        if label is not None:
-            self._labels[struct.cls] = str(label)
+        self._seen.add(struct.cls)
         config = getattr(struct.cls, "__struct_config__", None)
         options = [f"{name}={value}" for name in _OPTIONS if (value := getattr(config, name, None))]
-        lines = [f"{label}({', '.join(options)})"]
-        shows_fields = self._has_names or not getattr(struct, "array_like", False)
+        lines = [f"{struct.cls.__name__}({', '.join(options)})"]
         for field in struct.fields:
-            name = field.encode_name if shows_fields else ""
-            line = f"    {name}: {self.text_of(field.type)}"
+            line = f"    {field.encode_name}: {self.text_of(field.type)}"
             if field.default_factory is not NODEFAULT:
-                line += f" = {self._default(field.default_factory())}"
+                line += f" = {field.default_factory()!r}"
             elif field.default is not NODEFAULT:
-                line += f" = {self._default(field.default)}"
+                line += f" = {field.default!r}"
             lines.append(line)
-        self._open.pop()
-        paragraph = "\n".join(lines)
-        self.paragraphs.add(paragraph)
-        self._labels.setdefault(struct.cls, _hashed(paragraph))
-
-    def _default(self, value: object) -> str:
-        return repr(value if self._has_names else to_builtins(value))
+        self.paragraphs.add("\n".join(lines))
 
 
-def _hashed(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:16]
-
-
-def _types(*, has_names: bool) -> str:
+def _types() -> str:
     """A paragraph for each type, sorted by name."""
-    description = _Description(has_names=has_names)
+    description = _Description()
     for name, root in set(_roots()):
         parts = map(inspect.type_info, get_args(root) or (root,))
         names = sorted(map(description.text_of, parts))
         if isinstance(root, UnionType):
-            head = f"{name} =" if has_names else "="
-            description.paragraphs.add("\n    | ".join([head, *names]))
+            description.paragraphs.add("\n    | ".join([f"{name} =", *names]))
     return "\n\n".join(sorted(description.paragraphs))
 
 
@@ -185,27 +165,42 @@ def _signed() -> list[tuple[str, str]]:
     return sorted(result for module in modules for result in signed_bytes.results(module))
 
 
+def file_of(cluster_version: int) -> Path:
+    return FOLDER / f"{cluster_version}.txt"
+
+
+@cache
 def current() -> str:
-    """The fingerprint, the types, the signed bytes and the words."""
-    words = _words()
-    signed = _signed()
-    hashes = "".join(hashed for hashed, _ in signed)
-    fingerprint = _hashed(_types(has_names=False) + hashes + words)
-    functions = "\n".join(f"bytes {hashed} {name}" for hashed, name in signed)
-    return f"fingerprint {fingerprint}\n\n{_types(has_names=True)}\n\n{functions}\n\n{words}\n"
+    """The types, the signed bytes and the words."""
+    functions = "\n".join(f"bytes {hashed} {name}" for hashed, name in _signed())
+    return f"{_types()}\n\n{functions}\n\n{_words()}\n"
 
 
-def has_recorded_fingerprint() -> bool:
-    """True if this code differs from the file at most in names that only Python sees."""
-    return FILE.exists() and FILE.read_text().splitlines()[0] == current().splitlines()[0]
+def breaks_in(cluster_version: int, recorded: str) -> list[str]:
+    """How this code breaks the formats that were recorded for a cluster version."""
+    found = compatibility.breaks(
+        compatibility.parse(recorded),
+        compatibility.parse(current()),
+        is_later_version=cluster_version < CLUSTER_VERSION,
+    )
+    return [f"cluster version {cluster_version}: {sentence}" for sentence in found]
+
+
+def breaks(frozen: Container[int]) -> list[str]:
+    """How this code breaks the formats of earlier cluster versions, or its own frozen ones."""
+    found = []
+    for cluster_version in range(1, CLUSTER_VERSION + 1):
+        if cluster_version < CLUSTER_VERSION or cluster_version in frozen:
+            found += breaks_in(cluster_version, file_of(cluster_version).read_text())
+    return found
 
 
 def differences() -> list[str]:
     """How this code differs from the file of its cluster version, as the lines of a diff."""
-    recorded = FILE.read_text().splitlines()
-    return list(difflib.unified_diff(recorded, current().splitlines(), str(FILE), lineterm=""))
+    path = file_of(CLUSTER_VERSION)
+    recorded = path.read_text().splitlines()
+    return list(difflib.unified_diff(recorded, current().splitlines(), str(path), lineterm=""))
 
 
 def record() -> None:
-    FILE.parent.mkdir(exist_ok=True)
-    FILE.write_text(current())
+    file_of(CLUSTER_VERSION).write_text(current())
