@@ -15,7 +15,6 @@ import argparse
 import asyncio
 import base64
 import hashlib
-import hmac
 import itertools
 import subprocess
 import sys
@@ -72,16 +71,8 @@ class Member:
         self._signed: SignedGenesis | None = None
 
     def identity(self) -> bytes:
-        unsigned = Identity(
-            self.name,
-            self._signer.public_key,
-            hashlib.sha256(self.name.encode()).digest(),
-            bytes(64),
-            bytes(32),
-        )
-        claim = unsigned.claim()
-        mac = hmac.digest(self._token, claim, hashlib.sha256)
-        shown = msgspec.structs.replace(unsigned, proof=self._signer.sign(claim), mac=mac)
+        certificate = hashlib.sha256(self.name.encode()).digest()
+        shown = Identity.signed(self.name, certificate, self._signer, self._token)
         return msgspec.json.encode(shown)
 
     def offered(self, body: bytes) -> bytes:

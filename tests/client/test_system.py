@@ -18,6 +18,7 @@ import pytest
 import dwcp
 from dwcp import Ed25519Signer, SyncClient, errors, system
 from dwcp.documents.errors import DocumentFileBusy
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import CLUSTER_ID_BYTES, ClientIdentity, EpochRecord, Member, Settings
 from dwcp.wire.rights import ALL_RIGHTS
 
@@ -54,6 +55,7 @@ def genesis_at(port: int) -> EpochRecord:
         start_index=0,
         start_hash=bytes(32),
         leader=0,
+        version=CLUSTER_VERSION,
     )
 
 

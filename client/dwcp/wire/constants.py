@@ -28,7 +28,7 @@ SIXTEENTHS: Final = 16
 
 # --- Versions -------------------------------------------------------------------------------------
 
-CLUSTER_VERSION: Final = 1
+CLUSTER_VERSION: Final = 2
 """The highest cluster version that this code supports (docs/design/versions.md)."""
 STATE_FORMAT: Final = 3
 """The format number of stored data and backups.

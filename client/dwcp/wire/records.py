@@ -11,6 +11,7 @@ created, and it never changes (epochs.md, Bootstrapping).
 
 from __future__ import annotations
 
+import hmac
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
@@ -37,6 +38,7 @@ from dwcp.wire.signing import (
     PublicKey,
     Scope,
     Signature,
+    Signer,
     Verifier,
     digest,
     unscoped,
@@ -302,7 +304,7 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     barred: tuple[Count, ...] = ()
     configuration: Hash = ZERO_HASH
     admin_change: AdminChange | None = None
-    version: Count = CLUSTER_VERSION
+    version: Count = 1
     encoded_sites: bytes = b""
 
     @property
@@ -415,7 +417,8 @@ class Identity(Struct, frozen=True):
 
     `proof` is the replica's signature over name and keys. `mac` is an HMAC-SHA256 over the same
     bytes. The HMAC key is the one-time token that the replica got from its creator.
-    `cluster_version` is the highest version that the replica supports.
+    `cluster_version` is the highest version that the replica supports, and `version_proof` is its
+    signature over that number. A replica that supports only version 1 sends no such signature.
     """
 
     name: str
@@ -423,11 +426,35 @@ class Identity(Struct, frozen=True):
     certificate: Hash
     proof: Signature
     mac: Hash
-    cluster_version: Annotated[int, Meta(ge=1)] = CLUSTER_VERSION
+    cluster_version: Annotated[int, Meta(ge=1)] = 1
+    version_proof: Signature | None = None
+
+    @classmethod
+    def signed(cls, name: str, certificate: bytes, signer: Signer, token: bytes | None) -> Identity:
+        """The identity of a replica that runs this code. Without a token, the MAC is zero."""
+        unsigned = cls(name, signer.public_key, certificate, b"", b"", CLUSTER_VERSION)
+        claim = unsigned.claim()
+        return msgspec.structs.replace(
+            unsigned,
+            proof=signer.sign(claim),
+            mac=ZERO_HASH if token is None else hmac.digest(token, claim, "sha256"),
+            version_proof=signer.sign(unsigned.version_claim()),
+        )
 
     def claim(self) -> bytes:
         """The bytes that `proof` and `mac` cover."""
         return unscoped("identity", self.name.encode() + self.identity + self.certificate)
+
+    def version_claim(self) -> bytes:
+        """The bytes that `version_proof` covers."""
+        # `claim` cannot cover the version: older operators verify it, and sites store its proof.
+        return unscoped("identity-version", self.identity + str(self.cluster_version).encode())
+
+    def is_version_proven(self, verifier: Verifier) -> bool:
+        """True if the replica supports `cluster_version`. Every replica supports version 1."""
+        if self.version_proof is None:
+            return self.cluster_version == 1
+        return verifier.verify(self.identity, self.version_claim(), self.version_proof)
 
 
 def start_hash(cluster_id: bytes, state_format: int = STATE_FORMAT) -> bytes:

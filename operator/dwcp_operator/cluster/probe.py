@@ -97,6 +97,8 @@ class Probe(MemberClient):
         # another member.
         if not Ed25519Verifier.check(shown.identity, shown.claim(), shown.proof):
             raise MemberError(f"the proof of {self.name} does not verify")
+        if not shown.is_version_proven(Ed25519Verifier()):
+            raise MemberError(f"{self.name} has not signed the cluster version that it reports")
         # Anybody can create a key pair, so an unknown key also needs the token's MAC. Otherwise any
         # server at this address could become a member.
         if shown.identity != known_key and not _is_mac_valid(token, shown):

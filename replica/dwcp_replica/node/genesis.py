@@ -37,7 +37,6 @@ from dwcp.wire.records import (
     is_complete,
     version_problem,
 )
-from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
 from dwcp_replica.api.problems import RequestError
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import ForeignDirectory, GenesisConflict
@@ -238,17 +237,9 @@ class MemberGenesis:
     def identity(self) -> Identity:
         """This replica's public key and certificate, authenticated by a signature and a MAC."""
         directory = self._directory
-        unsigned = Identity(
-            name=self._config.name,
-            identity=directory.signer.public_key,
-            certificate=directory.certificate_fingerprint,
-            proof=bytes(SIGNATURE_BYTES),
-            mac=ZERO_HASH,
-        )
-        claim = unsigned.claim()
-        token = self._config.token
-        return msgspec.structs.replace(
-            unsigned,
-            proof=directory.signer.sign(claim),
-            mac=ZERO_HASH if token is None else hmac.digest(token, claim, hashlib.sha256),
+        return Identity.signed(
+            self._config.name,
+            directory.certificate_fingerprint,
+            directory.signer,
+            self._config.token,
         )

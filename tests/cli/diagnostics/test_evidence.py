@@ -14,6 +14,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.trust_sources import verified_chain
 from dwcp.wire import epoch_chain
 from dwcp.wire.chain import EntryHeader, VoteSig
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.epoch_chain import (
     CertifiedRecord,
     anchor_file,
@@ -52,6 +53,7 @@ GENESIS = EpochRecord(
     start_index=0,
     start_hash=start_hash(bytes(16)),
     leader=0,
+    version=CLUSTER_VERSION,
 )
 
 

@@ -16,6 +16,7 @@ from aiohttp import web
 from dwcp.identity import Ed25519Signer
 from dwcp.net.http import open_session
 from dwcp.net.member_client import MemberError
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import (
     EpochRecord,
     Identity,
@@ -50,6 +51,7 @@ GENESIS = EpochRecord(
     start_index=0,
     start_hash=start_hash(CLUSTER_ID),
     leader=0,
+    version=CLUSTER_VERSION,
 )
 SIGNED = SignedGenesis(GENESIS, ADMIN.sign(genesis_signing_bytes(GENESIS)), (b"",) * 4)
 TOKEN = b"0123456789abcdef"
@@ -214,6 +216,37 @@ async def test_an_identity_with_a_wrong_name_proof_or_token_is_refused(
 ) -> None:
     with pytest.raises(MemberError, match=sentence):
         await ask(handler, lambda probe: probe.identity(TOKEN, None))
+
+
+async def reported_version(**changes: Any) -> int:
+    """The version that the operator believes after these changes to a report on its way."""
+    genuine = Identity.signed("demo-1", b"c" * 32, SIGNERS[1], TOKEN)
+
+    async def handle(_: web.Request) -> web.Response:
+        return web.Response(body=msgspec.json.encode(msgspec.structs.replace(genuine, **changes)))
+
+    shown = await ask(handle, lambda probe: probe.identity(TOKEN, None))
+    return shown.cluster_version
+
+
+async def test_only_version_1_needs_no_signature() -> None:
+    assert await reported_version() == CLUSTER_VERSION
+    assert await reported_version(cluster_version=1, version_proof=None) == 1
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"cluster_version": CLUSTER_VERSION + 1},
+        {"cluster_version": CLUSTER_VERSION - 1},
+        {"cluster_version": 2**64},
+        {"version_proof": None},
+        {"version_proof": Identity.signed("demo-1", b"c" * 32, SIGNERS[2], TOKEN).version_proof},
+    ],
+)
+async def test_a_forged_version_is_refused(changes: dict[str, Any]) -> None:
+    with pytest.raises(MemberError, match="has not signed the cluster version"):
+        await reported_version(**changes)
 
 
 def genesis_handler(signed: SignedGenesis, status: int = 200) -> Handler:

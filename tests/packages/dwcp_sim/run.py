@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, Final
 
-from dwcp.wire.constants import LEASE_BYTES
+from dwcp.wire.constants import CLUSTER_VERSION, LEASE_BYTES
 from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.records import (
     ClientIdentity,
@@ -197,6 +197,7 @@ class Simulation:
             start_index=0,
             start_hash=start_hash(cluster_id),
             leader=0,
+            version=CLUSTER_VERSION,
         )
 
     def _store_settings(self) -> dict[str, Any]:

@@ -14,6 +14,7 @@ import msgspec
 from dwcp._session.reply_checker import ReplyChecker, results_of
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.chain import VoteSig
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.envelope import (
     BusyReply,
     Envelope,
@@ -209,4 +210,5 @@ class Members:
             start_index=0,
             start_hash=start_hash(cluster_id),
             leader=0,
+            version=CLUSTER_VERSION,
         )

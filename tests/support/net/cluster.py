@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Self
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import EpochRecord, Member, Settings, start_hash
 from dwcp_replica.net.dialer import PeerDialer
 from dwcp_replica.net.hello import (
@@ -87,6 +88,7 @@ def make_record(keys: list[Keys], ports: list[int]) -> EpochRecord:
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,
+        version=CLUSTER_VERSION,
     )
 
 

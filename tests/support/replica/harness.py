@@ -33,6 +33,7 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.limits import Limit
 from dwcp.net.http import Connector
 from dwcp.wire.committed_reply import Committed
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.envelope import (
     BusyReply,
     Envelope,
@@ -334,6 +335,7 @@ class Operator:
             start_hash=start_hash(cluster_id),
             leader=0,
             previous=ZERO_HASH if self.origin is None else self.origin.hash(),
+            version=CLUSTER_VERSION,
         )
         return self.sign(record)
 

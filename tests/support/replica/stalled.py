@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
 from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -41,6 +42,7 @@ def _genesis() -> EpochRecord:
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,
+        version=CLUSTER_VERSION,
     )
 
 

@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Sequence
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Protocol, Settings, start_hash
 from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import Signer, Verifier, digest
@@ -97,4 +98,5 @@ def genesis_of(
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,
+        version=CLUSTER_VERSION,
     )

@@ -6,7 +6,6 @@ An order takes effect at the second tick with a quorum, so the operator can chan
 from __future__ import annotations
 
 import base64
-import hmac
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -184,11 +183,8 @@ class Members:
     def _identity(self, pod: Object, disk: Disk) -> Identity:
         names = [v["secret"]["secretName"] for v in pod["spec"]["volumes"] if v["name"] == "token"]
         secret = self._kube.all("secrets").get("".join(names))
-        token, key = data_of(secret)["token"] if secret else b"", disk.key.public_key
-        claim = Identity(disk.name, key, key, b"", b"").claim()
-        return Identity(
-            disk.name, key, key, disk.key.sign(claim), hmac.digest(token, claim, "sha256")
-        )
+        token = data_of(secret)["token"] if secret else b""
+        return Identity.signed(disk.name, disk.key.public_key, disk.key, token)
 
     def _sign(self, pod: Object, disk: Disk, given: SignedGenesis) -> SignedGenesis:
         own = disk.key.sign(genesis_signing_bytes(given.record))

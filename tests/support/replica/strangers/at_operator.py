@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 from collections.abc import Callable, Coroutine
 from typing import Any
 
 import msgspec
 
 from dwcp.net.member_client import HttpResponse, MemberError, checked_genesis
-from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import (
     Identity,
@@ -55,10 +52,7 @@ def shown_to_the_operator() -> list[Target]:
     genesis, signer = MEMBERS.genesis, MEMBERS.signers[1]
     scope = scope_of(genesis, genesis)
     certificate = genesis.members[1].certificate
-    unsigned = Identity("test-1", signer.public_key, certificate, bytes(64), bytes(32))
-    proven = msgspec.structs.replace(unsigned, proof=signer.sign(unsigned.claim()))
-    mac = hmac.digest(TOKEN, proven.claim(), hashlib.sha256)
-    identity = msgspec.json.encode(msgspec.structs.replace(proven, mac=mac))
+    identity = msgspec.json.encode(Identity.signed("test-1", certificate, signer, TOKEN))
     status = msgspec.json.encode(STATUS)
 
     def sign(message: bytes) -> str:
@@ -69,10 +63,8 @@ def shown_to_the_operator() -> list[Target]:
         genuine = msgspec.json.decode(identity, type=Identity)
         if shown == genuine:
             return "same"
-        # The version is not signed. The operator uses at most its own, so a higher one changes
-        # nothing. A lower one would, as soon as there is a second cluster version.
-        assert shown.cluster_version > CLUSTER_VERSION, shown
-        assert msgspec.structs.replace(shown, cluster_version=CLUSTER_VERSION) == genuine, shown
+        # With neither a version nor its proof, the report is that of version 0.2.0.
+        assert shown == msgspec.structs.replace(genuine, cluster_version=1, version_proof=None)
         return "of no consequence"
 
     def reported(body: bytes) -> str:
