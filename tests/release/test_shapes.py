@@ -1,10 +1,11 @@
 """The types that are sent or stored keep their shape. A later cluster version only adds."""
 
 import subprocess
+from typing import get_args
 
 import pytest
 
-from dwcp.wire import records
+from dwcp.wire import operations, records
 from dwcp.wire.constants import CLUSTER_VERSION
 from support import compatibility, shapes
 from support.compatibility import parse
@@ -49,6 +50,16 @@ def test_each_setting_names_the_version_that_added_it(cluster_version: int) -> N
     names = records.Settings.__struct_fields__
     allowed = {name for name in names if records.ADDED_IN.get(name, 1) <= cluster_version}
     assert allowed == {field.name for field in recorded.fields}, "correct ADDED_IN in records.py"
+
+
+@pytest.mark.parametrize("cluster_version", range(1, CLUSTER_VERSION + 1))
+def test_each_operation_names_the_version_that_added_it(cluster_version: int) -> None:
+    recorded = parse(shapes.file_of(cluster_version).read_text()).unions
+    for union in ("Operation", "KeyOperation"):
+        kinds = get_args(getattr(operations, union))
+        allowed = [kind for kind in kinds if operations.ADDED_IN.get(kind, 1) <= cluster_version]
+        names = {kind.__name__ for kind in allowed}
+        assert names == recorded[union], "correct ADDED_IN in operations.py"
 
 
 @pytest.mark.parametrize(

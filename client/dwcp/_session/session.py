@@ -109,7 +109,7 @@ from dwcp._session.request_sampler import SAMPLE_BYTES_MAX, RequestSampler
 from dwcp._session.sources import Sources
 from dwcp.errors import Busy
 from dwcp.limits import Backoff, Owner, transfer_ms
-from dwcp.wire.codes import ANSWER_DROPPED, SESSION_EVICTED
+from dwcp.wire.codes import ANSWER_DROPPED, SESSION_EVICTED, Code
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
     LARGE_REPLY_BYTES,
@@ -129,10 +129,12 @@ from dwcp.wire.operations import (
     SessionOpened,
     TxnRequest,
     reads_only,
+    version_needed,
     writes,
 )
 from dwcp.wire.query import QueryReply
 from dwcp.wire.quorum import agreed_highest
+from dwcp.wire.reasons import Reason, sentence
 from dwcp.wire.receipt import make_receipt
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier
@@ -168,6 +170,8 @@ class SessionCore:
         self.checker = ReplyChecker(genesis, verifier)
         self._waiting = OperationQueue(self.limits)
         self.check_room = self._waiting.check_room
+        self._too_new = OperationQueue(self.limits)
+        """Calls that need a higher cluster version than the newest known record has."""
         self.sources = Sources(self.limits)
         self.reads: Reads | None = None
         if seed is not None:
@@ -243,7 +247,8 @@ class SessionCore:
     def idle(self) -> bool:
         """True if no operation is queued or in flight."""
         reading = self.reads is not None and not self.reads.idle
-        return not self._waiting.groups and not self._in_flight and not reading
+        is_queued = bool(self._waiting.groups or self._too_new.groups)
+        return not is_queued and not self._in_flight and not reading
 
     def wants_session(self, now_ms: int) -> bool:
         """True if `open` must be called before queued operations can be sent."""
@@ -273,7 +278,7 @@ class SessionCore:
         if self.reads is not None and (progress := self.reads.progress(ticket)) is not None:
             return progress
         needed = self.checker.needed
-        if ticket in self._waiting.groups:
+        if ticket in self._waiting.groups or ticket in self._too_new.groups:
             return TicketProgress(sent=False, needed=needed)
         for pending in self._in_flight.values():
             for group in pending.groups:
@@ -308,19 +313,30 @@ class SessionCore:
         group.owner = owner
         group.due_ms = now_ms + wait_ms if wait_ms else 0
         group.wants_receipt = receipt
-        if self.reads is not None and not receipt and all(map(reads_only, group.operations)):
+        if self._is_supported(group):
+            self._route(group)
+        else:
+            self._too_new.add(group)
+        self._next_ticket += 1
+        return group.ticket
+
+    def _is_supported(self, group: Group) -> bool:
+        return version_needed(group.operations) <= self.checker.records.current.version
+
+    def _route(self, group: Group) -> None:
+        """Queue a call for a query or for an envelope. Raises Busy."""
+        is_read = not group.wants_receipt and all(map(reads_only, group.operations))
+        if self.reads is not None and is_read:
             self.reads.add(group)
         else:
             self._waiting.add(group)
-        self._next_ticket += 1
-        return group.ticket
 
     def cancel(self, ticket: int) -> bool:
         """Withdraw a ticket. Returns True if its operations were not sent, and never will be."""
         for pending in self._in_flight.values():
             pending.withdrawn.add(ticket)
         withdrawn = self.reads is not None and self.reads.withdraw(ticket)
-        return withdrawn or self._waiting.withdraw(ticket)
+        return withdrawn or self._waiting.withdraw(ticket) or self._too_new.withdraw(ticket)
 
     def heard_time(self, member: int, stamp_ms: int) -> None:
         """Note the value of the cluster's shared clock that a member has reported."""
@@ -457,6 +473,8 @@ class SessionCore:
         if self.checker.history.proof:
             return Output()
         self._now_ms = self.sources.now_ms = now_ms
+        if self._too_new.groups:
+            self._poll_too_new()
         self._poll_reads(now_ms)
         self._fetch_large_replies()
         if self._is_blocked() and self._waiting.has_vital:
@@ -481,6 +499,28 @@ class SessionCore:
         self._session_wanted_ms = now_ms if self.wants_session(now_ms) else None
         out, self._out = self._out, Output()
         return out
+
+    def _poll_too_new(self) -> None:
+        """Refuse the calls that the cluster does not support, once its version is known.
+
+        Such a call is never sent. Older members cannot decode it, and would refuse the other calls
+        in the same request too.
+        """
+        # With Byzantine trust, members count as connected only after a quorum has confirmed our
+        # record. With Crash trust they count at once, but their word of a newer record is true.
+        is_outdated = self.checker.records.current.trust == "Crash" and self.checker.wants_records
+        if is_outdated or not self._connected:
+            return
+        reason = Reason.OPERATION_TOO_NEW
+        too_new = Declined(Code.FAILED_PRECONDITION, sentence(reason), reason)
+        for group in self._too_new.drain():
+            if not self._is_supported(group):
+                self._out.outcomes.append(ended(group, too_new))
+                continue
+            try:
+                self._route(group)
+            except Busy as busy:
+                self._out.outcomes.append(ended(group, shed(group, str(busy))))
 
     def _poll_reads(self, now_ms: int) -> None:
         out = None if self.reads is None else self.reads.poll(now_ms, self._connected)

@@ -365,6 +365,8 @@ MemberOperation = NetworkReport | FrontierVote | LeaseVote | FailureReport | Dis
 MEMBER_KINDS: Final = frozenset(get_args(MemberOperation))
 """Operations that only members send. Each has its own envelope and needs no session."""
 Operation = KeyOperation | OpenSession | CloseSession | Command | HandOverRequest | MemberOperation
+ADDED_IN: Final[dict[type, int]] = {}
+"""The cluster version that introduced each operation, unless it was version 1."""
 
 
 class KeyValue(Struct, frozen=True, array_like=True):
@@ -730,6 +732,14 @@ def reads_only(operation: Operation) -> bool:
     if type(operation) is AlarmRequest:
         return operation.action == "GET"
     return type(operation) in READ_KINDS
+
+
+def version_needed(operations: Iterable[Operation]) -> int:
+    """The lowest cluster version that has all these operations."""
+    needed = 1
+    for kind in ADDED_IN.keys() & map(type, operations):
+        needed = max(needed, ADDED_IN[kind])
+    return needed
 
 
 def nests_too_deep(operations: Iterable[Operation]) -> bool:

@@ -279,7 +279,8 @@ SENTENCES: Final[dict[str, str]] = {
     Reason.KEY_OF_MEMBER: "this is the key of a member, not of a client: use a declared identity",
     Reason.BODY_NOT_DECODED: "the body is not valid MessagePack for an EnvelopeBody: {0}",
     Reason.OPERATION_TOO_NEW: (
-        "update all members before you use this operation: nothing was executed"
+        "this operation needs a higher cluster version, and was not executed: update all members, "
+        "and wait a minute for the version to rise"
     ),
     Reason.ENVELOPE_TOO_LONG: "the envelope has {0} operations, but the limit is {1}: split it",
 }

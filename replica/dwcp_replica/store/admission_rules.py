@@ -70,6 +70,10 @@ class AdmissionRules:
         except msgspec.DecodeError as error:
             failure = Failure(Code.INVALID_ARGUMENT, Reason.BODY_NOT_DECODED, (str(error),))
             return Refusal(RefusalReason.MALFORMED, failure)
+        if not self._store.supports(body.operations):
+            # A client sends an operation only after it has seen the version rise. A refusal would
+            # promise that the envelope is never executed, but the other members may execute it.
+            return Verdict.BEHIND
         refusal = self._store.check(envelope, body)
         if refusal is not None:
             is_new = refusal.reason is RefusalReason.UNKNOWN_CLIENT and is_client

@@ -69,6 +69,7 @@ from dwcp.wire.operations import (
     SessionClosed,
     SessionOpened,
     reads_only,
+    version_needed,
 )
 from dwcp.wire.query import Read
 from dwcp.wire.reasons import Reason
@@ -241,7 +242,6 @@ class Store:
         """Start an epoch. Its members and clients are valid for the following entries."""
         self.record = record
         self._machine_setting = record.settings.machine
-        self._too_new = {kind for kind, rules in OPERATIONS.items() if rules.since > record.version}
         self.modes.enter(record)
         self._sessions.enter(record)
         self._keys.enter(record)
@@ -349,6 +349,10 @@ class Store:
             self._on_error(error)
             return None
 
+    def supports(self, operations: Sequence[Operation]) -> bool:
+        """True if the cluster version of the current epoch has all these operations."""
+        return version_needed(operations) <= self.record.version
+
     def read(self, client: bytes, operations: Sequence[Read]) -> tuple[int, bytes]:
         """Execute read-only operations outside the log. Returns (revision, encoded results).
 
@@ -363,8 +367,6 @@ class Store:
 
         The caller must verify the signature.
         """
-        if self._too_new and self._too_new & set(map(type, body.operations)):
-            return malformed(Reason.OPERATION_TOO_NEW)
         if not self._keys.access.knows(envelope.client):
             return check_member(envelope, body, self.record)
         return self._check_size(envelope, body) or check_shape(body)
@@ -605,12 +607,9 @@ class Store:
             body = decode_body(envelope.body)
         except msgspec.DecodeError:
             return None
-        # `_too_new` lists the operations that the cluster has not enabled yet. Members that still
-        # run older code cannot decode them. All members must get the same result, so we treat these
-        # operations as undecodable too.
-        if self._too_new and self._too_new & set(map(type, body.operations)):
-            return None
-        return body
+        # Members that still run older code cannot decode a newer operation. All members must get
+        # the same result, so we treat it as undecodable too.
+        return body if self.supports(body.operations) else None
 
     def _judge(self, client: bytes, body: EnvelopeBody, request: bytes) -> Verdict:
         if body.session == 0 and body.operations:

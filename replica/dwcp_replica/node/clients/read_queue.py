@@ -163,7 +163,8 @@ class ReadQueue:
         began_s = time.monotonic()
         # The store's data may have become unusable while the query was waiting.
         is_unusable = self._store.is_fetching_state or self._store.failed.state.pending
-        is_behind = is_unusable or not self._has_executed(waiting.index)
+        is_too_new = not self._store.supports(waiting.body.operations)
+        is_behind = is_unusable or is_too_new or not self._has_executed(waiting.index)
         if is_behind or began_s - waiting.since_s > self._limits.read_wait_s_max:
             waiting.refuse(not is_behind)
             return

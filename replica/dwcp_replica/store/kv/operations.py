@@ -9,7 +9,7 @@ what.
 check that the functions in a row fit together.
 
 The request and response types are defined in dwcp.wire.operations. That module also says which
-operations are read-only, because clients need to know that too.
+operations are read-only, and which cluster version they need, because clients must know that too.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class OperationRules(Generic[_Request, _Response]):
     The last two arguments are the size limit for the answer, and the client's public key.
 
     This field is None if store.py or member_operations.py executes the operation. Such a row exists
-    only for its `audit` and `since` fields.
+    only for its `audit` field.
     """
     who: Callable[[AccessTable, Caller, _Request], bool] = _admins
     """Decides whether a client may send the request."""
@@ -110,11 +110,6 @@ class OperationRules(Generic[_Request, _Response]):
     Each change to a key is audited automatically, through the list `tables.keys.changed`. So this
     function is called only for a write that changed no key, such as a refused put or a lease
     grant. The description must not contain values, payloads or passwords.
-    """
-    since: int = 1
-    """The cluster version that introduced the operation. Older clusters refuse the operation.
-
-    `since` is not checked for operations inside a transaction.
     """
 
 

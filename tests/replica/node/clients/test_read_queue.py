@@ -9,7 +9,7 @@ import time
 import msgspec
 import pytest
 
-from dwcp.wire.operations import PutRequest, RangeRequest, TxnRequest
+from dwcp.wire.operations import ADDED_IN, PutRequest, RangeRequest, TxnRequest
 from dwcp.wire.query import Query, QueryBody
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.read_queue import (
@@ -169,5 +169,34 @@ async def test_the_wait_for_an_entry_does_not_count_as_time_in_the_queue() -> No
     task = asyncio.create_task(queue.run())
     await until(lambda: ended, what="the query has ended")
     assert ended == ["read"]
+    task.cancel()
+    await asyncio.wait([task])
+
+
+async def test_a_read_is_not_answered_before_its_cluster_version(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    later = GENESIS.version + 1
+    monkeypatch.setitem(ADDED_IN, RangeRequest, later)
+    store = Store(GENESIS, records=MemoryRecords())
+    queue = ReadQueue(store, NodeLimits())
+    task = asyncio.create_task(queue.run())
+
+    async def read() -> str:
+        outcome: asyncio.Future[str] = asyncio.Future()
+        query = _query(b"a")
+        queue.hold(query)
+        queue.enter(
+            query,
+            BODY,
+            then=lambda *_: outcome.set_result("answered"),
+            refuse=lambda is_full: outcome.set_result("full" if is_full else "behind"),
+            index=0,
+        )
+        return await asyncio.wait_for(outcome, 10)
+
+    assert await read() == "behind"
+    store.enter(msgspec.structs.replace(GENESIS, version=later))
+    assert await read() == "answered"
     task.cancel()
     await asyncio.wait([task])

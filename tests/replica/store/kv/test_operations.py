@@ -1,15 +1,13 @@
-"""What follows from an operation's row in the table."""
+"""Old and new members execute a log entry alike, even if it has a new operation."""
 
 from __future__ import annotations
-
-from dataclasses import replace
 
 import pytest
 from msgspec import structs
 
-from dwcp.wire.envelope import decode_body
-from dwcp.wire.operations import StatusRequest, StatusResponse
-from dwcp_replica.store.kv.operations import OPERATIONS
+from dwcp.wire.operations import ADDED_IN, StatusRequest, StatusResponse
+from dwcp_replica.consensus.log.request_pool import RequestPool
+from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from support.store.driver import GENESIS
 from support.store.failing import Log
 
@@ -18,10 +16,11 @@ def test_an_operation_is_unknown_before_its_cluster_version(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     later = GENESIS.version + 1
-    monkeypatch.setitem(OPERATIONS, StatusRequest, replace(OPERATIONS[StatusRequest], since=later))
+    monkeypatch.setitem(ADDED_IN, StatusRequest, later)
     log = Log()
     sent = log.signed(StatusRequest())
-    assert log.store.check(sent, decode_body(sent.body)) is not None
+    rules = AdmissionRules(log.store, RequestPool().has_room)
+    assert rules.check(sent, is_client=True) is Verdict.BEHIND
     unknown = structs.replace(sent, body=sent.body.replace(b"status", b"future"))
     new_code, old_code = log.apply(sent, unknown)
     assert structs.replace(new_code, request=old_code.request) == old_code
