@@ -11,7 +11,6 @@ checks the rules that depend on the operator's settings or on other objects.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -222,8 +221,6 @@ class PodPolicy:
 
     async def _labels(self, kind: Kind, name: str) -> Mapping[str, str] | None:
         """An object's labels, or None if it does not exist."""
-        if not re.fullmatch(rules.OBJECT_PATTERN, name):
-            return None  # a name such as "../x" would form the URL of a different object
         existing = await self._api.get(kind, self._subject.namespace, name)
         if existing is None:
             return None

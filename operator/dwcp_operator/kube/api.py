@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 from collections.abc import AsyncIterator, Mapping
 from copy import copy
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.objects.names import MANAGER, Object
 from dwcp_operator.resource import backups
 from dwcp_operator.resource.cluster import API_VERSION, KIND
+from dwcp_operator.resource.rules import OBJECT_PATTERN
 
 REQUEST_TIMEOUT_S: Final = 4.0
 """The timeout of each request.
@@ -85,7 +87,11 @@ class Kind:
         return f"{name.removesuffix('y')}ies" if name.endswith("y") else f"{name}s"
 
     def path(self, namespace: str | None, name: str | None = None, subresource: str = "") -> str:
-        """The path of the collection, or of one object."""
+        """The path of the collection, or of one object. Raises ApiError for an invalid name."""
+        # Names can come from fields that users write and Kubernetes does not check, such as a Pod's
+        # claimName. With "../", a user could make us read and change another namespace's objects.
+        if name is not None and not re.fullmatch(OBJECT_PATTERN, name):
+            raise ApiError(f"{self.kind} {name!r}", 404, "NotFound", "no object can have this name")
         root = "/api/" if "/" not in self.api_version else "/apis/"
         where = f"/namespaces/{namespace}" if namespace is not None else ""
         path = f"{root}{self.api_version}{where}/{self.plural}"
@@ -193,7 +199,11 @@ class KubeApi:
 
     async def get(self, kind: Kind, namespace: str | None, name: str) -> Object | None:
         """One object, or None when there is none."""
-        return await self._unless_missing("get", kind.path(namespace, name))
+        try:
+            path = kind.path(namespace, name)
+        except ApiError:
+            return None
+        return await self._unless_missing("get", path)
 
     async def list(
         self,

@@ -298,6 +298,24 @@ async def test_an_original_that_velero_fills_with_files_becomes_a_copy(
     assert why in condition(shop.server, "Degraded")["message"]
 
 
+async def test_a_forged_pod_cannot_mark_the_claims_of_another_namespace(shop: Namespace) -> None:
+    await shop.begin()
+    stamp = {"dwcp.dev/original": UID}
+    metadata = {"name": "data", "namespace": "bank", "uid": UID, "annotations": dict(stamp)}
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata}
+    shop.server.put(CLAIMS, claim)
+    forged = velero.restored(shop.get("pods", "demo-0"), "shop")
+    forged["metadata"]["name"] = "forged"
+    forged["spec"]["initContainers"] = [{"name": "restore-wait"}]
+    source = {"claimName": f"../../bank/{CLAIMS}/data"}
+    forged["spec"]["volumes"] = [{"name": "data", "persistentVolumeClaim": source}]
+    forged["status"] = {"phase": "Running"}
+    shop.server.put("pods", forged)
+    await shop.run(1)
+    assert "forged" not in shop.server.names("pods"), "the operator has handled the Pod"
+    assert shop.server.objects[CLAIMS, "bank", "data"]["metadata"]["annotations"] == stamp
+
+
 @pytest.mark.slow
 async def test_labels_that_others_change_are_repaired_by_the_next_operator(shop: Namespace) -> None:
     await shop.begin()
