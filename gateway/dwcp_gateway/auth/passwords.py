@@ -17,7 +17,7 @@ import hashlib
 import hmac
 import re
 import secrets
-from typing import Final
+from typing import Final, NamedTuple
 
 SALT_BYTES: Final = 16
 HASH_BYTES: Final = 32
@@ -30,10 +30,19 @@ MEMORY_BYTES_MAX: Final = 268_435_456
 _FORM: Final = re.compile(
     r"scrypt\$([0-9]{1,8})\$([0-9]{1,2})\$([0-9]{1,2})\$([\w-]{16,64})\$([\w-]{43})", re.ASCII
 )
+_BAD_HASH: Final = "is not a password hash: create one with `dwcp gateway user`"
 
 
 class BadHashError(ValueError):
     """The text is not a valid password hash."""
+
+
+class _Hash(NamedTuple):
+    n: int
+    r: int
+    p: int
+    salt: bytes
+    digest: bytes
 
 
 def hash_password(password: str) -> str:
@@ -45,22 +54,37 @@ def hash_password(password: str) -> str:
 
 def check_hash(stored: str) -> None:
     """Raise BadHashError unless this is a valid password hash."""
-    matches("", stored)
+    # Do not run scrypt here. The operator checks the user files of all namespaces, and the author
+    # of a file chooses how long each of its hashes takes.
+    _parse(stored)
 
 
 def matches(password: str, stored: str) -> bool:
     """Check a password. A wrong one takes as long as the right one. Raises BadHashError."""
+    expected = _parse(stored)
+    actual = _scrypt(password, expected.salt, expected.n, expected.r, expected.p)
+    return hmac.compare_digest(actual, expected.digest)
+
+
+def _parse(stored: str) -> _Hash:
     parts = _FORM.fullmatch(stored)
     if parts is None:
-        raise BadHashError("is not a password hash: create one with `dwcp gateway user`")
+        raise BadHashError(_BAD_HASH)
     n, r, p, salt_text, hash_text = parts.groups()
     try:
-        salt = _bytes(salt_text)
-        expected = _bytes(hash_text)
-        actual = _scrypt(password, salt, int(n), int(r), int(p))
-        return hmac.compare_digest(actual, expected)
-    except (ValueError, binascii.Error) as error:
-        raise BadHashError(f"is not a password hash: {error}") from None
+        parsed = _Hash(int(n), int(r), int(p), _bytes(salt_text), _bytes(hash_text))
+    except binascii.Error:
+        raise BadHashError(_BAD_HASH) from None
+    if not _can_compute(parsed.n, parsed.r, parsed.p):
+        raise BadHashError(_BAD_HASH)
+    return parsed
+
+
+def _can_compute(n: int, r: int, p: int) -> bool:
+    """Whether the parameters are valid (RFC 7914, section 2), and within our memory limit."""
+    is_valid_cost = n.bit_count() == 1 and 1 < n < 2 ** (16 * r)
+    memory_bytes = 128 * r * (n + p + 2)  # as OpenSSL counts it
+    return is_valid_cost and p > 0 and memory_bytes <= MEMORY_BYTES_MAX
 
 
 def _scrypt(password: str, salt: bytes, n: int, r: int, p: int) -> bytes:

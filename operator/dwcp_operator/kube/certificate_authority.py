@@ -21,6 +21,7 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dwcp_operator.kube.objects.certificates import names_and_addresses
@@ -40,6 +41,12 @@ def utc() -> datetime:
     return datetime.now(UTC)
 
 
+def load_key(pem: bytes) -> PrivateKeyTypes:
+    """Read a private key from a Secret. An RSA key is not validated, so never sign with one."""
+    # Users can write the Secret, and validating a huge RSA key would block us for minutes.
+    return serialization.load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
+
+
 @dataclass(frozen=True, slots=True)
 class Authority:
     """An authority's key and certificate."""
@@ -50,7 +57,7 @@ class Authority:
     @classmethod
     def load(cls, data: Mapping[str, bytes]) -> Authority:
         """Read an authority from a Secret's data. Raises ValueError if it is invalid."""
-        key = serialization.load_pem_private_key(data.get(AUTHORITY_KEY, b""), password=None)
+        key = load_key(data.get(AUTHORITY_KEY, b""))
         certificate = x509.load_pem_x509_certificate(data.get(AUTHORITY, b""))
         if not isinstance(key, ec.EllipticCurvePrivateKey) or (
             key.public_key() != certificate.public_key()
@@ -135,7 +142,7 @@ def _is_due(data: Mapping[str, bytes], ca: Authority, hosts: Sequence[str], now:
     """
     try:
         certificate = x509.load_pem_x509_certificate(data[CERTIFICATE])
-        key = serialization.load_pem_private_key(data[PRIVATE_KEY], password=None)
+        key = load_key(data[PRIVATE_KEY])
         issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
     except (KeyError, ValueError, TypeError, x509.ExtensionNotFound):
         return True

@@ -21,7 +21,6 @@ from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from dwcp_gateway.auth.user_file import BadUsersError, read_users
 from dwcp_operator.cluster.keys import admin_keys
@@ -29,6 +28,7 @@ from dwcp_operator.errors import StoreError
 from dwcp_operator.kube import credentials
 from dwcp_operator.kube.api import CERTIFICATE, POD, SECRET, KubeApi
 from dwcp_operator.kube.causes import age_s
+from dwcp_operator.kube.certificate_authority import load_key
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.gateway import clients
 from dwcp_operator.kube.objects.names import Object
@@ -134,9 +134,7 @@ def _tls_problem(snapshot: KubeSnapshot, name: str | None, field: str) -> str | 
         data = credentials.given_secret(snapshot, name, field, TLS_KEYS)
         x509.load_pem_x509_certificates(data[secrets.AUTHORITY])
         certificate = x509.load_pem_x509_certificates(data[secrets.CERTIFICATE])[0]
-        pem = data[secrets.PRIVATE_KEY]
-        # We only compare the public key, so the slow validation of RSA keys is not needed.
-        key = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
+        key = load_key(data[secrets.PRIVATE_KEY])
         if key.public_key() == certificate.public_key():
             return None
     except StoreError as error:

@@ -9,6 +9,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from dwcp_operator.kube.certificate_authority import (
     AUTHORITY_RENEWED,
@@ -154,3 +156,19 @@ def test_a_stored_authority_is_loaded_and_a_damaged_one_is_refused() -> None:
 def test_the_longest_names_fit_into_a_certificate() -> None:
     ca = authority(None, f"{'n' * 63}/{'c' * 50}-gateway", NOW)
     assert renewed(None, ca, "c" * 63, HOSTS, NOW)
+
+
+@pytest.mark.timeout(20)
+def test_a_key_that_would_take_minutes_to_validate_is_rejected() -> None:
+    p = 2**9689 - 1  # two known primes, because finding such large ones takes too long
+    q = 2**9941 - 1
+    public = rsa.RSAPublicNumbers(65537, p * q)
+    d = pow(public.e, -1, (p - 1) * (q - 1))
+    numbers = rsa.RSAPrivateNumbers(p, q, d, d % (p - 1), d % (q - 1), pow(q, -1, p), public)
+    key = numbers.private_key(unsafe_skip_rsa_key_validation=True)
+    pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    ca = authority(None, "demo", NOW)
+    with pytest.raises(ValueError, match="not a pair"):
+        Authority.load(ca.data() | {"ca.key": pem})
+    forged = ca.issue("demo", HOSTS, NOW) | {"tls.key": pem}
+    assert renewed(forged, ca, "demo", HOSTS, NOW) is not None
