@@ -22,6 +22,8 @@ LABELS: Final = {
     "operators.operatorframework.io.bundle.channel.default.v1": "candidate",
 }
 INSTALL_MODES: Final = ("OwnNamespace", "SingleNamespace", "MultiNamespace", "AllNamespaces")
+USER_ROLES: Final = (f"{NAME}-view", f"{NAME}-edit")
+"""The ClusterRoles for users. OLM creates similar roles, but those do not allow scaling."""
 DESCRIPTION: Final = (
     "Runs DWCP, a key-value store with etcd's API that stays correct when some of its servers are "
     "compromised."
@@ -34,6 +36,9 @@ def write_bundle(folder: Path, repository: str) -> None:
         (folder / name).mkdir(parents=True)
     for path in CRDS:
         shutil.copy(path, folder / "manifests")
+    for role in filter(_is_user_role, chart_objects(repository)):
+        path = folder / "manifests" / f"{role['metadata']['name']}.clusterrole.yaml"
+        path.write_text(yaml.safe_dump(role, sort_keys=False))
     for name, content in (
         (f"manifests/{NAME}.clusterserviceversion.yaml", _cluster_service_version(repository)),
         ("metadata/annotations.yaml", {"annotations": LABELS}),
@@ -42,6 +47,10 @@ def write_bundle(folder: Path, repository: str) -> None:
     labels = "".join(f"LABEL {name}={value}\n" for name, value in LABELS.items())
     copies = "COPY manifests /manifests/\nCOPY metadata /metadata/\n"
     (folder / "Dockerfile").write_text(f"FROM scratch\n{labels}{copies}")
+
+
+def _is_user_role(resource: dict[str, Any]) -> bool:
+    return resource["metadata"]["name"] in USER_ROLES
 
 
 def _cluster_service_version(repository: str) -> dict[str, Any]:
@@ -91,7 +100,7 @@ def _owned(path: Path) -> dict[str, str]:
 
 def _installation(repository: str) -> dict[str, Any]:
     """Convert the chart's Deployment and roles. OLM decides in which namespaces they apply."""
-    objects = chart_objects(repository)
+    objects = [resource for resource in chart_objects(repository) if not _is_user_role(resource)]
     rules = [rule for one in objects for rule in one.get("rules", ())]
     (deployment,) = (one["spec"] for one in objects if one["kind"] == "Deployment")
     pod = deployment["template"]

@@ -23,6 +23,10 @@ replicas: 2
 # Manage only the clusters in these namespaces, and get rights only there. Default: all namespaces.
 namespaces: []
 
+# Let Kubernetes' roles view, edit and admin cover DWCPClusters and DWCPBackups. If you turn this off,
+# bind the ClusterRoles RELEASE-view and RELEASE-edit to the teams that may use DWCP.
+aggregateRoles: true
+
 # The images that a DWCPCluster may name, in spec.image and in its templates, such as
 # "registry.example.com/dwcp:*". The operator's own image is always allowed. [] allows no other.
 allowedImages: ["*"]

@@ -90,6 +90,44 @@ def test_the_bundle_deploys_the_operator(kubeconform: Callable[[str], str], tmp_
     assert {"leases", "dwcpclusters"} <= {name for rule in rules for name in rule["resources"]}
 
 
+def aggregated_roles(text: str) -> set[str]:
+    """The names of the objects in this YAML that extend one of Kubernetes' standard roles."""
+    return {
+        resource["metadata"]["name"]
+        for resource in filter(None, yaml.safe_load_all(text))
+        for label in resource["metadata"].get("labels", ())
+        if label.startswith("rbac.authorization.k8s.io/aggregate-to-")
+    }
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ("namespaces={a}", olm.USER_ROLES),
+        ("crds.enabled=false", olm.USER_ROLES),
+        ("namespaces={a},crds.enabled=false", ()),
+        ("aggregateRoles=false", ()),
+    ],
+)
+def test_the_chart_extends_the_standard_roles(values: str, expected: tuple[str, ...]) -> None:
+    text = run("helm", "template", manifest.NAME, manifest.CHART, f"--set={values}")
+    assert aggregated_roles(text) == set(expected)
+
+
+def test_the_release_file_extends_the_standard_roles() -> None:
+    assert aggregated_roles(manifest.manifest("registry.example/dwcp")) == set(olm.USER_ROLES)
+
+
+def test_the_bundle_gives_the_users_rights_only_to_users(tmp_path: Path) -> None:
+    olm.write_bundle(tmp_path, "registry.example/dwcp")
+    texts = [path.read_text() for path in tmp_path.glob("manifests/*.clusterrole.yaml")]
+    assert aggregated_roles("---\n".join(texts)) == set(olm.USER_ROLES)
+    (path,) = tmp_path.glob("manifests/*.clusterserviceversion.yaml")
+    (operator,) = yaml.safe_load(path.read_text())["spec"]["install"]["spec"]["permissions"]
+    verbs = [rule["verbs"] for rule in operator["rules"] if "dwcpclusters" in rule["resources"]]
+    assert verbs == [["get", "list", "watch"]]
+
+
 def test_the_operator_framework_accepts_the_bundle(
     peer: Callable[[str], Path], tmp_path: Path
 ) -> None:

@@ -57,6 +57,7 @@ JOBS = {
     },
     "kube": {
         "main": [
+            "kube/access/test_roles.py::test_the_role_",
             "kube/backups/test_backups.py",
             "kube/changes/test_changes.py::test_an_image_is_rolled_under_load",
             "kube/changes/test_members.py::test_a_cluster_scales_to_seven",

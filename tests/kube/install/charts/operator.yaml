@@ -98,6 +98,56 @@ rules:
     resources: [persistentvolumes]
     verbs: [get]
 ---
+# Source: dwcp-operator/templates/user-roles.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: trial-view
+  labels:
+    app.kubernetes.io/name: dwcp-operator
+    app.kubernetes.io/instance: trial
+    app.kubernetes.io/component: operator
+    app.kubernetes.io/part-of: dwcp
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: "dwcp-operator-VERSION"
+    rbac.authorization.k8s.io/aggregate-to-view: "true"
+rules:
+  - apiGroups: [dwcp.dev]
+    resources: [dwcpclusters, dwcpbackups]
+    verbs: [get, list, watch]
+  - apiGroups: [dwcp.dev]
+    resources: [dwcpclusters/scale, dwcpclusters/status, dwcpbackups/status]
+    verbs: [get]
+---
+# Source: dwcp-operator/templates/user-roles.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: trial-edit
+  labels:
+    app.kubernetes.io/name: dwcp-operator
+    app.kubernetes.io/instance: trial
+    app.kubernetes.io/component: operator
+    app.kubernetes.io/part-of: dwcp
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: "dwcp-operator-VERSION"
+    rbac.authorization.k8s.io/aggregate-to-edit: "true"
+    rbac.authorization.k8s.io/aggregate-to-admin: "true"
+rules:
+  - apiGroups: [dwcp.dev]
+    resources: [dwcpclusters, dwcpbackups]
+    verbs: [get, list, watch, create, update, patch, delete, deletecollection]
+  - apiGroups: [dwcp.dev]
+    resources: [dwcpclusters/scale]
+    verbs: [get, update, patch]
+  # The operator trusts the status, so nobody else may write it.
+  - apiGroups: [dwcp.dev]
+    resources: [dwcpclusters/status, dwcpbackups/status]
+    verbs: [get]
+
+---
 # Source: dwcp-operator/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
