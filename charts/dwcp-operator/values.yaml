@@ -25,7 +25,9 @@ namespaces: []
 
 # Let Kubernetes' roles view, edit and admin cover DWCPClusters and DWCPBackups. If you turn this off,
 # bind the ClusterRoles RELEASE-view and RELEASE-edit to the teams that may use DWCP.
-aggregateRoles: true
+# "auto" extends only view if the operator copies imagePullSecrets, because whoever can create a
+# cluster can read the copy. "true" accepts that.
+aggregateRoles: auto
 
 # The images that a DWCPCluster may name, in spec.image and in its templates, such as
 # "registry.example.com/dwcp:*". The operator's own image is always allowed. [] allows no other.

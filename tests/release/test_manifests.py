@@ -107,6 +107,9 @@ def aggregated_roles(text: str) -> set[str]:
         ("crds.enabled=false", olm.USER_ROLES),
         ("namespaces={a},crds.enabled=false", ()),
         ("aggregateRoles=false", ()),
+        ("imagePullSecrets[0].name=registry", (f"{manifest.NAME}-view",)),
+        ("imagePullSecrets[0].name=registry,aggregateRoles=true", olm.USER_ROLES),
+        ("imagePullSecrets[0].name=registry,copyImagePullSecrets=false", olm.USER_ROLES),
     ],
 )
 def test_the_chart_extends_the_standard_roles(values: str, expected: tuple[str, ...]) -> None:

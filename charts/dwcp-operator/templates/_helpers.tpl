@@ -105,3 +105,12 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | quote }}
   verbs: [delete]
 {{- end }}
 {{- end }}
+
+{{- /* Whoever can create a cluster can read the registry credentials that the operator copies. */}}
+{{- define "dwcp.extendsEdit" -}}
+{{- if kindIs "bool" .Values.aggregateRoles }}
+{{- .Values.aggregateRoles }}
+{{- else }}
+{{- not (and .Values.copyImagePullSecrets .Values.imagePullSecrets) }}
+{{- end }}
+{{- end }}

@@ -8,7 +8,7 @@ kind: ClusterRole
 metadata:
   name: {{ include "dwcp.name" . }}-view
   labels: {{- include "dwcp.labels" . | nindent 4 }}
-    {{- if .Values.aggregateRoles }}
+    {{- if ne (toString .Values.aggregateRoles) "false" }}
     rbac.authorization.k8s.io/aggregate-to-view: "true"
     {{- end }}
 rules:
@@ -24,7 +24,7 @@ kind: ClusterRole
 metadata:
   name: {{ include "dwcp.name" . }}-edit
   labels: {{- include "dwcp.labels" . | nindent 4 }}
-    {{- if .Values.aggregateRoles }}
+    {{- if eq (include "dwcp.extendsEdit" .) "true" }}
     rbac.authorization.k8s.io/aggregate-to-edit: "true"
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
     {{- end }}
