@@ -56,6 +56,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "lock": ["locks/report  # until Ctrl-C", "locks/report --wait 0 -- ./report.sh --daily"],
     "bench": ["write --clients 64 --seconds 10"],
     "console": ["--api-authority ca.crt"],
+    "pytest-fixture": ["-f cluster.yaml --import-path src"],
     "gateway": ["--listen 127.0.0.1:12379"],
     "gateway disable-auth": ["--data ./staging"],
     "gateway user": ["ann --client web >> users"],

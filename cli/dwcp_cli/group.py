@@ -86,8 +86,11 @@ SECTIONS: Final[Sections] = {
 }
 HIDDEN: Final = {
     "console": Lazy("servers.console:console", "Serve the web console on Kubernetes."),
+    "pytest-fixture": Lazy(
+        "cluster.pytest_fixture:pytest_fixture", "Run the cluster of the pytest fixture."
+    ),
 }
-"""Only the operator's Pods run these commands, so `--help` and tab completion leave them out."""
+"""Only other programs run these commands, so `--help` and tab completion leave them out."""
 _LISTED: Final = {name: lazy for section in SECTIONS.values() for name, lazy in section.items()}
 COMMANDS: Final = _LISTED | HIDDEN
 CHECKOUT_ONLY: Final = ("demo", "sim", "torture")

@@ -116,7 +116,7 @@ def test_exit_codes_are_in_the_help() -> None:
         assert " ".join(EXIT_HELP.split()) in " ".join(output.split())
 
 
-@pytest.mark.parametrize("path", ["console", "backup serve"])
+@pytest.mark.parametrize("path", ["console", "pytest-fixture", "backup serve"])
 def test_commands_that_only_the_operator_runs_exist_but_are_not_listed(path: str) -> None:
     *parents, name = path.split()
     assert f"\n  {name} " not in CliRunner().invoke(dwcp, [*parents, "--help"]).output

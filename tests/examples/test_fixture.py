@@ -15,6 +15,8 @@ import pytest
 from dwcp_operator.local.control import wait_gone
 from support.cli.local import QUICKSTART
 from support.pages import BLOCK, DOCS
+from support.venvs import install, pip
+from tools.release import build_wheel
 
 EXAMPLES = QUICKSTART.parent
 EMPTY_EACH_TIME = """
@@ -68,6 +70,14 @@ import framework
 
 def test_directory(dwcp_cluster):
     assert framework.directory == str(dwcp_cluster)
+"""
+USES_THE_LEDGER = """
+import dwcp
+
+def test_ledger(dwcp_cluster):
+    with dwcp.SyncClient.from_directory(dwcp_cluster) as client:
+        client.put("log/1", "value")
+        assert client.record.settings.machine.name == "ledger:Ledger"
 """
 
 
@@ -162,6 +172,56 @@ def test_the_ignored_fields_of_a_manifest_are_listed(tmp_path: Path) -> None:
     assert "= 1 passed in" in output, output
     assert "spec.gateway is ignored by the pytest fixture" in output
     assert output.count("is ignored") == 1
+
+
+@pytest.fixture(scope="module")
+def application(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An environment with only the client, and with libraries that are too old for the servers."""
+    folder = tmp_path_factory.mktemp("application")
+    install(folder / "venv", build_wheel(folder), "protobuf==3.20.3", "click==7.1.2")
+    return folder / "venv"
+
+
+def run_applications_pytest(application: Path, folder: Path, *servers: Path) -> str:
+    """Run pytest in the activated environment. The `servers` come later on PATH."""
+    (libraries,) = application.glob("lib/*/site-packages")
+    variables = {
+        "PATH": os.pathsep.join(map(str, [application / "bin", *servers])),
+        "PYTHONPATH": os.pathsep.join(map(str, [folder / "src", libraries])),
+    }
+    # Before 6.2.5, pytest cannot rewrite asserts on the versions of Python that we support.
+    command = [application / "bin/python", "-m", "pytest", "--assert=plain"]
+    done = subprocess.run(
+        command, cwd=folder, env=variables, capture_output=True, text=True, timeout=100, check=False
+    )
+    return done.stdout + done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["5.4.3", "6.2.5", "7.0.1"])
+def test_an_old_pytest_runs_tests_that_do_not_use_dwcp(
+    application: Path, tmp_path: Path, version: str
+) -> None:
+    pip(application, "install", "--no-compile", f"pytest=={version}")
+    (tmp_path / "test_other.py").write_text("def test_other(): pass\n")
+    output = run_applications_pytest(application, tmp_path)
+    assert "plugins: dwcp" in output, output
+    assert "= 1 passed" in output, output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["6.1.0", pytest.__version__], ids=["oldest", "locked"])
+def test_the_servers_can_be_installed_apart(
+    application: Path, tmp_path: Path, version: str
+) -> None:
+    pip(application, "install", "--no-compile", f"pytest=={version}")
+    write_project(tmp_path, "ledger:Ledger")
+    (tmp_path / "test_app.py").write_text(USES_THE_LEDGER)
+    output = run_applications_pytest(application, tmp_path)
+    assert "pipx install --force '.[server]'" in output, output
+
+    output = run_applications_pytest(application, tmp_path, Path(sys.executable).parent)
+    assert "= 1 passed" in output, output
 
 
 def test_the_plugin_imports_nothing_else_of_ours() -> None:

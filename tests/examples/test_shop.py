@@ -187,9 +187,3 @@ def test_nothing_hangs_and_no_confirmed_sale_is_lost(
         assert invoices[f"invoices/{order}"] == sale
     assert {sale["price"] for sale in service.confirmed.values()} == {10, 7}
     print(f"{kind}: all {len(service.confirmed)} confirmed sales are kept")
-
-
-def test_the_fixture_says_that_the_client_alone_is_not_enough(tmp_path: Path) -> None:
-    command, env = ["pytest", "-p", "dwcp.testing"], Service("", tmp_path).env
-    done = subprocess.run(command, cwd=SHOP, env=env, capture_output=True, text=True, check=False)
-    assert "pip install '.[server]'" in done.stderr

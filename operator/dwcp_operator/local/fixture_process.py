@@ -1,13 +1,14 @@
 """The process behind the pytest fixture in `dwcp.testing`. It gives each test an empty store.
 
 Creating a cluster for each test would be slow. So this process creates one cluster with a single
-member, and keeps a copy of the member's data directory (its volume). The process takes one optional
-argument, the path of a manifest. pytest controls the process through standard input:
+member, and keeps a copy of the member's data directory (its volume). pytest starts the process as
+`dwcp pytest-fixture`, and controls it through standard input:
 
     the line "reset"    restart the member from the copy, and print the cluster's directory
     end of input        stop the member and delete all files; this also happens if pytest is killed
 
-Output lines that begin with "dwcp_manifest:" are warnings for the user.
+Output lines that begin with "dwcp_manifest:" are warnings for the user. The plugin may have another
+version than this process, so keep this protocol stable.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import multiprocessing
 import os
 import shutil
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -71,7 +73,19 @@ async def _create(layout: Layout) -> None:
         await running
 
 
-def main() -> None:
+def _runs_application_code(spec: ClusterSpec) -> bool:
+    strategies = spec.documents.strategies if spec.documents else ()
+    return spec.machine is not None or any(strategy.resolver for strategy in strategies)
+
+
+def _add_import_paths(paths: Sequence[str]) -> None:
+    """Let this process and its children import the application's modules."""
+    # Our own paths stay first, because the application may have other versions of our libraries.
+    sys.path.extend(paths)
+    os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
+
+
+def serve(file: Path | None, import_paths: Sequence[str]) -> None:
     """Create the cluster, and reset it whenever pytest asks."""
     # The user's custom state machine may call `print`. Redirect that output to stderr, and keep the
     # real stdout for our answers to pytest.
@@ -79,11 +93,13 @@ def main() -> None:
     os.dup2(2, 1)
     logging.disable(logging.INFO)  # the member's INFO lines would clutter pytest's output
     given = ClusterSpec()
-    if len(sys.argv) > 1:
-        manifest = load_manifest(Path(sys.argv[1]))
+    if file is not None:
+        manifest = load_manifest(file)
         given = manifest.spec
         for warning in applicability.ignored_fields(manifest, Environment.FIXTURE):
             os.write(to_pytest, f"dwcp_manifest: {warning}\n".encode())
+    if _runs_application_code(given):
+        _add_import_paths(import_paths)
     wanted = _wanted(given)
     with TemporaryDirectory(prefix="dwcp-test-") as folder, ExitStack() as running:
         check_machine(Path(folder), wanted)
@@ -109,7 +125,3 @@ def main() -> None:
                 if member.exitcode is not None:
                     sys.exit("the member has stopped")
             os.write(to_pytest, bytes(layout.root) + b"\n")
-
-
-if __name__ == "__main__":
-    main()
