@@ -19,6 +19,7 @@ help: ## list the targets
 
 setup: .venv/.installed ## create .venv and install DWCP into it
 setup-dev: .venv/.installed-dev ## like setup, plus the test tools
+setup-all: .venv/.installed-all ## like setup-dev, plus the optional library for CEL
 
 # The target is pip, because a .venv from `uv venv` lacks it.
 .venv/bin/pip: | venv-is-ours
@@ -47,9 +48,17 @@ INSTALL_INPUTS += $(if $(wildcard .venv/bin/pip),$(wildcard .venv/lib/*/site-pac
 	@tools/install.sh -r tools/requirements-dev.txt -r tools/requirements-build.txt
 	@touch .venv/.installed $@
 
+# Two steps, because the two locks may choose different versions of a library.
+.venv/.installed-all: $(INSTALL_INPUTS) tools/requirements-dev.txt tools/requirements-image.txt
+	@echo "installing DWCP, the test tools and CEL into .venv"
+	@tools/install.sh -r tools/requirements-image.txt -r tools/requirements-build.txt
+	@tools/install.sh -r tools/requirements-dev.txt
+	@touch .venv/.installed .venv/.installed-dev $@
+
 lock: .venv/bin/pip ## update the locked requirements
 	@$(PIP) install --require-hashes -r tools/requirements-install.txt
 	@$(LOCK) pyproject.toml --extra server -o tools/requirements.txt
+	@$(LOCK) pyproject.toml --extra server --extra cel -o tools/requirements-image.txt
 	@$(LOCK) pyproject.toml --extra server --group dev -o tools/requirements-dev.txt
 	@$(LOCK) --group audit -o tools/requirements-audit.txt
 	@$(LOCK) --group build -o tools/requirements-build.txt
@@ -77,7 +86,7 @@ deploy: ## install the operator in kubectl's current context; a remote cluster n
 undeploy: ## remove the operator, and keep all clusters and their data
 	@$(PYTHON) -m tools.deploy undeploy
 
-lint: setup-dev ## check the repository: format, types, imports, links and generated files
+lint: setup-all ## check the repository: format, types, imports, links and generated files
 	@$(BIN)/ruff format --check --quiet . || { echo "not formatted: run  $(BIN)/ruff format ."; exit 1; }
 	@$(BIN)/ruff check --quiet .
 	@$(BIN)/mypy
@@ -87,10 +96,10 @@ lint: setup-dev ## check the repository: format, types, imports, links and gener
 test: setup-dev ## every feature once, also on real processes; needs no root
 	@SSL_CERT_FILE=/dev/null $(BIN)/pytest -q -n $(WORKERS) --maxprocesses 8 --dist worksteal --durations=10
 
-test-slow: setup-dev ## planted bugs, campaigns, fuzzers and other programs, or one JOB=planted (Debian, as root)
+test-slow: setup-all ## planted bugs, campaigns, fuzzers and other programs, or one JOB=planted (Debian, as root)
 	@PYTHONPATH=tests $(BIN)/python -m support.jobs slow $(JOB)
 
-test-kube: setup-dev ## the tests on real Kubernetes, which it installs, or one JOB=main (Debian, as root)
+test-kube: setup-all ## the tests on real Kubernetes, which it installs, or one JOB=main (Debian, as root)
 	@PYTHONPATH=tests $(BIN)/python -m support.jobs kube $(JOB)
 
 .PHONY: rehearsal
@@ -146,4 +155,4 @@ generate: reference ## regenerate CRDs, reference pages, traces and latency tabl
 	@$(BIN)/pytest -q tests/replica/consensus/test_traces.py --rewrite
 	@$(BIN)/dwcp sim latency --write docs/reference
 
-.PHONY: console picture help setup setup-dev lock demo kube-demo kube-down lint test test-slow test-kube bench bench-regions bench-limits bench-all docs generate reference release
+.PHONY: console picture help setup setup-dev setup-all lock demo kube-demo kube-down lint test test-slow test-kube bench bench-regions bench-limits bench-all docs generate reference release

@@ -54,6 +54,7 @@ def test_the_bill_of_materials_lists_what_users_run() -> None:
         (release.ROOT / "tools/requirements.txt").read_text().partition("\nclick==")[2].split()[0]
     )
     assert urls["click"] == f"pkg:pypi/click@{locked}"
+    assert "cel-python" in urls
     assert urls["preact"].startswith("pkg:npm/preact@")
     assert not {"pytest", "esbuild"} & urls.keys()
 

@@ -111,6 +111,7 @@ def up(
     from dwcp_operator.local.control import check_machine
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
     from dwcp_operator.local.layout import check_format
+    from dwcp_operator.local.optional_cel import check_cel
     from dwcp_operator.local.up import choose_gateway_port, implied_manifest
 
     # Check the data format before the manifest. Otherwise the user might fix an outdated manifest,
@@ -122,6 +123,8 @@ def up(
     wanted = _load_manifest(file, data_dir)
     with exit_on(EXIT_REFUSED, LocalError):
         check_machine(data_dir, wanted)
+        if warning := check_cel(data_dir, wanted):
+            click.echo(f"Warning: {warning}", err=True)
     if dry_run:
         _preview(wanted, data_dir)
         return

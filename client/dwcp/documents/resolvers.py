@@ -43,6 +43,22 @@ def load_resolvers(installed: Sequence[EntryPoint] | None = None) -> dict[str, C
     return resolvers
 
 
+def cel_problem() -> str | None:
+    """Say why this process cannot evaluate CEL, and what to install. Return None if it can."""
+    try:
+        import celpy  # noqa: F401
+
+        from dwcp.documents._metered_cel import is_metered
+    except ImportError:
+        return (
+            "CEL is not installed: run `pip install cel-python` in DWCP's environment, "
+            "or `pipx inject dwcp cel-python`"
+        )
+    if not is_metered():
+        return "this version of cel-python is not supported: install 0.5"
+    return None
+
+
 def cel_resolver(name: str, expression: str, steps_max: int = STEPS_MAX) -> Custom:
     """Build a resolver from a CEL expression.
 
@@ -51,14 +67,10 @@ def cel_resolver(name: str, expression: str, steps_max: int = STEPS_MAX) -> Cust
     Raises ResolverError if `cel-python` is not installed, or if the expression is invalid, too long
     or nested too deeply.
     """
-    try:
-        import celpy  # noqa: F401
+    if problem := cel_problem():
+        raise ResolverError(problem)
+    from dwcp.documents._metered_cel import Expression
 
-        from dwcp.documents._metered_cel import Expression, is_metered
-    except ImportError:
-        raise ResolverError("CEL is not installed: pip install cel-python") from None
-    if not is_metered():
-        raise ResolverError("this version of cel-python is not supported: install 0.5")
     if len(expression.encode()) > EXPRESSION_MAX:
         raise ResolverError(f"a CEL expression has at most {EXPRESSION_MAX} bytes")
     try:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
 from dwcp.crdt import (
     BadValue,
@@ -30,6 +31,8 @@ from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 
+CEL_STRATEGY: Final = "CEL"
+"""The name of every strategy that evaluates an expression."""
 _SIMPLE: Mapping[str, Callable[[], Strategy]] = {
     "LastWriteWins": LastWriteWins,
     "MultiValue": MultiValue,
@@ -90,7 +93,7 @@ def _priority(rule: StrategyRule, record: EpochRecord, problems: list[str]) -> S
 
 
 def _custom(rule: StrategyRule, problems: list[str]) -> Strategy:
-    name = rule.resolver or "CEL"
+    name = rule.resolver or CEL_STRATEGY
     try:
         if rule.expression:
             return cel_resolver(name, rule.expression)

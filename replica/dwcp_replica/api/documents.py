@@ -53,6 +53,7 @@ from dwcp_replica.api.connect import ClientSockets, serve_frames
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import (
+    CelUnavailableError,
     ClientService,
     DocumentsBusyError,
     DocumentService,
@@ -293,7 +294,7 @@ class DocumentsHandler:
         # These errors only end the stream. The client has either left, or will reconnect.
         with (
             self._streams.holding(client, service.shares),
-            suppress(ConnectionError, DocumentsBusyError),
+            suppress(ConnectionError, DocumentsBusyError, CelUnavailableError),
         ):
             await stream.prepare(request)
             await _stream_versions(documents, client, name, stream)
@@ -316,6 +317,9 @@ class DocumentsHandler:
             body = await asked
         except DocumentsBusyError:
             raise RequestError(503, "documents-busy", BUSY) from None
+        except CelUnavailableError as error:
+            text = f"on this member, {error}. Then restart the member"
+            raise RequestError(503, "cel-unavailable", text) from None
         if body is None:
             raise RequestError(404, "no-document", f"there is no document {name!r} here")
         return web.Response(body=body, content_type="application/json")

@@ -24,13 +24,13 @@ pytestmark = pytest.mark.timeout(60)
 LARGEST = "values.filter(v, values.all(w, v >= w))[0]"
 
 
-async def asked(here: Cluster, path: str, document: str) -> Any:
+async def asked(here: Cluster, path: str, document: str, status: int = 200) -> Any:
     """One member's answer, as JSON."""
     expires = int(time.time() * 1000) + 60_000
     token = sign_read_token(here.genesis.hash(), document, expires, here.keys[0])
     url = f"{here.tasks.places[1].url}/dwcp/v1/docs/{path}"
     code, body, _ = await here.tasks.http.call("GET", url, Authorization=token.header())
-    assert code == 200, body
+    assert code == status, body
     return json.loads(body)
 
 
@@ -49,6 +49,7 @@ async def conflict(here: Cluster, ann: Doc, bob: Doc, key: str) -> None:
         )
 
 
+@pytest.mark.slow
 async def test_members_and_clients_apply_the_agreed_strategies_and_settle_manual_conflicts(
     tmp_path: Path,
 ) -> None:
@@ -135,3 +136,31 @@ async def test_without_cel_a_client_keeps_both_writes_and_names_the_extra(
         assert mine.view() == {"size": kept.candidates[-1].value}
     warnings = [record.getMessage() for record in caplog.records if record.name == "dwcp"]
     assert any("pip install cel-python" in warning for warning in warnings)
+
+
+async def test_without_cel_a_member_refuses_only_the_views_that_need_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "celpy", None)
+    rules = (
+        StrategyRule("notes", "Name", ("size",), "Custom", "", LARGEST),
+        StrategyRule("", "Prefix", (), "MultiValue"),
+    )
+    async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
+        await ann.set_document_settings(DocumentSettings(rules))
+        stores = [replica.running.store for replica in here.tasks.running.values()]
+        await until(
+            lambda: all(store.key_store.strategies.version for store in stores),
+            what="all members have the rules",
+        )
+        mine = ann.doc("notes")
+        other = bob.doc("notes")
+        await conflict(here, mine, other, "tags")
+        answer = await asked(here, "view/notes", "notes")
+        assert sorted(answer["view"]["tags"]) == [1, 2]
+
+        await conflict(here, mine, other, "size")
+        for path in ("view/notes", "conflicts/notes"):
+            refusal = await asked(here, path, "notes", status=503)
+            assert "pip install cel-python" in str(refusal)
+        await conflict(here, mine, other, "title")  # the members still store edits

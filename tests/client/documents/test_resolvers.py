@@ -53,11 +53,8 @@ class TestEntryPoints:
             load_resolvers(points)
 
 
+@pytest.mark.slow
 class TestCel:
-    @pytest.fixture(autouse=True)
-    def needs_cel(self) -> None:
-        pytest.importorskip("celpy", reason="cel-python is not installed: CEL is not tested")
-
     def test_an_expression_chooses_among_the_values(self) -> None:
         expression = "values.filter(v, values.all(w, v.cpu >= w.cpu))[0]"
         widest = cel_resolver("widest", expression)
@@ -171,11 +168,13 @@ def test_without_the_package_the_message_says_what_to_install(
         cel_resolver("any", "values[0]")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hook", ["visit", "visit_children", "sub_evaluator"])
 def test_a_library_that_bypasses_the_count_of_steps_is_refused(
     hook: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
-    cel = pytest.importorskip("dwcp.documents._metered_cel")
+    from dwcp.documents import _metered_cel as cel
+
     monkeypatch.delattr(cel._Metered, hook)  # as if the library no longer called it
     cel.is_metered.cache_clear()
     request.addfinalizer(cel.is_metered.cache_clear)

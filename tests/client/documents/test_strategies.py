@@ -126,8 +126,8 @@ def test_a_priority_survives_restores_with_new_keys_and_compactions() -> None:
         assert [candidate.client for candidate in candidates] == ["boss", "app"]
 
 
+@pytest.mark.slow
 def test_an_expression_from_the_resource_resolves_and_is_counted() -> None:
-    pytest.importorskip("celpy")
     largest = "values.filter(v, values.all(w, v >= w))[0]"
     custom = StrategyRule("notes", "Name", (), "Custom", "", largest)
     kept = Resolutions(choose([custom], RECORD).strategies)
@@ -139,7 +139,11 @@ def test_an_expression_from_the_resource_resolves_and_is_counted() -> None:
     ("custom", "problem"),
     [
         (StrategyRule("notes", "Name", (), "Custom", "absent"), "is not installed"),
-        (StrategyRule("notes", "Name", (), "Custom", "", "values["), "CEL expression"),
+        pytest.param(
+            StrategyRule("notes", "Name", (), "Custom", "", "values["),
+            "CEL expression",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_an_unusable_strategy_shows_the_last_write_and_says_why(

@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import Any
 
-import celpy
 import pytest
 from pydantic import ValidationError
 
@@ -20,6 +19,8 @@ CLAIM = {"claim": "backups"}
 
 def allows(schema: dict[str, Any], word: str, spec: dict[str, Any]) -> bool:
     """Evaluate the spec's rules that contain this word."""
+    import celpy  # `make test` imports this module, but does not install CEL
+
     rules = [rule["rule"] for rule in schema["properties"]["spec"]["x-kubernetes-validations"]]
     cel, values = celpy.Environment(), dict.fromkeys(("self", "oldSelf"), celpy.json_to_cel(spec))
     return all(cel.program(cel.compile(rule)).evaluate(values) for rule in rules if word in rule)
