@@ -1,8 +1,11 @@
 # `make` alone lists the targets.
 SHELL := /bin/bash
-# The first Python that is new enough. On a Mac, python3 is often too old.
+# Prefer a Python for which every locked library has a wheel. Otherwise take any that is new enough.
+WITH_WHEELS := 3.14 3.13 3.12 3.11
+HAS_WHEELS := -c 'import sys, sysconfig; sys.exit(sysconfig.get_config_var("LDVERSION") not in sys.argv)' $(WITH_WHEELS) 2>/dev/null
 IS_NEW_ENOUGH := -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
-PYTHON ?= $(shell for p in python3 python3.{14,13,12,11} python3; do $$p $(IS_NEW_ENOUGH) && break; done; echo $$p)
+first_python = $(shell for python in python3 python3.{19..11}; do $$python $(1) && echo $$python && break; done)
+PYTHON ?= $(or $(call first_python,$(HAS_WHEELS)),$(call first_python,$(IS_NEW_ENOUGH)),python3)
 BIN := .venv/bin
 PIP := $(BIN)/pip --quiet --disable-pip-version-check
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header --upgrade

@@ -122,7 +122,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.12", "3.13", "3.14"]
+        python: ["3.12", "3.13", "3.14", "3.15"]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
@@ -132,7 +132,8 @@ jobs:
       - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
         with:
           python-version: ${{ matrix.python }}
-      - run: make demo test
+      # Without PYTHON, make could prefer the runner's own Python.
+      - run: make PYTHON=python${{ matrix.python }} demo test
 
   macos:
     runs-on: macos-15
