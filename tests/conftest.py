@@ -122,10 +122,10 @@ def no_leaks_from_closed_servers() -> Iterator[None]:
     """
     accept = vars(BaseSelectorEventLoop)["_accept_connection2"]
 
-    async def accept_or_close(*args: Any) -> None:
+    async def accept_or_close(*args: Any, **options: Any) -> None:
         _loop, _factory, connection, _extra, _tls, server, *_ = args
         if server is None or server.sockets:
-            await accept(*args)
+            await accept(*args, **options)
         else:
             connection.close()
 
