@@ -7,7 +7,7 @@ outside, for one test only. The engine's source contains nothing about it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -25,12 +25,16 @@ class Patches:
     """Temporary changes of attributes."""
 
     def __init__(self) -> None:
-        self._old: list[tuple[Any, str, Any]] = []
+        self._undo = ExitStack()
 
     def set(self, where: Any, name: str, value: Any) -> Any:
         """Change an attribute. Returns its old value."""
         old = getattr(where, name)
-        self._old.append((where, name, old))
+        is_inherited = isinstance(where, type) and name not in vars(where)
+        if is_inherited:
+            self._undo.callback(delattr, where, name)
+        else:
+            self._undo.callback(setattr, where, name, old)
         setattr(where, name, value)
         return old
 
@@ -47,8 +51,7 @@ class Patches:
 
     def undo(self) -> None:
         """Restore all attributes."""
-        while self._old:
-            setattr(*self._old.pop())
+        self._undo.close()
 
 
 @dataclass(frozen=True, slots=True)
