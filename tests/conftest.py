@@ -3,6 +3,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import random
 import re
 import signal
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import xdist
 from hypothesis import HealthCheck, settings
 
 from dwcp import system
@@ -71,6 +73,37 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         collect_rarely()
         gc.enable()
+
+
+class SharedCompilation:
+    """Lets each worker import the test modules in its own order.
+
+    In a fresh checkout, compiling takes most of the collection's time. Workers that keep the same
+    order all compile the same module at once. Otherwise they find each other's cached bytecode.
+    """
+
+    def __init__(self, worker: str) -> None:
+        self._random = random.Random(worker)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_make_collect_report(
+        self, collector: pytest.Collector
+    ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+        report = yield
+        if isinstance(collector, pytest.Directory):
+            self._random.shuffle(report.result)
+        return report
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        """Restore the usual order, because all workers must report the same list."""
+        items.sort(key=lambda item: item.path.parts)
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    if xdist.is_xdist_worker(session):
+        worker = xdist.get_xdist_worker_id(session)
+        session.config.pluginmanager.register(SharedCompilation(worker))
 
 
 @pytest.hookimpl(wrapper=True)
