@@ -96,8 +96,14 @@ lint: setup-all ## check the repository: format, types, imports, links and gener
 	@$(BIN)/pytest -q -m lint
 
 # Importing aiohttp parses the system's CA file twice, in every process. These tests don't need it.
+PYTEST = SSL_CERT_FILE=/dev/null $(BIN)/pytest -q -n $(WORKERS) --maxprocesses 8 --dist worksteal --durations=10
+
 test: setup-dev ## every feature once, also on real processes; needs no root
-	@SSL_CERT_FILE=/dev/null $(BIN)/pytest -q -n $(WORKERS) --maxprocesses 8 --dist worksteal --durations=10
+	@$(PYTEST)
+
+.PHONY: test-thorough
+test-thorough: setup-dev ## like test, plus further cases of each feature; needs no root
+	@$(PYTEST) --thorough
 
 test-slow: setup-all ## planted bugs, campaigns, fuzzers and other programs, or one JOB=planted (Debian, as root)
 	@PYTHONPATH=tests $(BIN)/python -m support.jobs slow $(JOB)

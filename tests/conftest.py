@@ -28,7 +28,8 @@ from support.sandbox.shell import SandboxError
 
 TESTS = Path(__file__).resolve().parent
 SET_MARKERS = {"slow", "kube", "lint"}
-DEFAULT_SELECTION = "not (slow or kube or lint)"
+DEFAULT_SELECTION = "not (slow or kube or lint or thorough)"
+THOROUGH_SELECTION = "not (slow or kube or lint)"
 MODULE_IN_OTHER_SET = re.compile(rb"(?m)^pytestmark = (\[[^]#]*)?pytest\.mark\.(slow|kube|lint)\b")
 
 os.environ.setdefault("DWCP_GATEWAY", "off")  # test clusters would share one port
@@ -47,6 +48,7 @@ settings.load_profile("dwcp")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="rewrite the expected traces")
+    parser.addoption("--thorough", action="store_true", help="add the tests with this marker")
     parser.addoption("--job", help="run one job of tests/support/jobs.py; use with -m")
 
 
@@ -54,12 +56,15 @@ def pytest_configure(config: pytest.Config) -> None:
     """Run the tests of `make test`, unless the command names markers or a part of the tests."""
     named = {Path(argument).resolve() for argument in config.args}
     if not config.option.markexpr and named <= {TESTS, TESTS.parent}:
-        config.option.markexpr = DEFAULT_SELECTION
+        is_thorough = config.getoption("--thorough")
+        config.option.markexpr = THOROUGH_SELECTION if is_thorough else DEFAULT_SELECTION
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Save each worker of `make test` the import of modules in which it would run no test."""
-    if config.option.markexpr != DEFAULT_SELECTION or not collection_path.match("test_*.py"):
+    if config.option.markexpr not in (DEFAULT_SELECTION, THOROUGH_SELECTION):
+        return None
+    if not collection_path.match("test_*.py"):
         return None
     return True if MODULE_IN_OTHER_SET.search(collection_path.read_bytes()) else None
 
@@ -181,8 +186,14 @@ def rewrite(request: pytest.FixtureRequest) -> bool:
     return bool(request.config.getoption("--rewrite"))
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Larger counts need more time."""
+def may_be_skipped(item: pytest.Function) -> bool:
+    return "conformance" in item.fixturenames or item.get_closest_marker("skipif") is not None
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Keep skipped tests out of `make test`, and give larger counts more time."""
+    if may_be_skipped(item):
+        item.add_marker(pytest.mark.thorough)
     if FACTOR > 1:
         marker = item.get_closest_marker("timeout")
         timeout_s = marker.args[0] if marker else float(item.config.getini("timeout"))

@@ -90,7 +90,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {job: test, factor: 25}
+          - {job: test-thorough, factor: 25}
           - {job: test-slow fuzzers, factor: 100}
           - {job: test-slow simulator, factor: 25}
           - {job: test-slow replica, factor: 25}
@@ -133,7 +133,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       # Without PYTHON, make could prefer the runner's own Python.
-      - run: make PYTHON=python${{ matrix.python }} demo test
+      - run: make PYTHON=python${{ matrix.python }} demo test-thorough
 
   macos:
     runs-on: macos-15
@@ -145,7 +145,7 @@ jobs:
       - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
         with:
           python-version: "3.13"
-      - run: make demo test
+      - run: make demo test-thorough
 
   windows-client:
     runs-on: windows-2025
