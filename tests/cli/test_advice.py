@@ -242,6 +242,7 @@ def _elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(300)
 def test_advice_about_a_running_cluster_works(shared: Local) -> None:
     user = User(shared.root)

@@ -25,6 +25,7 @@ finally:
 """
 
 
+@pytest.mark.thorough
 def test_help_loads_no_command() -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROBE], capture_output=True, text=True, check=False, timeout=60
@@ -46,6 +47,7 @@ def test_optimised_python_is_refused() -> None:
     assert "python -O" in done.stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", group.CHECKOUT_ONLY)
 def test_the_checkout_adds_commands_through_entry_points(name: str) -> None:
     assert f"\n  {name} " in CliRunner().invoke(dwcp, ["--help"]).output
@@ -139,5 +141,6 @@ def test_a_value_with_a_dash_gets_advice() -> None:
     assert "`--`" not in CliRunner().invoke(dwcp, ["put", "--laese"]).stderr
 
 
+@pytest.mark.thorough
 def test_the_help_for_a_new_client_names_the_rights_for_documents() -> None:
     assert "documents/NAME" in CliRunner().invoke(dwcp, ["admin", "client", "add", "-h"]).stdout

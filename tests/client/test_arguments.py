@@ -37,6 +37,7 @@ async def test_every_parameter_refuses_an_object_of_an_unknown_type() -> None:
     assert accepted == []
 
 
+@pytest.mark.thorough
 async def test_the_error_names_the_parameter_and_both_types(client: Client) -> None:
     doc = client.doc("notes")
     wrong: dict[str, Any] = {

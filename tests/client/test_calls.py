@@ -33,6 +33,7 @@ def limits() -> Limits:
     return Limits(read_ms=20_000)  # a late read would go through the log
 
 
+@pytest.mark.thorough
 async def test_a_transaction_creates_one_revision_and_reports_it(client: Client) -> None:
     absent = Compare(b"lock", "CREATE", "EQUAL", create_revision=0)
     take = (PutRequest(b"lock", b"me"), TxnRequest(success=(PutRequest(b"count", b"1"),)))
@@ -58,6 +59,7 @@ async def test_a_transaction_creates_one_revision_and_reports_it(client: Client)
     assert refused.value.code == Code.INVALID_ARGUMENT
 
 
+@pytest.mark.thorough
 async def test_a_serializable_transaction_of_reads_skips_the_log(
     loopback: Loopback, client: Client
 ) -> None:
@@ -76,6 +78,7 @@ async def test_a_serializable_transaction_of_reads_skips_the_log(
     assert driver_of(client).reads == {"fast": 1, "serializable": 1}
 
 
+@pytest.mark.thorough
 async def test_a_refused_operation_does_not_end_the_session(
     loopback: Loopback, client: Client
 ) -> None:

@@ -83,6 +83,7 @@ async def test_put_get_range_and_delete_return_etcds_results(
     assert not driver_of(client).refused
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 async def test_a_member_is_reached_after_its_dns_name_gets_a_new_address(
     monkeypatch: pytest.MonkeyPatch,
@@ -107,6 +108,7 @@ async def test_a_member_is_reached_after_its_dns_name_gets_a_new_address(
         record_speed(time.monotonic() - moved_s, "seconds until the new address is used")
 
 
+@pytest.mark.thorough
 async def test_a_refused_call_raises_but_execute_returns_failures(client: Client) -> None:
     with pytest.raises(errors.Refused) as refused:
         await client.put("", "no key")
@@ -121,6 +123,7 @@ async def test_a_refused_call_raises_but_execute_returns_failures(client: Client
         await client.put("k", bytes(2_000_000))
 
 
+@pytest.mark.thorough
 async def test_many_tasks_share_one_client_and_few_envelopes(
     loopback: Loopback, client: Client
 ) -> None:
@@ -134,6 +137,7 @@ async def test_many_tasks_share_one_client_and_few_envelopes(
     assert [v and v.value for v in values] == [str(i).encode() for i in range(500)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "lie",
     [altered(results=results(PutResponse(KeyValue(b"x", 1, 1, 1)))), altered(revision=77)],
@@ -156,6 +160,7 @@ async def test_a_liar_changes_nothing_and_is_named(
     assert "member test-0 lied" in caplog.text
 
 
+@pytest.mark.thorough
 async def test_a_primary_that_ignores_a_request_delays_it_by_one_retry(
     loopback: Loopback, client: Client
 ) -> None:
@@ -187,6 +192,7 @@ async def test_a_lost_answer_of_more_than_a_mebibyte_is_asked_for_again(
     assert not client.liars
 
 
+@pytest.mark.thorough
 async def test_a_stopped_member_is_reached_again(loopback: Loopback, client: Client) -> None:
     await client.put("a", "1")
     await loopback.nodes[0].stop()
@@ -225,6 +231,7 @@ async def test_without_any_connection_the_timeout_says_that_nothing_was_sent() -
             await client.put("a", "1", timeout_ms=100)
 
 
+@pytest.mark.thorough
 async def test_a_cancelled_call_that_was_still_queued_is_never_sent(
     loopback: Loopback, client: Client
 ) -> None:
@@ -376,6 +383,7 @@ def test_prefix_end_is_the_first_key_after_the_prefix(prefix: str | bytes, end: 
     assert prefix_end(prefix) == end
 
 
+@pytest.mark.thorough
 async def test_clients_that_share_a_key_do_not_get_each_others_replies(
     loopback: Loopback, client: Client
 ) -> None:
@@ -405,6 +413,7 @@ def test_a_binary_key_file_is_reported_as_not_a_key(tmp_path: Path) -> None:
         Client.from_directory(tmp_path)
 
 
+@pytest.mark.thorough
 async def test_a_connected_client_opens_a_session_a_year_later() -> None:
     async with Loopback(0) as loopback, client_of(loopback) as client:
         await until(lambda: all(client.connected.values()), what="all connections")

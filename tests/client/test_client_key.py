@@ -102,6 +102,7 @@ async def test_calls_watches_mirrors_and_locks_wait_for_a_late_key(tmp_path: Pat
         assert client.public_key == key.public_key
 
 
+@pytest.mark.thorough
 async def test_no_write_is_repeated_or_refused_and_no_read_fails(tmp_path: Path) -> None:
     confirmed: list[bytes] = []
     is_over = asyncio.Event()
@@ -139,6 +140,7 @@ async def test_no_write_is_repeated_or_refused_and_no_read_fails(tmp_path: Path)
         assert set(versions.values()) == {1}
 
 
+@pytest.mark.thorough
 async def test_an_executed_write_whose_answer_is_lost_is_not_repeated(tmp_path: Path) -> None:
     async with running(tmp_path) as (rotation, client), rotation.other.watch("k") as watch:
         with losing_replies(client):
@@ -152,6 +154,7 @@ async def test_an_executed_write_whose_answer_is_lost_is_not_repeated(tmp_path: 
         assert [kv.version async for kv in client.scan(prefix="k")] == [1]
 
 
+@pytest.mark.thorough
 async def test_only_the_current_key_of_the_same_client_is_taken(tmp_path: Path) -> None:
     async def until_it_says(text: str) -> None:
         await until(lambda: text in driver_of(client).advice, what=text)
@@ -168,6 +171,7 @@ async def test_only_the_current_key_of_the_same_client_is_taken(tmp_path: Path) 
         await client.put("k", "v")
 
 
+@pytest.mark.thorough
 async def test_a_revoked_client_fails_even_if_its_name_comes_back(tmp_path: Path) -> None:
     revoked = f"client {NAME} was revoked"
     async with running(tmp_path) as (rotation, client), client.watch("k") as watch:
@@ -184,6 +188,7 @@ async def test_a_revoked_client_fails_even_if_its_name_comes_back(tmp_path: Path
                 await offline.put("k", "v")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lie", ["rotation", "revocation"])
 async def test_one_member_cannot_end_a_key(tmp_path: Path, lie: str) -> None:
     async with running(tmp_path) as (rotation, client):
@@ -206,6 +211,7 @@ async def test_one_member_cannot_end_a_key(tmp_path: Path, lie: str) -> None:
         assert client.public_key == rotation.cluster.client.public_key
 
 
+@pytest.mark.thorough
 async def test_members_whose_store_lacks_the_new_key_do_not_refuse_it(tmp_path: Path) -> None:
     async with running(tmp_path) as (rotation, client), client.watch("k") as watch:
         cluster = rotation.cluster
@@ -224,6 +230,7 @@ async def test_members_whose_store_lacks_the_new_key_do_not_refuse_it(tmp_path: 
         assert (await anext(watch)).events
 
 
+@pytest.mark.thorough
 async def test_edits_signed_with_the_old_key_count_once(tmp_path: Path) -> None:
     async with running(tmp_path) as (rotation, client):
         existing = client.doc("existing")
@@ -247,6 +254,7 @@ async def test_edits_signed_with_the_old_key_count_once(tmp_path: Path) -> None:
             assert theirs.view() == {"count": total}
 
 
+@pytest.mark.thorough
 async def test_another_client_cannot_deliver_edits_of_a_rotated_key(tmp_path: Path) -> None:
     async with rotating_cluster(tmp_path) as rotation:
         doc = rotation.other.doc("notes")
@@ -262,6 +270,7 @@ async def test_another_client_cannot_deliver_edits_of_a_rotated_key(tmp_path: Pa
         await until(lambda: synchronizer.denials.by_reason["permission"], what="a refusal")
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 async def test_a_sync_client_and_its_forked_children_get_the_new_key(tmp_path: Path) -> None:
     async with (
@@ -279,6 +288,7 @@ async def test_a_sync_client_and_its_forked_children_get_the_new_key(tmp_path: P
         assert [kv.value async for kv in rotation.other.scan(prefix="")] == [b"after"] * 3
 
 
+@pytest.mark.thorough
 async def test_the_watch_command_continues(tmp_path: Path) -> None:
     async with (
         rotating_cluster(tmp_path) as rotation,

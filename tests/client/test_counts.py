@@ -220,6 +220,7 @@ COUNTS: dict[str, Callable[[History], Count]] = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("early", [0, 1], ids=["after the record", "one before the record"])
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("count", COUNTS)
@@ -236,6 +237,7 @@ def test_liars_and_stolen_keys_cannot_choose_an_old_record(
     assert not believed()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("count", [count for count in COUNTS if count != "linearizable reads"])
 def test_signatures_of_the_newest_records_members_count(count: str, change: Change) -> None:

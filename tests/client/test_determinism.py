@@ -40,6 +40,7 @@ def test_a_clock_that_rarely_changes_is_found() -> None:
         check_determinism(Unsteady, [b"year"], versions=[1])
 
 
+@pytest.mark.thorough
 def test_a_migration_is_checked() -> None:
     with pytest.raises(AssertionError, match=r"In version 2.*b'migrated'"):
         check_determinism(Unsteady, [b"steady"])

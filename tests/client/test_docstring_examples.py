@@ -93,6 +93,7 @@ def check_with_a_sync_client(text: str, names: dict[str, Any]) -> None:
         asyncio.run(check(text, {**names, "client": client}))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", EXAMPLES)
 async def test_the_example_prints_what_it_shows(name: str, names: dict[str, Any]) -> None:
     await names["client"].delete("\0", "\0")

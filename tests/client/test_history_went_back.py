@@ -27,6 +27,7 @@ def connect(loopback: Loopback) -> Client:
     return Client.connect(loopback.members.genesis, loopback.members.client)
 
 
+@pytest.mark.thorough
 async def test_a_client_that_only_watches_notices_and_never_resumes(loopback: Loopback) -> None:
     async with connect(loopback) as client, client.watch("a") as watch:
         async with connect(loopback) as writer:
@@ -42,6 +43,7 @@ async def test_a_client_that_only_watches_notices_and_never_resumes(loopback: Lo
             await client.get("a")
 
 
+@pytest.mark.thorough
 async def test_a_restart_that_loses_nothing_ends_nothing(loopback: Loopback) -> None:
     async with connect(loopback) as client, client.watch("b") as watch:
         await client.put("a", "1")
@@ -62,6 +64,7 @@ async def test_mirrors_locks_and_leases_end(loopback: Loopback) -> None:
                 await block.__aexit__(None, None, None)
 
 
+@pytest.mark.thorough
 async def test_another_event_loop_knows_what_the_first_has_seen(loopback: Loopback) -> None:
     async with connect(loopback) as client:
         await client.put("a", "lost")

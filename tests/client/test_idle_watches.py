@@ -33,6 +33,7 @@ async def all_pulls_wait(loopback: Loopback) -> None:
     await until(lambda: all(len(node.pulls) for node in loopback.nodes), what="the pulls")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("start_revision", [0, 2])
 async def test_an_idle_watch_survives_a_compaction(
     loopback: Loopback, client: Client, start_revision: int
@@ -44,6 +45,7 @@ async def test_an_idle_watch_survives_a_compaction(
         assert [response.revision for response in await take(watch, 1)] == [5]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("missed", [False, True])
 async def test_after_all_connections_were_lost_only_a_missed_event_cancels(
     loopback: Loopback, client: Client, missed: bool

@@ -45,6 +45,7 @@ async def values_of(client: Client, how: str) -> list[bytes]:
         return [response.events[0].kv.value for response in await take(watch, len(KEYS))]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["range", "delete", "watch"])
 async def test_only_the_nearest_member_sends_the_data(client: Client, how: str) -> None:
     assert await values_of(client, how) == [VALUE] * len(KEYS)
@@ -54,6 +55,7 @@ async def test_only_the_nearest_member_sends_the_data(client: Client, how: str) 
     assert not client.liars
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["range", "delete", "watch"])
 async def test_another_member_replaces_a_silent_neighbour(
     loopback: Loopback, client: Client, how: str
@@ -73,6 +75,7 @@ async def test_a_neighbour_cannot_falsify_the_results_of_a_write(
     assert len(client.liars) == 1
 
 
+@pytest.mark.thorough
 async def test_members_forget_the_results_that_the_client_has(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -34,6 +34,7 @@ async def primary_of(processes: Processes, client: Client) -> Place:
     return processes.places[session_core_of(client).primary]
 
 
+@pytest.mark.thorough
 async def test_commands_write_read_lease_and_watch_keys(tmp_path: Path) -> None:
     async with process_cluster(tmp_path) as (_, directory):
         assert await dwcp(directory, "put", "colour", "blue") == (0, b"OK\n", "")
@@ -68,6 +69,7 @@ async def test_commands_write_read_lease_and_watch_keys(tmp_path: Path) -> None:
         assert (code, out) == (0, b"PUT\na/k\nv\nDELETE\na/k\n\n")
 
 
+@pytest.mark.thorough
 async def test_a_killed_primary_loses_and_repeats_nothing(tmp_path: Path) -> None:
     async with process_cluster(tmp_path) as (processes, directory):
         limits = Limits(in_flight_max=4, envelope_operations_max=8)

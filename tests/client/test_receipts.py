@@ -111,6 +111,7 @@ def changed(receipt: bytes, **fields: Any) -> bytes:
 # --- making one -----------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 async def test_a_receipt_has_nothing_of_concurrent_callers(client: Client) -> None:
     calls = [client.put(f"secret-{n}", "v", receipt=n % 5 < 2) for n in range(30)]
     for n, written in enumerate(await asyncio.gather(*calls)):
@@ -202,6 +203,7 @@ def test_replies_may_come_from_epochs_that_the_client_has_forgotten_since() -> N
     assert [certified.record.epoch for certified in records] == [1, RECENT_MAX + 2]
 
 
+@pytest.mark.thorough
 def test_a_receipt_grows_only_with_changes_of_the_configuration() -> None:
     history = History()
     assert len(history.receipt()) < 1600
@@ -266,6 +268,7 @@ async def test_a_receipt_of_another_cluster_is_refused(client: Client, tmp_path:
         verify_receipt(receipt, anchor="anchor.json")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("bits", [[0], pytest.param(range(1, 8), marks=pytest.mark.slow)])
 def test_a_receipt_that_is_changed_or_cut_at_any_byte_is_refused(bits: Any) -> None:
     history = History()

@@ -112,6 +112,7 @@ def test_operations_execute_exactly_once_despite_faults_and_liars(
         assert not world.core.refused
 
 
+@pytest.mark.thorough
 @settings(max_examples=scaled(30))
 @given(seed=st.integers(0, 2**32), loss=st.sampled_from([0.2, 0.5]), n=st.sampled_from([4, 7]))
 def test_every_read_is_answered_though_replicas_keep_no_answer(

@@ -38,6 +38,7 @@ from support.gateway.harness import running
 VALUE = bytes(1000)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize(
     "limits",
@@ -182,6 +183,7 @@ WRONG: dict[str, tuple[Callable[[Any], Any], type[Exception]]] = {
 }
 
 
+@pytest.mark.thorough
 async def test_a_wrong_call_fails_alone(client: Client) -> None:
     async def call(wrong: Callable[[Any], Any], client: Client) -> None:
         await wrong(client)
@@ -194,6 +196,7 @@ async def test_a_wrong_call_fails_alone(client: Client) -> None:
     assert await client.get("k") is None
 
 
+@pytest.mark.thorough
 async def test_large_answers_reach_all_callers_of_the_gateway() -> None:
     async with running() as gateway, grpc.aio.insecure_channel(gateway.address) as channel:
         txn = channel.unary_unary(

@@ -45,6 +45,7 @@ def test_every_class_that_waits_has_a_twin() -> None:
     assert set(filter(waits, CLASSES)) - set(TWINS) - {SyncClient} == set()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("cls", TWINS, ids=lambda cls: cls.__name__)
 def test_a_twin_has_the_names_and_signatures_of_its_original(cls: type) -> None:
     twin = TWINS[cls]
@@ -91,6 +92,7 @@ def client(members: Loopback, tmp_path: Path) -> Iterator[SyncClient]:
         yield started
 
 
+@pytest.mark.thorough
 def test_scans_watches_and_leases_block(client: SyncClient) -> None:
     keys = [b"k/%03d" % number for number in range(300)]
     with client.lease(60) as lease, client.watch(prefix="k/1") as watch:

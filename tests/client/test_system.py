@@ -72,6 +72,7 @@ def test_a_key_is_saved_once_and_has_the_same_bytes_everywhere(tmp_path: Path) -
     assert Ed25519Signer.load(path).public_key == KEY.public_key
 
 
+@pytest.mark.thorough
 def test_a_lock_keeps_other_processes_out_until_its_file_is_closed(tmp_path: Path) -> None:
     command = [sys.executable, "-c", TRY_LOCK, str(tmp_path / "lock")]
     with (tmp_path / "lock").open("wb") as file:
@@ -120,6 +121,7 @@ def test_a_blocking_client_does_not_edit_a_document_that_it_cannot_load() -> Non
         pytest.fail("the block ran")
 
 
+@pytest.mark.thorough
 def test_the_client_begins_tls_and_gives_up_on_silent_members() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(60)

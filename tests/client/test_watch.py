@@ -26,6 +26,7 @@ from support.client_changes import read_write
 from support.wait import until
 
 
+@pytest.mark.thorough
 async def test_a_watch_delivers_events_by_revision_from_its_start_revision(client: Client) -> None:
     await client.put("a/1", "old")
     async with (
@@ -84,6 +85,7 @@ def backwards(page: Page) -> Page:
     return msgspec.structs.replace(page, upto=(0, LAST))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lie", [forge, withhold, reorder, run_ahead, compacted, backwards])
 @pytest.mark.liars
 async def test_one_liar_changes_nothing_that_is_delivered(
@@ -101,6 +103,7 @@ async def test_one_liar_changes_nothing_that_is_delivered(
             assert set(client.liars) == {"test-1"}
 
 
+@pytest.mark.thorough
 async def test_the_shortcut_never_overtakes_queued_responses(client: Client) -> None:
     taken: list[WatchResponse] = []
     async with client.watch("k") as watch, client.watch("k") as witness:
@@ -130,6 +133,7 @@ async def test_a_page_without_its_members_signature_does_not_count(
         await until(lambda: driver_of(client).refused.get("signature"), what="it is counted")
 
 
+@pytest.mark.thorough
 async def test_the_loss_of_any_member_loses_and_repeats_nothing(
     loopback: Loopback, client: Client
 ) -> None:
@@ -171,6 +175,7 @@ async def test_a_watch_continues_as_long_as_f_plus_one_members_answer(
         assert [n.revision for n in await take(watch, 1)] == [3]
 
 
+@pytest.mark.thorough
 async def test_a_watch_below_the_compaction_ends_with_its_revision(client: Client) -> None:
     for i in range(5):
         await client.put("k", str(i))
@@ -196,6 +201,7 @@ async def test_a_slow_consumer_pauses_its_watch_but_not_the_client(client: Clien
         assert [n.revision for n in await take(sleepy, count)] == list(range(2, count + 2))
 
 
+@pytest.mark.thorough
 async def test_a_watch_ends_when_its_right_ends(loopback: Loopback, client: Client) -> None:
     loopback.set_client("app", rights=read_write("k"))
     async with client.watch("k") as watch:
@@ -223,6 +229,7 @@ async def test_a_progress_notification_has_the_current_revision(client: Client) 
         assert response == WatchResponse(4, ())
 
 
+@pytest.mark.thorough
 async def test_an_event_that_fills_a_page_is_delivered_at_once(
     client: Client, loopback: Loopback
 ) -> None:
@@ -246,6 +253,7 @@ async def test_watches_end_with_their_client(client: Client) -> None:
         client.watch("b", "a")
 
 
+@pytest.mark.thorough
 async def test_a_watch_that_ends_with_a_deletion_leaves_no_pull(
     loopback: Loopback, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -264,6 +272,7 @@ async def test_a_watch_that_ends_with_a_deletion_leaves_no_pull(
         assert b"ended" not in held
 
 
+@pytest.mark.thorough
 async def test_pulls_of_a_lost_connection_are_forgotten(loopback: Loopback, client: Client) -> None:
     pulls = loopback.nodes[0].pulls
     async with client.watch("k"), client.watch("l"):
@@ -273,6 +282,7 @@ async def test_pulls_of_a_lost_connection_are_forgotten(loopback: Loopback, clie
         assert not pulls._held
 
 
+@pytest.mark.thorough
 async def test_a_revision_that_spans_several_pages_is_delivered_whole(
     client: Client, loopback: Loopback
 ) -> None:

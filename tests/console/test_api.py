@@ -70,6 +70,7 @@ async def test_an_edit_of_a_document_reaches_its_stream(http: aiohttp.ClientSess
     assert await call(http, "documents?prefix=pl") == (200, {"names": ["plan"], "more": False})
 
 
+@pytest.mark.thorough
 async def test_a_preview_shows_the_planned_steps(http: aiohttp.ClientSession) -> None:
     _, offers = await call(http, "actions")
     assert [len(one["choices"]) for one in offers if one["kind"] == "replace"] == [4]

@@ -21,6 +21,7 @@ async def authors(gateway: HttpCaller, key: bytes, token: str = "", status: int 
         return list((await answer.json()).values())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("file", [False, True], ids=["accounts", "user file"])
 async def test_only_those_who_may_audit_see_the_authors(tmp_path: Path, *, file: bool) -> None:
     async with cluster(tmp_path) as members:
@@ -43,6 +44,7 @@ async def test_only_those_who_may_audit_see_the_authors(tmp_path: Path, *, file:
         await authors(gateway, b"web/a", root, status=403)
 
 
+@pytest.mark.thorough
 async def test_an_old_key_does_not_cost_the_whole_trail(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -58,6 +60,7 @@ async def test_an_old_key_does_not_cost_the_whole_trail(
         assert meter.used - before < 300
 
 
+@pytest.mark.thorough
 async def test_a_document_does_not_lend_its_author_to_a_key(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()

@@ -22,6 +22,7 @@ async def get(gateway: HttpCaller, route: str, token: str = "", status: int = 20
         return await answer.json()
 
 
+@pytest.mark.thorough
 async def test_a_url_can_contain_two_of_the_longest_keys(tmp_path: Path) -> None:
     key = b"k" * MAX_KEY_BYTES
     async with cluster(tmp_path) as members:
@@ -37,6 +38,7 @@ async def test_the_lease_of_a_lock_or_election_names_its_program(tmp_path: Path)
         assert (queued["holder"]["value"], plain["holder"]) == (b64("ann"), None)
 
 
+@pytest.mark.thorough
 async def test_a_panel_costs_what_it_shows(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway, lease = await members.gateway(), await members.admin.lease_grant(600)
@@ -68,6 +70,7 @@ async def test_a_panel_costs_what_it_shows(tmp_path: Path) -> None:
             await get(gateway, f"value?key=6b6579&revision={revision}", status=400)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("file", [False, True], ids=["accounts", "user file"])
 async def test_only_administrators_see_users_and_nobody_sees_hashes(
     tmp_path: Path, *, file: bool
@@ -93,6 +96,7 @@ async def test_only_administrators_see_users_and_nobody_sees_hashes(
         assert roles == ({} if file else {"root": None, "web": web})
 
 
+@pytest.mark.thorough
 async def test_a_user_sees_only_the_names_of_documents_that_it_may_read(tmp_path: Path) -> None:
     names = [f"{folder}/{n:03}" for folder in "abc" for n in range(NAMES_MAX + 1)]
     pages: list[str] = []

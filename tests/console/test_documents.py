@@ -110,6 +110,7 @@ async def test_documents_are_dropped_at_the_limit_and_no_edit_is_lost(tmp_path: 
             await console.open(backend, "h")
 
 
+@pytest.mark.thorough
 async def test_an_open_document_is_not_shown_after_the_right_has_ended(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members, members.client(0) as client:
         backend = Backend(client, 60_000)

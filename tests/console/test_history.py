@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dwcp_console.history import SAMPLES_MAX, SPANS_S, ChartHistory
 from dwcp_console.overview import Overview
 from support.console.reports import NAMES, overview_of, report
@@ -11,6 +13,7 @@ def at_revision(*revisions: int) -> Overview:
     return overview_of(*(report(n, revision=r) for n, r in zip(NAMES, revisions, strict=False)))
 
 
+@pytest.mark.thorough
 def test_every_span_is_covered_by_a_bounded_number_of_samples() -> None:
     history, now_s = ChartHistory(), 1
     for step_s in [300] * 600 + [5] * 800 + [1] * 400:

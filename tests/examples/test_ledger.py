@@ -59,6 +59,7 @@ def test_transfers_keep_the_total_balance(ledger) -> None:  # type: ignore[no-un
     assert (run(ledger.Move("ann", "bob", 30)), run(ledger.Balance("fees"))) == (b"39", b"1")
 
 
+@pytest.mark.thorough
 def test_a_cluster_runs_the_ledger(tmp_path: Path, ledger) -> None:  # type: ignore[no-untyped-def]
     """Commands run exactly once, refusals give a reason, and state survives killed replicas."""
     path = os.pathsep.join([str(EXAMPLES), *(p for p in sys.path if p)])

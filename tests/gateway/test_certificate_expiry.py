@@ -107,6 +107,7 @@ async def test_a_gateway_with_an_expired_certificate_is_not_ready(
         assert deadline["server"] > time.time()
 
 
+@pytest.mark.thorough
 async def test_refused_clients_are_counted_and_a_new_authority_needs_no_restart(
     tmp_path: Path,
 ) -> None:
@@ -131,6 +132,7 @@ async def test_refused_clients_are_counted_and_a_new_authority_needs_no_restart(
         assert not await ports.connects(trusting(authority, authority.issue("former")))
 
 
+@pytest.mark.thorough
 async def test_a_migration_uses_a_renewed_client_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     pair, trusted = authority.issue("proxy", days=-0.5), tmp_path / "ca.crt"

@@ -48,6 +48,7 @@ async def test_two_gateways_serve_the_same_keys_after_a_replica_is_killed(tmp_pa
         assert (status, answer["message"]) == (400, "etcdserver: key is not provided")
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 async def test_workers_share_a_port_and_exit_together(directory: Path) -> None:
     async with gateway_process(directory, "--workers", "2") as gateway:
@@ -122,6 +123,7 @@ async def test_a_watch_resumes_on_another_gateway_without_gaps(
     assert [revision for revision, _ in events] == list(range(events[0][0], events[0][0] + 6))
 
 
+@pytest.mark.thorough
 async def test_members_are_listed_at_the_address_that_a_client_has_dialed(directory: Path) -> None:
     inside = "http://inside:2379"
     async with gateway_process(directory, "--advertise", inside, "--advertise-dialed") as gateway:
@@ -135,6 +137,7 @@ async def test_members_are_listed_at_the_address_that_a_client_has_dialed(direct
         assert [gateway.url] in [member.get("clientURLs") for member in listed["members"]]
 
 
+@pytest.mark.thorough
 async def test_the_leader_can_be_moved_but_not_again_at_once(directory: Path) -> None:
     async with gateway_process(directory, "--timeout", "60") as gateway:
 
@@ -159,6 +162,7 @@ async def test_the_leader_can_be_moved_but_not_again_at_once(directory: Path) ->
             assert text in refusal["message"]
 
 
+@pytest.mark.thorough
 async def test_the_probes_port_serves_readiness_and_metrics(directory: Path) -> None:
     probes = f"127.0.0.1:{free_port()}"
     async with gateway_process(directory, "--probes", probes), asyncio.timeout(60):

@@ -56,6 +56,7 @@ async def answers() -> list[object]:
     return outcomes
 
 
+@pytest.mark.thorough
 async def test_calls_without_a_task_get_the_same_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[str] = []
     start = rpc._Call.start

@@ -29,6 +29,7 @@ async def test_a_watch_sees_only_its_keys(gateway: Running, channel: grpc.aio.Ch
     assert [event.kv.key for event in events] == [KEYS[1], KEYS[2], KEYS[1]]
 
 
+@pytest.mark.thorough
 async def test_a_lock_can_have_a_long_name(gateway: Running) -> None:
     request = lock.LockRequest(name=KEYS[0][: -len("/") - 16])  # the rest is for the lease's id
     async with asyncio.timeout(60):

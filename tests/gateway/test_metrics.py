@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import grpc
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from dwcp_gateway.proto import rpc_pb2 as pb
@@ -44,6 +45,7 @@ async def test_the_messages_of_all_kinds_of_calls_are_counted() -> None:
         assert (found["grpc_server_msg_received"], found["grpc_server_msg_sent"]) == (7, 6)
 
 
+@pytest.mark.thorough
 async def test_an_outage_shows_and_keeps_the_last_size() -> None:
     async with running() as gateway, asyncio.timeout(30):
         await gateway.client.put("k", "v")

@@ -233,6 +233,7 @@ async def test_an_event_for_many_streams_is_not_kept_beyond_the_memory_limit(
     assert sum(queued) < 25_000_000
 
 
+@pytest.mark.thorough
 async def test_answers_are_compressed_in_turns_and_then_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -269,6 +270,7 @@ async def require_users(gateway: Running) -> None:
                 assert answer.status == 200, await answer.text()
 
 
+@pytest.mark.thorough
 async def test_no_body_is_awaited_from_a_caller_without_credentials() -> None:
     """Each request announces 1 MB, and is refused although most of it never comes."""
     async with running(accounts=True) as gateway:
@@ -291,6 +293,7 @@ async def test_no_body_is_awaited_from_a_caller_without_credentials() -> None:
             writer.close()
 
 
+@pytest.mark.thorough
 async def test_the_console_takes_only_a_small_body_from_strangers(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         here = await members.gateway(file=False)
@@ -330,6 +333,7 @@ async def test_a_flood_of_health_checks_does_not_fill_the_log() -> None:
         assert len(checks) < 50
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_socket", [False, True])
 async def test_the_last_request_of_an_idle_json_stream_counts(is_socket: bool) -> None:
     limits = GatewayLimits(trusted=replace(listener.TRUSTED, held_bytes=1_000_000))

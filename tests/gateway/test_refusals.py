@@ -30,6 +30,7 @@ def counted(metrics: GatewayMetrics) -> float | None:
     return metrics.registry.get_sample_value("dwcp_refusals_total", labels)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("path", "before"), [("kv/put", ""), ("lease/keepalive", '{"ID":1}')])
 async def test_too_many_items_of_json(path: str, before: str) -> None:
     async with (
@@ -41,6 +42,7 @@ async def test_too_many_items_of_json(path: str, before: str) -> None:
         assert counted(gateway.metrics) == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("fields", "frames"), [(200, 1), (16_000, 1), (16_000, 3)])
 async def test_too_many_headers(fields: int, frames: int) -> None:
     async with running() as gateway, raw_client(gateway) as client:

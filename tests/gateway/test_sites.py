@@ -33,6 +33,7 @@ async def error_of(url: str, path: str, **body: Any) -> str:
         return "" if answer.ok else await answer.text()
 
 
+@pytest.mark.thorough
 async def test_a_gateway_works_within_the_rights_of_its_site() -> None:
     async with running() as cluster:
         grow(cluster)

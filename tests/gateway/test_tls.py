@@ -91,6 +91,7 @@ async def put(port: int, authority: Path, pair: TlsFiles | None = None) -> grpc.
     return grpc.StatusCode.OK
 
 
+@pytest.mark.thorough
 async def test_a_renewed_certificate_is_served_without_a_restart(
     tmp_path: Path,
 ) -> None:
@@ -140,6 +141,7 @@ async def test_a_gateway_is_ready_even_if_its_client_may_not_read() -> None:
             assert await check_backend(gateway.backend, serializable=True) == Checked()
 
 
+@pytest.mark.thorough
 async def test_only_certificates_of_the_client_authority_are_accepted(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     (tmp_path / "other").mkdir()

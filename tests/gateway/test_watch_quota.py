@@ -28,6 +28,7 @@ def ended(response: pb.WatchResponse) -> int:
     return response.watch_id
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("room_for_four")
 async def test_the_watch_quota_covers_all_streams_of_a_caller() -> None:
     async with (
@@ -75,6 +76,7 @@ async def test_a_caller_with_all_watches_loses_half_of_them_to_another() -> None
             assert "events" in (await other.receive_json(timeout=20))["result"]
 
 
+@pytest.mark.thorough
 async def test_a_large_event_is_not_copied_for_watches_whose_caller_does_not_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

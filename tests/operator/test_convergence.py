@@ -328,6 +328,7 @@ def test_a_fault_at_any_moment_of_the_founding_is_repaired_or_named(fault: str) 
             cluster.teardown()
 
 
+@pytest.mark.thorough
 def test_only_the_claims_of_former_members_stay_and_are_listed() -> None:
     with closing(World()) as world:
         world.converge()
@@ -395,6 +396,7 @@ def test_a_lost_genesis_costs_no_volume_after_all_founders_have_left(keeps_statu
             assert len(world.members.voters) == 3
 
 
+@pytest.mark.thorough
 def test_the_status_says_how_to_update_a_single_member() -> None:
     with closing(World(trust="Crash", replicas=1)) as world:
         world.converge()
@@ -405,6 +407,7 @@ def test_the_status_says_how_to_update_a_single_member() -> None:
         world.converge()
 
 
+@pytest.mark.thorough
 def test_a_new_operator_deletes_the_token_of_a_former_member() -> None:
     with closing(World()) as world:
         world.converge()

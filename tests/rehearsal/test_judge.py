@@ -74,6 +74,7 @@ CASES = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("timeline", "expected"), CASES.values(), ids=CASES)
 def test_the_verdict(timeline: Timeline, expected: str) -> None:
     failed = " ".join(name for name, violations in judge(timeline).items() if violations)

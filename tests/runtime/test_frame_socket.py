@@ -63,6 +63,7 @@ async def test_a_frame_may_take_many_heartbeats_but_silence_may_not(way: int) ->
         await serving
 
 
+@pytest.mark.thorough
 @both_ways
 @pytest.mark.parametrize(
     ("data", "reason"),

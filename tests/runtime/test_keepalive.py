@@ -33,6 +33,7 @@ def idle_times_s(url: str, end: str) -> list[int]:
     return times
 
 
+@pytest.mark.thorough
 def test_a_port_and_our_clients_on_any_event_loop() -> None:
     async def check() -> None:
         async with running() as gateway, open_session() as http:
@@ -48,6 +49,7 @@ def test_a_port_and_our_clients_on_any_event_loop() -> None:
     asyncio.run(check())
 
 
+@pytest.mark.thorough
 def test_a_library_on_the_event_loop_of_our_servers() -> None:
     async def check() -> None:
         async with (

@@ -94,6 +94,7 @@ class Port:
         return reader, writer
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lift", [None, Accepted.trust, Accepted.exempt])
 def test_all_data_arrives_in_order(
     run: Run, context: ssl.SSLContext | None, lift: Callable[[Accepted], None] | None
@@ -173,6 +174,7 @@ def test_a_crowd_of_real_clients_is_admitted_one_after_another(run: Run) -> None
     run(scenario())
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 def test_idle_connections_evict_only_those_of_their_own_address(
     run: Run, context: ssl.SSLContext | None
@@ -193,6 +195,7 @@ def test_idle_connections_evict_only_those_of_their_own_address(
     run(scenario())
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 def test_the_address_that_holds_the_most_memory_loses_connections(
     run: Run, context: ssl.SSLContext | None

@@ -26,6 +26,7 @@ async def test_a_probe_waits_for_a_server_that_is_about_to_be_ready() -> None:
     assert await KubeletProbes(lambda: False, patience_s=0).answer(never) == "no quorum"
 
 
+@pytest.mark.thorough
 async def test_a_server_stops_just_after_a_probe_which_passes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -48,6 +48,7 @@ async def test_answers_within_the_measured_time_are_counted(kind: str) -> None:
         assert report["ops_per_second"] == round(load.latencies.count / 0.3, 1)
 
 
+@pytest.mark.thorough
 async def test_refused_calls_do_not_count_as_part_of_an_envelope() -> None:
     async with Loopback(time.time_ns() // 1_000_000) as loopback:
         members, limits = loopback.members, Limits(waiting_operations_max=1)
@@ -57,6 +58,7 @@ async def test_refused_calls_do_not_count_as_part_of_an_envelope() -> None:
         assert load.answered == load.envelopes
 
 
+@pytest.mark.thorough
 async def test_errors_after_the_end_of_the_run_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is answered after the start: expect no operations, and one error per client."""
 

@@ -27,6 +27,7 @@ def replay_line(result: Result) -> list[str]:
     return lines[-1].split("#")[0].removeprefix("replay: dwcp sim ").split()
 
 
+@pytest.mark.thorough
 def test_a_single_run_prints_its_report_and_its_replay_command() -> None:
     result = run("--seed", "3", "-o", "json")
     assert result.exit_code == 0
@@ -64,6 +65,7 @@ def test_a_failure_shrinks_to_a_smaller_run_with_the_same_violation() -> None:
     assert "Violation: quorum" in again.stderr
 
 
+@pytest.mark.thorough
 def test_parts_of_a_run_can_be_left_out() -> None:
     result = run(
         "--seed", "8", "--replicas", "4", "--faults", "none", "--liars", "2:silent", "-o", "json"
@@ -149,6 +151,7 @@ def test_short_runs_have_one_fault_and_can_be_replayed() -> None:
     assert "--short can only be combined with" in refused.stderr
 
 
+@pytest.mark.thorough
 def test_planted_bugs_are_listed_with_how_they_were_caught() -> None:
     result = run(
         "planted", *ALL_SEEDS, "--only", "quorum-2f", "--only", "skipped-fsync", "-o", "json"
@@ -189,6 +192,7 @@ def test_an_exploration_prints_its_limits_and_its_counts() -> None:
     assert "bound 1000000 states, 2 steps, 0 disturbances: all within the bound" in text
 
 
+@pytest.mark.thorough
 def test_an_exploration_prints_the_steps_to_a_violation() -> None:
     with planted(PLANTED["acks-after-seal"]):
         result = run("explore", "seal-sets")

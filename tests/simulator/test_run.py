@@ -122,6 +122,7 @@ def test_every_seed_has_a_crash_or_a_silent_primary() -> None:
         assert isinstance(derive(seed).faults[0], Crash | Cut)
 
 
+@pytest.mark.thorough
 def test_every_lie_and_fault_is_drawn_and_never_too_many_are_faulty() -> None:
     scenarios = [derive(seed) for seed in range(800)]
     assert {lie for scenario in scenarios for lie in scenario.liars.values()} == set(LIARS)
@@ -166,6 +167,7 @@ def test_many_operations_cross_checkpoints(n: int) -> None:
     assert report.executed >= 100
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("n", [10, pytest.param(13, marks=pytest.mark.slow)])
 def test_larger_clusters_answer_every_operation(n: int) -> None:
     assert simulate(3, n=n, operations=6).operations == 6
@@ -211,6 +213,7 @@ def test_a_client_names_the_member_that_answers_wrongly() -> None:
     assert named == {3}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("lie", "protocol"), [("equivocate", "pbft"), ("equivocating-leader", "raft")]
 )
@@ -226,6 +229,7 @@ def test_an_equivocator_is_convicted_and_nobody_else(lie: str, protocol: Protoco
     assert convicted == {0}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("tail", [True, False])
 def test_a_damaged_log_mutes_a_replica_until_voting_is_safe(tail: bool) -> None:
     faults: tuple[Fault, ...] = (DamageLog(2, 500, 100, tail=tail),)
@@ -240,6 +244,7 @@ def test_a_damaged_log_mutes_a_replica_until_voting_is_safe(tail: bool) -> None:
     assert status.applied == simulation.hosts[0].core.status().applied > 0
 
 
+@pytest.mark.thorough
 def test_a_member_without_its_volume_does_not_come_back() -> None:
     simulation = Simulation(Setting(n=4, liars={}, faults=(LoseVolume(0, 300),)).scenario(4))
     assert simulation.run().operations == 20

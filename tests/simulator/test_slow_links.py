@@ -131,6 +131,7 @@ def test_a_body_travels_once_although_it_takes_longer_than_the_timeout(cluster: 
     cluster.check(4000, 3 * MB)
 
 
+@pytest.mark.thorough
 def test_a_body_crosses_lossy_links_once(cluster: Cluster) -> None:
     size = 3 * MB // 2
     cluster.lose_packets()
@@ -170,6 +171,7 @@ def test_a_member_catches_up_once_on_lossy_links(
     assert bool(cluster.run.checker.transfers) == (source == "state")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("backup", [1, 2])
 def test_the_leader_fetches_a_large_request_from_a_backup(cluster: Cluster, backup: int) -> None:
     cluster.narrow(cluster.hosts, 2, 100)

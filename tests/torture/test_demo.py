@@ -75,6 +75,7 @@ def test_the_demo_passes_its_checks_and_leaves_nothing_behind(tmp_path: Path, pr
     assert left_running(tmp_path) == []
 
 
+@pytest.mark.thorough
 def test_a_failing_demo_says_how_to_repeat_it_and_ends_with_the_reason(tmp_path: Path) -> None:
     manifest = tmp_path / "bad.yaml"
     manifest.write_text((ROOT / "examples/quickstart.yaml").read_text().replace("4", "14"))

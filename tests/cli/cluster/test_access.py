@@ -87,6 +87,7 @@ def put(files: Path, key: str) -> str:
     return "written"
 
 
+@pytest.mark.thorough
 def test_rights_are_in_force_when_the_manifest_is_applied(local: Local) -> None:
     apply(local, default_and_web(write=["web/"]))
     web = export(local, "web")
@@ -106,6 +107,7 @@ def test_rights_are_in_force_when_the_manifest_is_applied(local: Local) -> None:
     assert "clients" not in Local(web).status(), "an empty list would be wrong"
 
 
+@pytest.mark.thorough
 def test_new_keys_for_all_clients_are_in_force_when_applied_and_gain_nothing(local: Local) -> None:
     clients = default_and_web(write=["web/"])
     apply(local, clients)
@@ -134,6 +136,7 @@ def test_changes_to_a_stopped_cluster_are_in_force_when_it_is_up(local: Local) -
     assert local.status()["adminKey"]["foreignChanges"] == []
 
 
+@pytest.mark.thorough
 def test_the_operators_orders_expire(local: Local, tmp_path: Path) -> None:
     create = ("--to", str(tmp_path), "--incremental", "1", "-o", "json")
     local.here("backup create", *create)
@@ -146,6 +149,7 @@ def test_the_operators_orders_expire(local: Local, tmp_path: Path) -> None:
     assert switch.order.expires_ms - switch.stamp_ms == pytest.approx(VALID_MS, abs=30_000)
 
 
+@pytest.mark.thorough
 def test_an_order_that_was_withheld_until_it_expired_is_refused(local: Local) -> None:
     apply(local, with_all_rights("default"))
     assert put(local.root, "invoices/1") == "written"
@@ -183,6 +187,7 @@ async def run_under_attack(local: Local, stolen: Path, command: str) -> None:
         await running
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("action", ["revoke", pytest.param("rotate-key", marks=pytest.mark.slow)])
 def test_the_thief_of_the_only_administrators_key_cannot_keep_it(local: Local, action: str) -> None:
     name = f"before-{action}"

@@ -171,6 +171,7 @@ def test_a_gap_names_the_flooder_and_the_other_rows_stay_proven(tmp_path: Path) 
     assert "has gaps at other times" in audit(*words, "--from-revision", 24).stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("days", [40, pytest.param(365, marks=pytest.mark.slow)])
 def test_a_question_reads_few_parts_and_a_year_reads_each_once(tmp_path: Path, days: int) -> None:
     ledger = ArchivingLedger()
@@ -203,6 +204,7 @@ def test_keys_and_users_cannot_forge_lines_or_columns(tmp_path: Path) -> None:
     assert len(set(columns(audited(*words), "key"))) == len(names)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("count", [20, pytest.param(500, marks=pytest.mark.slow)])
 def test_a_mutated_archive_is_refused_or_gives_the_same_rows(tmp_path: Path, count: int) -> None:
     words = story(tmp_path)
@@ -243,6 +245,7 @@ def forgeries(part: Part) -> list[Part]:
     return [replace(part, records=msgspec.msgpack.encode(others + rows)) for rows in endings]
 
 
+@pytest.mark.thorough
 def test_all_retired_keys_cannot_prove_a_forged_row(tmp_path: Path) -> None:
     folder = tmp_path / "true"
     true = replaced(folder, 2)
@@ -277,6 +280,7 @@ def test_all_retired_keys_cannot_prove_a_forged_row(tmp_path: Path) -> None:
             assert audit(*words, code=code).stderr.startswith(verdict)
 
 
+@pytest.mark.thorough
 def test_missing_and_swapped_parts_are_refuted(tmp_path: Path) -> None:
     words = replaced(tmp_path, 2).archived(tmp_path)
     files = sorted(tmp_path.glob("parts/*/*"))

@@ -236,6 +236,7 @@ def test_an_encrypted_chain_is_taken_verified_and_exported(shared: Local, tmp_pa
     assert b"in the incremental one" in (tmp_path / "plain").read_bytes()
 
 
+@pytest.mark.thorough
 def test_a_cluster_with_a_quorum_is_not_recovered(shared: Local, tmp_path: Path) -> None:
     assert "which is a quorum" in shared.refused("recover", "--to", str(tmp_path / "new"), code=4)
 
@@ -251,6 +252,7 @@ def test_a_recovered_cluster_has_the_data(cluster: Local, tmp_path: Path) -> Non
         assert new.here("get", "colour") == "colour\nblue\n"
 
 
+@pytest.mark.thorough
 async def test_the_web_console_takes_a_backup_without_the_cli(shared: Local) -> None:
     assert "verified and saved" in await LocalActions(shared.root).apply(Action("backup"))
     assert len(list(shared.root.glob("backups/*.dwcpbackup"))) == 1

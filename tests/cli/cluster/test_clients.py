@@ -32,6 +32,7 @@ async def put(files: Path, key: str) -> str:
     return "written"
 
 
+@pytest.mark.thorough
 def test_applying_the_manifest_again_keeps_an_added_client(shared: Local, tmp_path: Path) -> None:
     shared.here("admin client add", "kept", "--read", "kept/", "--write", "kept/")
     shared.here("admin client export", "kept", str(tmp_path))
@@ -94,6 +95,7 @@ def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path
     )
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("action", "name", "message"),
     [

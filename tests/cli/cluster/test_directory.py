@@ -66,6 +66,7 @@ def assert_all_end(processes: list[psutil.Process]) -> None:
     assert wait_gone(processes, time.monotonic() + 20)
 
 
+@pytest.mark.thorough
 def test_a_copy_cannot_touch_the_original_which_ends_with_its_directory(cluster: Local) -> None:
     running = processes_in(cluster.root)
     assert len(running) == 3, "supervisor, member and gateway"

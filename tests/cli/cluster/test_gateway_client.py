@@ -62,6 +62,7 @@ def kill(file: Path) -> None:
     assert wait_gone([process], time.monotonic() + 30)
 
 
+@pytest.mark.thorough
 def test_a_new_client_is_in_effect_when_up_returns(cluster: Local) -> None:
     port = free_port()
     up(cluster, "--gateway", str(port), is_limited=False)

@@ -107,6 +107,7 @@ finally:
 """
 
 
+@pytest.mark.thorough
 def test_status_shows_what_the_supervisor_saw_and_starts_fast(tmp_path: Path) -> None:
     here = psutil.Process()
     supervisor = {"pid": here.pid, "started": here.create_time()}
@@ -150,6 +151,7 @@ def test_status_asks_the_members_if_the_supervisor_is_gone(tmp_path: Path) -> No
 INTERRUPTIBLE = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)" + LOADED
 
 
+@pytest.mark.thorough
 def test_watch_prints_each_change_until_ctrl_c(tmp_path: Path) -> None:
     def publish(term: int) -> None:
         tree = {"cluster": "demo", **STATUS, "term": term}

@@ -78,6 +78,7 @@ def loaded(cluster: Local, prefix: str = "k") -> Iterator[Load]:
     asyncio.run(load.check())
 
 
+@pytest.mark.thorough
 def test_members_restart_one_at_a_time_and_the_leader_last(shared: Local) -> None:
     earlier = len(shared.log())
     shared.here("put", "restarted", "blue")

@@ -76,10 +76,12 @@ def test_the_clients_own_tests_pass(platform: str, tmp_path: Path) -> None:
     python(platform, "-m", "pytest", *alone, *files, "tests/client/test_system.py")
 
 
+@pytest.mark.thorough
 def test_the_client_can_be_imported_on_windows() -> None:
     python("win32", "-c", "from dwcp import *")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("error", "outcome"), [("EIO", "raised"), ("ENOTSUP", "fsync")])
 def test_macos_uses_fsync_only_if_there_is_no_full_sync(error: str, outcome: str) -> None:
     assert python("darwin", "-c", FAILING_SYNC, error).split() == [outcome]

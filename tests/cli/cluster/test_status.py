@@ -48,6 +48,7 @@ def wait_for_reason(local: Local, reason: str) -> float:
     return time.monotonic() - began
 
 
+@pytest.mark.thorough
 def test_a_lost_quorum_shows_at_once_and_makes_the_command_fail(shared: Local) -> None:
     wait_for_reason(shared, "RequestsSucceed")
     with frozen(*list(shared.pids().values())[:2]):

@@ -56,6 +56,7 @@ def assert_change_is_refused(cluster: Local, tmp_path: Path) -> None:
     assert "spec.trust cannot be changed" in cluster.refused("up", "-f", str(other), "--detach")
 
 
+@pytest.mark.thorough
 def test_status_shows_every_member(shared: Local) -> None:
     tree: dict[str, Any] = {}
 
@@ -90,6 +91,7 @@ def test_up_changes_nothing_in_a_running_cluster(shared: Local, tmp_path: Path) 
     assert shared.pids() == pids
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", ["get formats", "admin client list"])
 def test_yaml_and_json_show_the_same_result(shared: Local, command: str) -> None:
     shared.here("put", "formats", "blue")

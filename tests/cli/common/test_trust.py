@@ -122,6 +122,7 @@ def test_after_a_disaster_the_genesis_hash_and_the_machines_name_are_enough() ->
     assert "Unproven: " in backup(f"export --to out {options}", 0).stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("today")
 @pytest.mark.parametrize("reader", READERS)
 def test_an_old_backup_is_unproven_whether_it_is_genuine_or_not(reader: str) -> None:

@@ -174,6 +174,7 @@ def test_each_edit_builds_on_the_options_and_commands_before_it(shared: Local) -
     assert shown == {"text": "new", "count": 6, "dict": {"a": 3, "b": 2}, "k": 2}
 
 
+@pytest.mark.thorough
 def test_a_refused_edit_does_not_clear_the_document(shared: Local) -> None:
     shared.here("doc edit", "kept", "--set", "a=1", "--append", "body=old")
     shared.refused("doc edit", "kept", "--clear", "--set", "b=2", "--append", "b=x", code=1)

@@ -17,6 +17,7 @@ def result(cluster: Local, *words: str) -> Any:
     return json.loads(cluster.here(*words, "-o", "json"))
 
 
+@pytest.mark.thorough
 def test_old_revisions_can_be_read_until_they_are_compacted(shared: Local) -> None:
     old, new = (result(shared, "put", "rev", value)["header"]["revision"] for value in "ab")
     assert shared.here("get", "rev", "--rev", str(old), "--print-value-only") == "a\n"
@@ -25,6 +26,7 @@ def test_old_revisions_can_be_read_until_they_are_compacted(shared: Local) -> No
     assert "future" in shared.refused("compact", str(new + 10**6))
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 def test_a_write_whose_result_cannot_be_printed_is_not_reported_as_refused(shared: Local) -> None:
     command = [*shared.command, "put", "--data", shared.root, "unprinted", "1"]
@@ -34,6 +36,7 @@ def test_a_write_whose_result_cannot_be_printed_is_not_reported_as_refused(share
     assert b"was executed" in done.stderr
 
 
+@pytest.mark.thorough
 def test_json_shows_leases_and_their_keys(shared: Local) -> None:
     lease = result(shared, "lease grant", "600")["id"]
     name = f"{lease % 2**64:x}"
@@ -44,6 +47,7 @@ def test_json_shows_leases_and_their_keys(shared: Local) -> None:
     assert result(shared, "get", "leased")["kvs"] == []
 
 
+@pytest.mark.thorough
 def test_a_prefix_is_read_across_pages(shared: Local) -> None:
     keys = [f"many/{number:03}" for number in range(200)]
     with SyncClient.from_directory(shared.root) as client:

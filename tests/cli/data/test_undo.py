@@ -68,6 +68,7 @@ def start(cluster: Local, spec: str = "") -> SyncClient:
     return SyncClient.from_directory(cluster.root)
 
 
+@pytest.mark.thorough
 def test_a_transaction_is_shown_undone_and_redone(
     shared: Local, client: SyncClient, plans: Path
 ) -> None:
@@ -90,6 +91,7 @@ def test_a_transaction_is_shown_undone_and_redone(
     assert values(client) == after
 
 
+@pytest.mark.thorough
 def test_keys_that_changed_since_need_overwrite(shared: Local, client: SyncClient) -> None:
     revision = put_and_delete(client, "u/a", "u/written", "u/gone")
     client.execute(Put("u/written", "newer"), Put("u/gone", "new"), Delete("u/gone"))
@@ -113,6 +115,7 @@ def test_a_write_after_the_question_is_kept(shared: Local, client: SyncClient) -
     assert list(values(client).values()) == [b"old", b"new", b"old"]
 
 
+@pytest.mark.thorough
 def test_a_range_takes_a_prefix_back(shared: Local, client: SyncClient) -> None:
     good = client.put("u/in/a", "1").revision
     client.execute(Put("u/in/a", "2"), Put("u/in/a", "3"), Put("u/in/b", "1"), Put("u/out", "1"))
@@ -122,6 +125,7 @@ def test_a_range_takes_a_prefix_back(shared: Local, client: SyncClient) -> None:
     assert "no revision" in shared.refused("undo", str(good + 1000))
 
 
+@pytest.mark.thorough
 def test_a_key_gets_its_lease_back_unless_that_has_ended(shared: Local, client: SyncClient) -> None:
     lease = client.lease_grant(600).id
     client.put("u/a", "old", lease=lease)

@@ -57,6 +57,7 @@ def test_each_write_has_a_receipt_that_shows_what_happened(shared: Local) -> Non
     assert "no cluster in ." in verify("r", "--data", ".", code=3).stderr
 
 
+@pytest.mark.thorough
 def test_there_is_no_write_without_its_file_and_no_file_without_its_write(shared: Local) -> None:
     Path("old").write_text("kept")
     assert "exists" in shared.refused("put", "unsent", "1", "--receipt", "old")

@@ -23,6 +23,7 @@ def texts(archive: Path) -> dict[str, str]:
         }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "line",
     [
@@ -57,6 +58,7 @@ def test_no_value_of_a_pod_template_is_kept(tmp_path: Path) -> None:
         assert all(word in text for word in ("DSN", "mesh/login", "1/7"))
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(60)
 def test_a_liars_log_cannot_prevent_the_report_or_control_the_terminal(tmp_path: Path) -> None:
     lines = ['{"ts": 1}', "[" * 100_000, "a" * 200_000, "\x1b[2J", "token='"]

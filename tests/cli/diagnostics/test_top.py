@@ -44,6 +44,7 @@ class Showing(LocalSource):
         super().__init__(data, lambda: status)
 
 
+@pytest.mark.thorough
 async def test_top_shows_members_events_and_problems(tmp_path: Path) -> None:
     (tmp_path / "supervisor.log").write_text("demo-1 stopped\n")
     app = Top(Showing(tmp_path, STATUS))
@@ -71,6 +72,7 @@ async def test_top_shows_the_sites(tmp_path: Path) -> None:
         assert words in shown
 
 
+@pytest.mark.thorough
 async def test_a_members_text_is_not_read_as_markup(tmp_path: Path) -> None:
     liar = {"name": "demo-0", "illness": "[/x]\x1b[2J"}
     condition = {"type": "Degraded", "status": "True", "message": "demo-0: [/x]"}

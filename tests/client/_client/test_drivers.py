@@ -36,6 +36,7 @@ def run(program: str, directory: Path, folder: Path) -> None:
     assert (done.returncode, done.stderr) == (0, ""), done.stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 @pytest.mark.parametrize(
     "program",
@@ -66,6 +67,7 @@ def test_a_lock_ends_with_its_process(
         assert client.get(prefix=program) == []
 
 
+@pytest.mark.thorough
 async def test_each_event_loop_has_a_session_that_ends_with_it(
     loopback: Loopback, client: Client
 ) -> None:
@@ -75,6 +77,7 @@ async def test_each_event_loop_has_a_session_that_ends_with_it(
     assert len(client._drivers._by_place) <= 3, "ended loops are forgotten"
 
 
+@pytest.mark.thorough
 async def test_a_lock_can_be_used_in_one_loop_after_another(client: Client) -> None:
     lock = client.lock("door")
 
@@ -85,6 +88,7 @@ async def test_a_lock_can_be_used_in_one_loop_after_another(client: Client) -> N
     assert await asyncio.to_thread(asyncio.run, hold()) < await hold()
 
 
+@pytest.mark.thorough
 async def test_what_runs_in_one_loop_raises_in_another(client: Client) -> None:
     async with client.watch("k") as watch, client.mirror("k") as mirror:
         doc, scan = client.doc("notes"), client.scan(prefix="k")
@@ -111,6 +115,7 @@ async def test_closing_ends_the_calls_in_other_loops(client: Client) -> None:
         await asyncio.to_thread(asyncio.run, client.get("k"))
 
 
+@pytest.mark.thorough
 async def test_a_client_recovers_if_the_cluster_was_down_at_its_first_use(
     loopback: Loopback,
 ) -> None:
@@ -123,6 +128,7 @@ async def test_a_client_recovers_if_the_cluster_was_down_at_its_first_use(
     await asyncio.to_thread(client.close)
 
 
+@pytest.mark.thorough
 async def test_a_blocked_thread_is_reported_and_an_exit_does_not_end_it(loopback: Loopback) -> None:
     client = SyncClient.connect(loopback.members.genesis, loopback.members.client)
     loop, free = client._thread.start(), threading.Event()

@@ -70,6 +70,7 @@ async def test_remaining_calls_are_cancelled_after_enough_answers() -> None:
     assert sorted(ended) == [0, 60, 61]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("in_reply", [False, True])
 async def test_a_false_epoch_causes_few_requests_and_does_not_delay_a_real_one(
     monkeypatch: pytest.MonkeyPatch, *, in_reply: bool

@@ -80,6 +80,7 @@ class Model:
             self.ends[f"{call[0]} {how}"] += 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("clients", "round_ms", "tells", "share"),
     [(1, 10, True, 0.95), (1, 130, True, 0.95), (1, 10, False, 0.8), (20, 10, True, 0.9)],
@@ -108,6 +109,7 @@ def test_renewals_health_checks_and_other_users_pass() -> None:
     assert model.ends["other answered"] == 5 * 205
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("calls", "size_bytes", "seconds"), [(10_000, 40, 3), (16, 10**6, 66)])
 @pytest.mark.parametrize("load_before", [0, 4])
 def test_a_burst_with_just_enough_time_is_answered(

@@ -112,6 +112,7 @@ def test_even_the_first_read_gets_its_data_from_the_nearest_member(read: Read) -
     assert read_large(asking, {}, read) == [2]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("n", [4, 7])
 @pytest.mark.parametrize("read", [READ, GET], ids=["page", "get"])
 @pytest.mark.parametrize("fault", FAULTS)
@@ -272,6 +273,7 @@ def size_of(query: object) -> int:
     return read.size_bytes
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("bytes_per_ms", [125, 1250])
 def test_on_a_slow_link_one_member_sends_each_page(bytes_per_ms: int) -> None:
     asking = Asking()
@@ -279,12 +281,14 @@ def test_on_a_slow_link_one_member_sends_each_page(bytes_per_ms: int) -> None:
     assert not any(is_widened for _, is_widened in pages)
 
 
+@pytest.mark.thorough
 def test_pages_shrink_when_the_link_becomes_slow() -> None:
     asking = Asking()
     assert [read_over_link(asking, 10**6) for _ in range(4)][-1] == (MAX_PAGE_BYTES, False)
     assert [read_over_link(asking, 125) for _ in range(2)][-1] == (PAGE_BYTES_MIN, False)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("latency_ms", [0, 200])
 def test_pages_grow_on_a_fast_link_however_long_it_is(latency_ms: int) -> None:
     asking = Asking()
@@ -292,6 +296,7 @@ def test_pages_grow_on_a_fast_link_however_long_it_is(latency_ms: int) -> None:
     assert sizes == [PAGE_BYTES_MIN, 4 * PAGE_BYTES_MIN, 16 * PAGE_BYTES_MIN, MAX_PAGE_BYTES]
 
 
+@pytest.mark.thorough
 def test_one_member_can_hold_all_pages_in_flight() -> None:
     asking = Asking()
     assert [read_over_link(asking, 10**6) for _ in range(4)][-1] == (MAX_PAGE_BYTES, False)

@@ -391,6 +391,7 @@ def test_f_liars_never_get_a_false_answer_accepted(data: st.DataObject, n: int) 
     assert (collected.answer is not None) or len(speaking) <= members.f
 
 
+@pytest.mark.thorough
 @given(seed=st.integers(0, 2**32), n=st.sampled_from([4, 7, 10]))
 def test_without_faults_f_plus_one_replies_in_any_order_give_the_answer(seed: int, n: int) -> None:
     members = Members(n)

@@ -50,6 +50,7 @@ def streams(client: Client) -> int:
     return len(watches_of(client).streams)
 
 
+@pytest.mark.thorough
 async def test_an_event_is_signed_once_by_each_member_however_many_watch(
     loopback: Loopback, client: Client
 ) -> None:
@@ -69,6 +70,7 @@ async def test_an_event_is_signed_once_by_each_member_however_many_watch(
         assert max(signed.values()) == 1
 
 
+@pytest.mark.thorough
 async def test_each_watch_sees_what_it_asked_for(client: Client) -> None:
     await client.put("k/1", "old")
     async with (
@@ -95,6 +97,7 @@ async def test_each_watch_sees_what_it_asked_for(client: Client) -> None:
         assert plain.revision == 5, "it can go on from here, whatever is compacted"
 
 
+@pytest.mark.thorough
 async def test_a_watch_of_the_past_catches_up_and_joins_the_others(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -265,6 +268,7 @@ def small_revisions(loopback: Loopback, client: Client) -> None:
     loopback.limits.page_bytes_max = 1000
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("small_revisions")
 @pytest.mark.parametrize("streams_max", [1, 32], ids=["one stream", "several streams"])
 async def test_a_large_delete_ends_only_the_watch_that_needs_all_of_it(
@@ -292,6 +296,7 @@ async def test_a_large_delete_ends_only_the_watch_that_needs_all_of_it(
         assert not client.liars
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("small_revisions")
 async def test_a_mirror_reads_its_keys_again_after_a_large_revision(client: Client) -> None:
     async with client.mirror("big/") as mirror:

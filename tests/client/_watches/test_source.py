@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dwcp._watches.watch_core import Delivery
 from dwcp.wire.operations import KeyValue
 from dwcp.wire.watch import LAST, Pull, WatchEvent, hashed_events
@@ -61,6 +63,7 @@ def test_a_source_that_sends_one_small_revision_at_a_time_is_replaced() -> None:
     assert backlog.delivered == backlog.newest
 
 
+@pytest.mark.thorough
 def test_a_source_that_sends_full_pages_may_stay_behind_the_hashes() -> None:
     backlog = Backlog(newest=30, value=bytes(600_000))
     backlog.drip(rounds=30, pause_ms=40)

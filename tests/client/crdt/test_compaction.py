@@ -163,6 +163,7 @@ def campaign(seed: int) -> None:
     one.check()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(CAMPAIGNS))
 def test_every_confirmed_edit_survives_compactions_exactly_once(seed: int) -> None:
     campaign(seed)
@@ -212,6 +213,7 @@ def churn(copy: Document, author: int, random: Random) -> Operation:
     return edit.operation
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_images_stay_small_and_change_no_view_though_versions_never_meet(seed: int) -> None:
     """Each of two authors sees the other's edits one edit late. `whole` is never compacted."""
@@ -363,6 +365,7 @@ def test_an_open_conflict_keeps_its_base() -> None:
     assert show(both, Resolutions(strategies), 0) == {"size": {"x": 2, "y": 2}}
 
 
+@pytest.mark.thorough
 def test_a_counter_keeps_a_sum_beyond_64_bits() -> None:
     notes = document()
     with notes.edit(signers(8)[0], 0) as edit:

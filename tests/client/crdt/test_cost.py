@@ -77,6 +77,7 @@ def cost_of_last(history: History) -> int:
     return count
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("shape", SHAPES)
 def test_four_times_the_size_is_about_four_times_the_work(shape: Callable[[int], History]) -> None:
     assert cost_of_last(shape(4 * SIZE)) < 6 * cost_of_last(shape(SIZE))
@@ -105,6 +106,7 @@ def test_reading_four_times_the_depth_is_at_most_four_times_the_work() -> None:
 
 
 class TestBudget:
+    @pytest.mark.thorough
     @pytest.mark.parametrize(
         "edits",
         [
@@ -187,6 +189,7 @@ class TestConflicts:
         small, large = make(20), make(80)
         assert lines(lambda: list(conflicts(large))) < 6 * lines(lambda: list(conflicts(small)))
 
+    @pytest.mark.thorough
     def test_a_merge_over_its_budget_shows_the_last_write(self) -> None:
         replica, resolutions = self.many_values(600), Resolutions(Strategies(ThreeWayMerge()))
         assert len(show(replica, resolutions, 0)["t"]) == 1
@@ -199,6 +202,7 @@ class TestConflicts:
         assert (effect.resolved, effect.failed) == (KNOWN_MAX, 5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_too_large", [False, True])
 def test_a_refused_edit_costs_the_same_after_a_longer_history(is_too_large: bool) -> None:
     def change(replica: Document, *, is_refused: bool) -> None:

@@ -247,6 +247,7 @@ class TestHeld:
         assert replica.refused["author"] == 1
         assert not len(replica.held)
 
+    @pytest.mark.thorough
     def test_one_author_cannot_push_out_the_waiting_operations_of_another(self) -> None:
         replica = document()
         missing = forge(2, Make(("m",), "map"))
@@ -258,6 +259,7 @@ class TestHeld:
         replica.receive(missing)
         assert honest.hash() in replica.graph
 
+    @pytest.mark.thorough
     def test_operations_of_unknown_epochs_share_one_limit(self) -> None:
         """Keys are free to create, so a per-key limit would not bound memory."""
         replica = document()
@@ -273,6 +275,7 @@ class TestHeld:
         honest = forge(1, Assign(("b",), "lww", 1), past=(missing,))
         assert replica.receive(honest).outcome == "held"
 
+    @pytest.mark.thorough
     def test_held_bytes_are_bounded(self) -> None:
         replica = document()
         missing = forge(2, Make(("m",), "map"))
@@ -282,6 +285,7 @@ class TestHeld:
         assert sum(len(o.body) for o in replica.held) <= HELD_BYTES_PER_AUTHOR_MAX
         assert replica.refused["held-full"] == 4
 
+    @pytest.mark.thorough
     def test_a_long_chain_delivered_backwards_needs_no_recursion(self) -> None:
         author = document()
         operations = [typed(author, 0, "x") for _ in range(HELD_PER_AUTHOR_MAX)]
@@ -329,6 +333,7 @@ class TestEquivocation:
         assert "a1aa" in text
         assert "bb2b" in text
 
+    @pytest.mark.thorough
     def test_an_edit_merges_more_heads_than_one_operation_can_name(self) -> None:
         replica = document()
         for n in range(MAX_HEADS + 5):
@@ -544,6 +549,7 @@ class TestRemove:
         assert replica.view() == {"empty": {}, "full": {"text": ""}}
 
 
+@pytest.mark.thorough
 def test_replicas_agree_on_mutated_operations_with_valid_signatures() -> None:
     """All replicas refuse, hold or apply a mutated but correctly signed body in the same way."""
     random = Random(20)

@@ -16,6 +16,7 @@ from support.crdt.people import document, rules
 from support.seeds import seeds
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(10))
 def test_a_dump_restores_the_document(seed: int) -> None:
     whole = merged(history(seed))
@@ -42,6 +43,7 @@ def test_a_damaged_dump_is_an_error() -> None:
         Document.restore(source.dump()[:-5], rules())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(10))
 def test_collecting_changes_no_view_and_later_edits_still_merge(seed: int) -> None:
     """One replica collects at a common version and the other does not. They stay equal."""
@@ -72,6 +74,7 @@ def test_collecting_changes_no_view_and_later_edits_still_merge(seed: int) -> No
     assert a.view() == b.view() == c.view()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(10))
 def test_replicas_agree_whatever_they_held_when_they_learned_of_the_frontier(seed: int) -> None:
     documents = history(seed)
@@ -153,6 +156,7 @@ print(shuffled_image({seed}, {order}).hex())
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(6))
 def test_an_image_does_not_depend_on_the_order_of_arrival(seed: int) -> None:
     images = {shuffled_image(seed, order) for order in range(4)}

@@ -61,6 +61,7 @@ def test_a_column_gives_its_numbers_back(runs: list[tuple[int, int, int]]) -> No
     assert (len(column), list(column.numbers())) == (len(numbers), numbers)
 
 
+@pytest.mark.thorough
 def test_a_keystroke_takes_less_than_two_bytes() -> None:
     notes = keystrokes("".join(Random(1).choices("abcdefgh ", k=500)))
     image = image_of(notes)
@@ -83,6 +84,7 @@ def test_each_row_is_found_by_its_dot(authors: int) -> None:
     assert graph.row_with(dot_in(bytes(14), 1)) == FORGOTTEN
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_enabled", [True, False])
 def test_building_the_tree_pauses_the_garbage_collector(*, is_enabled: bool) -> None:
     backwards = ElementSequence("", int)
@@ -108,6 +110,7 @@ def test_a_reader_builds_no_tree(monkeypatch: pytest.MonkeyPatch) -> None:
     assert opened(image).view() == {"text": "hello"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(4))
 def test_edits_merge_alike_with_and_without_the_image(seed: int) -> None:
     """One author has the image, and one has not. Each gets the other's edits."""

@@ -162,6 +162,7 @@ def test_honest_replicas_converge_among_liars(seed: int) -> None:
         assert replica.heads == Document.restore(replica.dump(), rules()).heads
 
 
+@pytest.mark.thorough
 def test_the_campaigns_contain_forgeries_equivocations_and_gaps() -> None:
     """Otherwise the campaigns would prove nothing."""
     campaigns = [Campaign(seed) for seed in range(5)]

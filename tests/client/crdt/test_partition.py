@@ -127,6 +127,7 @@ def heal(seed: int, missing: int, elsewhere: int) -> tuple[float, Wan]:
     return took_ms, wan
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 def test_a_small_partition_heals(seed: int) -> None:
     took_ms, _ = heal(seed, missing=300, elsewhere=100)

@@ -147,6 +147,7 @@ def test_spans_give_the_same_text_as_fugues_tree(seed: int) -> None:
     session.compare()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(SESSIONS // 3))
 def test_deep_span_trees_and_images_give_the_same_text_as_fugues_tree(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -122,6 +122,7 @@ def test_all_cases_end_with_the_recorded_text(
     tell(f"text_crdt_fugue: all {len(cases)} cases pass")
 
 
+@pytest.mark.thorough
 def test_the_case_that_tells_fugue_from_fuguemax_passes(cases: list[Case]) -> None:
     (case,) = [case for case in cases if case["id"] == "egwalker/0621"]
     assert Replicas(case).run() == case["end"]

@@ -228,6 +228,7 @@ class OneAuthor(RuleBasedStateMachine):
                 spoil(shown)
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("examples", [6, pytest.param(scaled(150), marks=pytest.mark.slow)])
 def test_with_one_author_a_document_is_a_dict(examples: int) -> None:
@@ -273,6 +274,7 @@ def test_the_second_edit_shows(first: Call, second: Call, wanted: Any) -> None:
     assert (replica.view(), replica.get("k", "lww")) == ({"k": wanted}, wanted)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=lambda strategy: strategy.name)
 @pytest.mark.parametrize("is_set_twice", [False, True])
 def test_two_workers_build_on_a_plain_value_and_lose_nothing(

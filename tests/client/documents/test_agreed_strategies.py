@@ -95,6 +95,7 @@ async def test_members_and_clients_apply_the_agreed_strategies_and_settle_manual
         assert (await asked(here, "view/notes", "notes"))["view"]["title"] == "settled"
 
 
+@pytest.mark.thorough
 async def test_the_operator_applies_the_manifests_document_settings_and_restores_them(
     tmp_path: Path,
 ) -> None:

@@ -41,6 +41,7 @@ def is_empty(member: MemberDocuments) -> bool:
         return not (db.execute(query).fetchall() or len(member.store) or member.quotas.used_bytes)
 
 
+@pytest.mark.thorough
 async def test_creating_and_deleting_reaches_no_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

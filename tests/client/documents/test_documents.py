@@ -88,6 +88,7 @@ async def test_edits_on_both_sides_of_a_partition_merge_when_it_heals(tmp_path: 
         assert left.view() == right.view()
 
 
+@pytest.mark.thorough
 async def test_a_new_client_waits_for_a_member_that_has_the_safe_edit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +113,7 @@ async def test_a_new_client_waits_for_a_member_that_has_the_safe_edit(
             assert doc.view() == {"body": "confirmed"}
 
 
+@pytest.mark.thorough
 async def test_offline_edits_are_saved_and_sent_when_the_members_return(tmp_path: Path) -> None:
     """A client edits offline, exits, restarts, and only then reaches the members."""
     (tmp_path / "replicas").mkdir()
@@ -147,6 +149,7 @@ async def test_safe_edits_survive_a_restart_of_all_members(tmp_path: Path) -> No
             await shows(bob.doc("notes"), "49 ")
 
 
+@pytest.mark.thorough
 async def test_a_stream_of_events_ends_when_its_client_may_no_longer_read(tmp_path: Path) -> None:
     async with cluster(tmp_path) as here, here.client(0) as ann:
         place, bob = here.tasks.places[1], here.keys[1]
@@ -187,6 +190,7 @@ async def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> No
         assert await here.tasks.http.metric(place, mode) == 1
 
 
+@pytest.mark.thorough
 async def test_edits_are_gossiped_while_the_log_has_no_quorum(tmp_path: Path) -> None:
     """Two of four members are left. The log has no quorum, but f+1 members hold the edit."""
     async with cluster(tmp_path, "raft") as here, here.client(0) as ann:
@@ -289,6 +293,7 @@ async def test_a_protocol_switch_during_editing_loses_no_edit(
         assert len(str(mine.get("body", "text"))) == expected
 
 
+@pytest.mark.thorough
 async def test_an_author_over_its_quota_waits_until_there_is_room(tmp_path: Path) -> None:
     """Members refuse its edits, both directly and from the log. Other authors can continue."""
     async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:

@@ -27,6 +27,7 @@ async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluste
         yield started
 
 
+@pytest.mark.thorough
 async def test_two_clients_edit_one_text_and_their_edits_become_safe(here: Cluster) -> None:
     async with here.client(0) as ann, here.client(1) as bob:
         mine, other = ann.doc("notes"), bob.doc("notes")
@@ -52,6 +53,7 @@ async def test_a_doc_that_is_opened_again_reports_a_dropped_edit(here: Cluster) 
         await ann.doc("dropped").safe()
 
 
+@pytest.mark.thorough
 async def test_a_new_blocking_client_reads_and_replaces_what_was_safe(here: Cluster) -> None:
     def run(*states: str) -> object:
         with SyncClient.connect(here.genesis, here.keys[0]) as client:
@@ -67,6 +69,7 @@ async def test_a_new_blocking_client_reads_and_replaces_what_was_safe(here: Clus
     assert await asyncio.to_thread(run) == {"state": "sent"}
 
 
+@pytest.mark.thorough
 async def test_a_later_run_wins_even_if_it_has_not_synced(here: Cluster) -> None:
     for states in (("new", "paid"), ("sent",)):
         async with here.client(0) as ann:
@@ -79,6 +82,7 @@ async def test_a_later_run_wins_even_if_it_has_not_synced(here: Cluster) -> None
             assert doc.view() == {"state": states[-1]}
 
 
+@pytest.mark.thorough
 async def test_receipts_come_from_all_members_though_one_took_the_edit(here: Cluster) -> None:
     """Members forward edits. A client that reaches f+1 members gets its receipts."""
     async with here.client(0, None, 0, 1) as ann:
@@ -93,6 +97,7 @@ async def test_receipts_come_from_all_members_though_one_took_the_edit(here: Clu
             )
 
 
+@pytest.mark.thorough
 async def test_a_client_that_reaches_one_member_gets_the_other_receipts_through_it(
     here: Cluster,
 ) -> None:

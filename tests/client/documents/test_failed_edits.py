@@ -43,6 +43,7 @@ async def test_an_edit_that_finds_the_disk_full_can_be_repeated(
         assert doc.view()["sold"] == 2
 
 
+@pytest.mark.thorough
 async def test_an_edit_of_a_document_that_is_deleted_meanwhile_fails(client: dwcp.Client) -> None:
     """With a SyncClient, another thread can do that."""
     block = client.doc("stock").edit()

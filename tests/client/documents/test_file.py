@@ -196,6 +196,7 @@ def test_a_killed_writer_loses_nothing_that_it_acknowledged(tmp_path: Path) -> N
     file.close()
 
 
+@pytest.mark.thorough
 def test_a_compaction_gives_space_back_to_the_file_system(tmp_path: Path) -> None:
     file, notes = DocumentFile(tmp_path / "documents.db"), document("notes")
     for _ in range(30):

@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -40,6 +41,7 @@ def test_a_debtor_does_not_keep_idle_owners_in_memory() -> None:
     assert len(allowance) <= 3
 
 
+@pytest.mark.thorough
 @given(st.lists(st.sampled_from("abc")))
 def test_owners_take_turns_and_keep_their_order(owners: list[str]) -> None:
     queue, rounds = FairQueue[str, int](), Counter[str]()

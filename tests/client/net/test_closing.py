@@ -93,6 +93,7 @@ async def closed_channel(url: str) -> None:
     await channel.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, EventLoop])
 @pytest.mark.parametrize(
     "case",

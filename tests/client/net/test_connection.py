@@ -119,6 +119,7 @@ def test_messages_arrive_and_a_closed_connection_is_reopened() -> None:
     converse(script, check)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("frame", "fault"),
     [
@@ -146,6 +147,7 @@ def test_a_wrong_greeting_is_a_fault(frame: str | bytes, fault: str) -> None:
     converse(script, check)
 
 
+@pytest.mark.thorough
 def test_a_member_that_still_has_its_old_key_is_tried_again_soon() -> None:
     async def script(socket: web.WebSocketResponse) -> None:
         await socket.send_bytes(msgspec.msgpack.encode(ServerHello(bytes(32), bytes(32))))
@@ -175,6 +177,7 @@ def test_an_undecodable_message_ends_the_connection(frame: bytes) -> None:
     converse(script, check)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_frames_for_a_killed_replica_are_dropped(
     new_loop: Callable[[], asyncio.AbstractEventLoop],
@@ -362,6 +365,7 @@ async def test_an_unusable_address_only_fails_the_attempt(url: str) -> None:
     await socket.close()
 
 
+@pytest.mark.thorough
 def test_a_connection_lives_while_bytes_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(websocket, "HEARTBEAT_S", 0.05)
     message = msgspec.msgpack.encode(BUSY)

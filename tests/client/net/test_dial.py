@@ -144,6 +144,7 @@ async def as_restore(network: Network) -> None:
     connected.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("connect", [as_client, as_member, as_operator, as_migration, as_restore])
 async def test_everybody_gets_past_silent_dns_and_a_black_hole(
     network: Network, connect: Any
@@ -155,6 +156,7 @@ async def test_everybody_gets_past_silent_dns_and_a_black_hole(
     assert network.waiting_sockets() == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("old_address", [BLACK_HOLE, STRANGER])
 async def test_a_late_answer_joins_the_race(network: Network, old_address: str) -> None:
     await network.remember([old_address])
@@ -260,5 +262,6 @@ else:
 """
 
 
+@pytest.mark.thorough
 def test_a_child_process_does_not_wait_for_a_lookup_of_its_parent() -> None:
     subprocess.run([sys.executable, "-c", FORKING], check=True)

@@ -15,6 +15,7 @@ from dwcp.net.http import open_session
 from support.wait import until
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
 @pytest.mark.parametrize("method", ["get", "post", "ws_connect"])
 async def test_a_redirect_is_refused(method: str, status: int) -> None:

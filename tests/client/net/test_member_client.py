@@ -90,6 +90,7 @@ async def test_a_hostile_delta_is_refused(delta: bytes, words: str) -> None:
             await client.status(MEMBERS.genesis, bytes(32))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "url",
     ["", "https://[", "https://a..b", "http://127.0.0.1:99999", "http://\udc00", "ftp://a"],
@@ -138,6 +139,7 @@ async def test_bytes_that_arrive_buy_time() -> None:
         assert len(await client.fetch("/", bytes)) == 600_000
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("body", [repeat(b"x"), [bytes(3_000_000)]], ids=["trickles", "stops"])
 async def test_a_member_cannot_keep_us_waiting(body: Iterable[bytes]) -> None:
     async with sending(chain([head(4_000_000)], body), 0.01, timeout_s=0.1) as client:

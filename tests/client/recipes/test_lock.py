@@ -36,6 +36,7 @@ async def take(client: Client) -> int:
         return lock.token
 
 
+@pytest.mark.thorough
 async def test_waiters_get_the_lock_in_order_with_rising_tokens(client: Client) -> None:
     waiters = []
     async with client.lock("door") as first:
@@ -53,6 +54,7 @@ async def test_waiters_get_the_lock_in_order_with_rising_tokens(client: Client) 
     assert (await client.leases()).ids == ()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("timeout_ms", [0, 50])
 async def test_a_caller_can_give_up(client: Client, timeout_ms: int) -> None:
     async with client.lock("door", timeout_ms=0) as holder:
@@ -62,6 +64,7 @@ async def test_a_caller_can_give_up(client: Client, timeout_ms: int) -> None:
         assert [kv.key for kv in await client.get(prefix="door/")] == [holder.key]
 
 
+@pytest.mark.thorough
 async def test_a_cancelled_caller_leaves_no_key_and_no_task(client: Client) -> None:
     """It is cancelled after every number of turns of the loop, from the grant to the release."""
     await take(client)
@@ -78,6 +81,7 @@ async def test_a_cancelled_caller_leaves_no_key_and_no_task(client: Client) -> N
     assert not [name for name in names if name.startswith(("dwcp-lease", "dwcp-lock"))]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["deleted", "revoked", "closed"])
 async def test_a_holder_learns_that_it_has_lost_the_lock(client: Client, how: str) -> None:
     async with lost(), client.lock("door", ttl_s=3600) as lock:
@@ -92,6 +96,7 @@ async def test_a_holder_learns_that_it_has_lost_the_lock(client: Client, how: st
         assert how == "closed" or not await client.txn([lock.guard])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["lock", "election"])
 async def test_the_release_discovers_a_deleted_key(
     client: Client, loopback: Loopback, kind: str
@@ -106,12 +111,14 @@ async def test_the_release_discovers_a_deleted_key(
         assert holder == f"{socket.gethostname()}, pid {os.getpid()}"
 
 
+@pytest.mark.thorough
 async def test_the_release_discovers_an_ended_lease(client: Client) -> None:
     async with lost("expired or was revoked"), client.lease(3600) as lease:
         await client.lease_revoke(lease.id)
         assert not lease.lost.is_set()
 
 
+@pytest.mark.thorough
 async def test_a_loss_does_not_hide_the_blocks_own_exception(client: Client) -> None:
     async def fail() -> None:
         async with client.lock("door") as lock:
@@ -135,6 +142,7 @@ async def test_without_an_answer_the_holders_clock_decides(
             node.deaf = True
 
 
+@pytest.mark.thorough
 async def test_closing_releases_all_that_blocks_hold_or_wait_for(
     client: Client, loopback: Loopback
 ) -> None:
@@ -175,6 +183,7 @@ async def test_an_outage_warns_the_holder_in_time_and_keeps_the_queue(
     await waiter.__aexit__(None, None, None)
 
 
+@pytest.mark.thorough
 async def test_a_waiter_whose_lease_has_ended_joins_again(client: Client) -> None:
     async with client.lock("door") as holder:
         waiter = client.lock("door")
@@ -187,6 +196,7 @@ async def test_a_waiter_whose_lease_has_ended_joins_again(client: Client) -> Non
     await waiter.__aexit__(None, None, None)
 
 
+@pytest.mark.thorough
 async def test_a_compaction_ends_a_wait_without_reporting_a_deletion(client: Client) -> None:
     old = await client.put("a", "1")
     await client.put("a", "2")
@@ -194,6 +204,7 @@ async def test_a_compaction_ends_a_wait_without_reporting_a_deletion(client: Cli
     assert not await lock_queue.wait_for_change(driver_of(client), b"a", after=old.revision)
 
 
+@pytest.mark.thorough
 async def test_holder_and_waiter_survive_a_compaction_of_their_watches(
     client: Client, loopback: Loopback
 ) -> None:
@@ -214,6 +225,7 @@ async def test_holder_and_waiter_survive_a_compaction_of_their_watches(
         assert await waiting > holder.token
 
 
+@pytest.mark.thorough
 async def test_wrong_use_is_explained(client: Client) -> None:
     await client.put("config/colour", "blue")
     with pytest.raises(errors.Refused, match="'config/colour' has no lease"):
@@ -252,6 +264,7 @@ async def test_observers_follow_the_leader_and_its_value(client: Client) -> None
     assert await value() is None
 
 
+@pytest.mark.thorough
 async def test_a_blocked_loop_does_not_delay_the_signal(client: Client) -> None:
     loop = asyncio.get_running_loop()
     async with client.lock("door", ttl_s=600) as lock, client.lease(600) as lease:
@@ -271,6 +284,7 @@ def test_a_deadline_in_the_past_sets_the_signal_under_uvloop() -> None:
         assert runner.run(is_set())
 
 
+@pytest.mark.thorough
 async def test_a_shared_lease_is_not_entered_twice(client: Client) -> None:
     lease = client.lease(600)
     first, second = await asyncio.gather(

@@ -37,6 +37,7 @@ async def test_a_mirror_shows_whole_revisions_of_its_prefix(client: Client) -> N
         mirror.snapshot()
 
 
+@pytest.mark.thorough
 async def test_a_mirror_reads_again_after_a_compaction(client: Client, loopback: Loopback) -> None:
     await client.put("c/deleted", "0")
     async with client.mirror("c/") as mirror:
@@ -69,6 +70,7 @@ async def test_a_mirror_whose_watch_is_silent_becomes_stale_and_recovers(
         assert mirror.get("c/a") == b"1"
 
 
+@pytest.mark.thorough
 async def test_a_mirror_ends_when_its_client_may_no_longer_read(
     loopback: Loopback, client: Client
 ) -> None:

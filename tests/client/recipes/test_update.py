@@ -21,11 +21,13 @@ async def values(client: Client) -> dict[bytes, bytes]:
     return {kv.key: kv.value for kv in await client.get(prefix="")}
 
 
+@pytest.mark.thorough
 async def test_concurrent_updates_each_take_effect_once(client: Client) -> None:
     written = await asyncio.gather(*(client.update("n", count) for _ in range(5)))
     assert sorted(one["n"] for one in written) == ["1", "2", "3", "4", "5"]
 
 
+@pytest.mark.thorough
 async def test_a_change_of_a_key_that_is_only_read_is_a_conflict(client: Client) -> None:
     seen = []
 
@@ -40,6 +42,7 @@ async def test_a_change_of_a_key_that_is_only_read_is_a_conflict(client: Client)
     assert await client.get("n") is None
 
 
+@pytest.mark.thorough
 async def test_an_update_deletes_creates_and_keeps_leases(client: Client) -> None:
     lease = await client.lease_grant(60)
     await client.put("a", "1", lease=lease.id)
@@ -50,6 +53,7 @@ async def test_an_update_deletes_creates_and_keeps_leases(client: Client) -> Non
     assert await values(client) == {b"c": b"1"}
 
 
+@pytest.mark.thorough
 async def test_a_write_without_an_answer_is_not_repeated(
     client: Client, loopback: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -72,6 +76,7 @@ async def test_a_write_without_an_answer_is_not_repeated(
     assert len(calls) == 1
 
 
+@pytest.mark.thorough
 async def test_a_lost_guard_stops_an_update(client: Client) -> None:
     async with client.lock("door") as lock:
         await client.update("n", count, guard=lock.guard)

@@ -62,6 +62,7 @@ def test_transactions_that_nest_too_deeply_do_not_decode(depth: int) -> None:
         decode_query_body(msgspec.msgpack.encode(QueryBody(bytes(16), nested(depth))))
 
 
+@pytest.mark.thorough
 def test_a_full_stack_never_makes_a_valid_body_malformed() -> None:
     data = msgspec.msgpack.encode(EnvelopeBody(1, 1, 0, nested(MAX_TXN_DEPTH)))
     decoded = []
@@ -106,6 +107,7 @@ with ThreadPoolExecutor(4) as pool:
 """
 
 
+@pytest.mark.thorough
 def test_threads_may_use_a_new_decoder_at_the_same_time() -> None:
     """Runs in a separate process, because the bug causes a segmentation fault."""
     assert subprocess.call([sys.executable, "-c", FIRST_USE], timeout=60) == 0

@@ -172,6 +172,7 @@ def test_only_a_true_record_fills_a_gap() -> None:
     assert [one.epoch for one in chain.records] == [0, 10, 20, 25, 30]
 
 
+@pytest.mark.thorough
 def test_a_secret_holds_a_thousand_changes_of_members_and_clients() -> None:
     epochs = Epochs()
     for number in range(1000):

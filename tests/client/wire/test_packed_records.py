@@ -55,6 +55,7 @@ def without_rights(epochs: Epochs) -> bytes:
     return encode(records)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("change", ["member", "key", "all keys", "rights"])
 def test_rights_leave_room_for_at_least_half_as_many_changes(change: str) -> None:
     epochs = history_of(change, 500)

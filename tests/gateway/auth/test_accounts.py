@@ -76,6 +76,7 @@ def test_a_role_allows_only_the_keys_that_it_covers(
         with_role.check("bob", operation)
 
 
+@pytest.mark.thorough
 async def test_a_change_reaches_every_gateway_without_log_entries(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         one, other = await members.gateway(), await members.gateway()
@@ -93,6 +94,7 @@ async def test_a_change_reaches_every_gateway_without_log_entries(tmp_path: Path
         )
 
 
+@pytest.mark.thorough
 async def test_a_gateway_that_is_behind_lets_no_stranger_change_users(tmp_path: Path) -> None:
     limits = GatewayLimits(accounts_read_s=600, accounts_valid_s=600)
     async with cluster(tmp_path, limits=limits) as members:
@@ -107,6 +109,7 @@ async def test_a_gateway_that_is_behind_lets_no_stranger_change_users(tmp_path: 
         )
 
 
+@pytest.mark.thorough
 async def test_no_delete_compaction_or_alarm_disables_authentication(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         await (await members.gateway()).enable()
@@ -120,6 +123,7 @@ async def test_no_delete_compaction_or_alarm_disables_authentication(tmp_path: P
         assert (await gateway.ok("auth/user/list", root))["users"] == ["ann", "root"]
 
 
+@pytest.mark.thorough
 async def test_a_gateway_that_may_not_read_the_users_refuses(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         members.loopback.set_client("web", rights=read_write(""))
@@ -163,6 +167,7 @@ async def test_a_gateway_that_cannot_read_the_users_answers_nobody(
         await gateway.becomes(0, "cluster/member/list", ann)
 
 
+@pytest.mark.thorough
 async def test_members_that_are_behind_cannot_keep_old_users_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -183,6 +188,7 @@ async def test_members_that_are_behind_cannot_keep_old_users_valid(
         await until(lambda: store.is_known and store.current().enabled, what="it asks a quorum")
 
 
+@pytest.mark.thorough
 async def test_damaged_accounts_lock_everyone_out_until_disable_auth(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         await members.admin.execute(AccountsSetRequest(1, enabled=True, data=b"{"))
@@ -198,6 +204,7 @@ async def test_damaged_accounts_lock_everyone_out_until_disable_auth(tmp_path: P
         assert (await gateway.ok("auth/user/list"))["users"] == ["ann", "root"]
 
 
+@pytest.mark.thorough
 async def test_the_role_root_exists_only_once_it_was_added(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
@@ -206,6 +213,7 @@ async def test_the_role_root_exists_only_once_it_was_added(tmp_path: Path) -> No
         assert (await gateway.ok("auth/role/get", role="root"))["perm"]
 
 
+@pytest.mark.thorough
 async def test_the_audit_trail_names_the_user_of_each_call(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()

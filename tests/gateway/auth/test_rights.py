@@ -150,6 +150,7 @@ async def test_a_user_cannot_use_the_keys_or_leases_of_another(tmp_path: Path) -
         assert (await gateway.ok("lease/leases", ann))["leases"] == [{"ID": own}]
 
 
+@pytest.mark.thorough
 @BOTH_KINDS
 async def test_the_console_shows_and_revokes_only_own_leases(tmp_path: Path, *, file: bool) -> None:
     async with cluster(tmp_path) as members:
@@ -168,6 +169,7 @@ async def test_the_console_shows_and_revokes_only_own_leases(tmp_path: Path, *, 
         assert await members.admin.get("secret/db") is not None
 
 
+@pytest.mark.thorough
 @BOTH_KINDS
 async def test_every_user_can_list_the_alarms(tmp_path: Path, *, file: bool) -> None:
     """Otherwise `etcdctl endpoint health` calls a healthy cluster unhealthy."""
@@ -180,6 +182,7 @@ async def test_every_user_can_list_the_alarms(tmp_path: Path, *, file: bool) -> 
         assert "alarms" not in await gateway.ok("maintenance/alarm", ann, alarm="CORRUPT")
 
 
+@pytest.mark.thorough
 async def test_the_empty_key_cannot_be_granted(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
@@ -204,6 +207,7 @@ def watch(key: str) -> object:
     return {"create_request": {"key": key}}
 
 
+@pytest.mark.thorough
 async def test_a_stream_from_before_auth_enable_gets_nothing(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
@@ -221,6 +225,7 @@ async def test_a_stream_from_before_auth_enable_gets_nothing(tmp_path: Path) -> 
         ] == Code.INVALID_ARGUMENT
 
 
+@pytest.mark.thorough
 async def test_an_open_stream_gives_a_former_root_no_snapshot(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
@@ -233,6 +238,7 @@ async def test_an_open_stream_gives_a_former_root_no_snapshot(tmp_path: Path) ->
         assert (await answer_to(socket, {}))["error"]["code"] == Code.PERMISSION_DENIED
 
 
+@pytest.mark.thorough
 async def test_an_open_document_ends_with_the_right_to_read_it(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
@@ -262,6 +268,7 @@ LOSSES: list[tuple[str, dict[str, Any]]] = [
 """Calls, or a new user file, after which ann may not use web/ with her token."""
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("change", "fields"), LOSSES, ids=[change for change, _ in LOSSES])
 async def test_open_streams_lose_a_right_with_their_user(
     tmp_path: Path, change: str, fields: dict[str, Any]
@@ -301,6 +308,7 @@ async def test_open_streams_lose_a_right_with_their_user(
         assert "error" in await answer_to(renewing, {"ID": 7})
 
 
+@pytest.mark.thorough
 async def test_only_running_watches_outlast_their_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -321,6 +329,7 @@ async def test_only_running_watches_outlast_their_token(
         assert "events" in await answer_to(watching)
 
 
+@pytest.mark.thorough
 async def test_rights_are_checked_again_when_the_body_has_arrived(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
@@ -340,6 +349,7 @@ async def test_rights_are_checked_again_when_the_body_has_arrived(tmp_path: Path
         assert (await (await slow).json()).get("code") == Code.INVALID_ARGUMENT
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 async def test_a_flood_of_logins_locks_out_only_its_own_address(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
@@ -357,6 +367,7 @@ async def test_a_flood_of_logins_locks_out_only_its_own_address(tmp_path: Path) 
             assert await HttpCaller(http, gateway.address, gateway.backends).log_in("ann")
 
 
+@pytest.mark.thorough
 async def test_the_ids_of_leases_cannot_be_predicted(tmp_path: Path) -> None:
     ids = set()
     for name in ("one", "other"):

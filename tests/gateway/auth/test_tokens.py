@@ -37,6 +37,7 @@ async def test_a_token_needs_the_same_secret_and_expires() -> None:
             one.holder(token)
 
 
+@pytest.mark.thorough
 async def test_only_tokens_of_the_console_and_of_an_outage_outlast_ten_idle_minutes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -76,6 +76,7 @@ async def until_stored(members: Cluster, **clients: str) -> Accounts:
 # --- rights --------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 async def test_a_user_has_the_rights_of_its_client_and_no_others(members: Cluster) -> None:
     gateway = await members.gateway(file=f"# comment\n\nci:deploy:\n{lines(ann='web', boss='app')}")
     assert (await gateway.call("kv/put", key=WEB))["message"] == NO_NAME
@@ -91,6 +92,7 @@ async def test_a_user_has_the_rights_of_its_client_and_no_others(members: Cluste
     await gateway.ok("auth/user/get", ann, name="ann")
 
 
+@pytest.mark.thorough
 async def test_wrong_credentials_get_etcds_errors(members: Cluster) -> None:
     gateway = await members.gateway(file=f"ci:deploy:\n{lines(ann='web')}")
     for name, password in (("ann", "wrong"), ("nobody", "ann"), ("ci", ""), ("ann", "")):
@@ -102,6 +104,7 @@ async def test_wrong_credentials_get_etcds_errors(members: Cluster) -> None:
         assert await gateway.code("kv/put", forged, key=WEB) == Code.UNAUTHENTICATED
 
 
+@pytest.mark.thorough
 async def test_a_certificate_names_its_user_over_http_and_grpc(members: Cluster) -> None:
     authority, ca = Authority(members.directory), members.directory / "ca.crt"
     files = msgspec.structs.replace(authority.issue("gateway"), authority=ca)
@@ -122,6 +125,7 @@ async def test_a_certificate_names_its_user_over_http_and_grpc(members: Cluster)
             assert (await call.code()).value[0] == code, name
 
 
+@pytest.mark.thorough
 async def test_only_gateways_with_the_same_client_share_tokens(members: Cluster) -> None:
     text = lines(ann="web")
     one, same = await members.gateway(file=text), await members.gateway(file=text)
@@ -131,6 +135,7 @@ async def test_only_gateways_with_the_same_client_share_tokens(members: Cluster)
     assert await other.code("kv/put", ann, key=WEB) == Code.UNAUTHENTICATED
 
 
+@pytest.mark.thorough
 async def test_a_changed_file_applies_at_once_and_is_stored(
     members: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -149,6 +154,7 @@ async def test_a_changed_file_applies_at_once_and_is_stored(
     await until_stored(members, ann="web")
 
 
+@pytest.mark.thorough
 async def test_a_stream_ends_when_its_user_gets_another_client(members: Cluster) -> None:
     text = lines(ann="app")
     gateway = await members.gateway(file=text)
@@ -165,6 +171,7 @@ async def test_a_stream_ends_when_its_user_gets_another_client(members: Cluster)
 # --- seeding -------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 async def test_gateways_that_start_together_store_the_file_once(members: Cluster) -> None:
     text = lines(ann="web")
     await asyncio.gather(*(members.gateway(file=text) for _ in range(3)))
@@ -172,6 +179,7 @@ async def test_gateways_that_start_together_store_the_file_once(members: Cluster
     assert (accounts.revision, accounts.enabled) == (2, False), "other gateways stay open"
 
 
+@pytest.mark.thorough
 async def test_gateways_with_different_files_keep_their_own_users(members: Cluster) -> None:
     """As while Kubernetes updates a Secret: a pod with the old file starts last."""
     new = await members.gateway(file=lines(ann="web"))
@@ -185,6 +193,7 @@ async def test_gateways_with_different_files_keep_their_own_users(members: Clust
     assert (await until_stored(members, bob="web")).revision == 4, "one write for each file"
 
 
+@pytest.mark.thorough
 async def test_a_gateway_that_may_not_store_its_users_still_checks_them(
     members: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -198,6 +207,7 @@ async def test_a_gateway_that_may_not_store_its_users_still_checks_them(
     assert await gateway.code("kv/put", ci, key=WEB) == Code.PERMISSION_DENIED
 
 
+@pytest.mark.thorough
 async def test_a_gateway_with_a_file_never_serves_strangers(members: Cluster) -> None:
     """Not before it has seeded, not after authentication is disabled, not with an empty file."""
     members.timeout_ms = 2000  # the first attempt to seed gets no answer
@@ -216,6 +226,7 @@ async def test_a_gateway_with_a_file_never_serves_strangers(members: Cluster) ->
     assert await gateway.code("cluster/member/list") == Code.INVALID_ARGUMENT
 
 
+@pytest.mark.thorough
 async def test_stored_users_and_file_users_cannot_take_each_others_place(members: Cluster) -> None:
     plain = await members.gateway()
     root, _ = await plain.enable()
@@ -237,6 +248,7 @@ async def test_stored_users_and_file_users_cannot_take_each_others_place(members
         assert "comes from a user file" in (await plain.call(path, root, **fields))["message"]
 
 
+@pytest.mark.thorough
 async def test_another_gateway_serves_a_seeded_user_only_as_its_client(members: Cluster) -> None:
     plain = await members.gateway()
     root, _ = await plain.enable()
@@ -252,6 +264,7 @@ async def test_another_gateway_serves_a_seeded_user_only_as_its_client(members: 
     assert (await plain.ok("auth/user/list", root))["users"] == ["root"]
 
 
+@pytest.mark.thorough
 async def test_seeding_leaves_damaged_accounts_locked(
     members: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:

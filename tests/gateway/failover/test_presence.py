@@ -59,6 +59,7 @@ async def lose_leader(members: Cluster, gateway: HttpCaller) -> None:
     await until(lambda: gateway.backends.presence.is_lost, what="lost")
 
 
+@pytest.mark.thorough
 async def test_equal_gateways_are_listed_once_and_also_while_they_restart(members: Cluster) -> None:
     first, second, _ = [await start(members, f"http://{name}:1") for name in "aba"]
     entries = len(members.loopback.log)
@@ -91,6 +92,7 @@ async def test_gateways_that_differ_are_not_listed(
     assert await listed(local) == ["http://127.0.0.1:1"]
 
 
+@pytest.mark.thorough
 async def test_a_liar_with_the_clients_key_cannot_get_the_users_of_a_file(members: Cluster) -> None:
     users = user_file()
     first = await start(members, "http://a:1", file=users)
@@ -138,6 +140,7 @@ async def test_only_calls_and_streams_that_require_a_leader_end_without_one(
         assert pb.WatchResponse.FromString(await patient.read()).events
 
 
+@pytest.mark.thorough
 async def test_the_status_of_a_lost_gateway_does_not_wait_for_the_users(members: Cluster) -> None:
     gateway = await start(members, "http://a:1")
     for node in members.loopback.nodes:
@@ -151,6 +154,7 @@ async def test_the_status_of_a_lost_gateway_does_not_wait_for_the_users(members:
         node.deaf = False
 
 
+@pytest.mark.thorough
 async def test_a_lost_gateway_sends_its_callers_to_another(members: Cluster) -> None:
     gateway, _ = [await start(members, f"http://{name}:1") for name in "ab"]
     assert len(await listed(gateway)) == 2
@@ -162,6 +166,7 @@ async def test_a_lost_gateway_sends_its_callers_to_another(members: Cluster) -> 
     assert "kvs" not in await gateway.ok("kv/range", key=b64("k"), serializable=True)
 
 
+@pytest.mark.thorough
 async def test_a_stall_a_liar_and_restarts_are_no_outage(members: Cluster) -> None:
     own, losses = (await start(members, "http://a:1")).backends.own, list[None]()
     for node in members.loopback.nodes:

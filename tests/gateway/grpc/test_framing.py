@@ -94,6 +94,7 @@ async def test_decompressed_requests_count_against_their_connection(gateway: Run
         assert await client.status(3) == Code.RESOURCE_EXHAUSTED
 
 
+@pytest.mark.thorough
 async def test_a_call_ends_at_its_deadline_even_if_the_client_does_not_cancel_it(
     gateway: Running,
 ) -> None:
@@ -115,6 +116,7 @@ async def test_a_call_ends_at_its_deadline_even_if_the_client_does_not_cancel_it
             node.deaf = False
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_compressed", [False, True])
 async def test_the_last_request_of_an_idle_stream_counts_against_its_connection(
     gateway: Running, is_compressed: bool

@@ -208,6 +208,7 @@ async def test_mutated_frames_never_stop_the_gateway() -> None:
     assert not problems
 
 
+@pytest.mark.thorough
 async def test_pings_in_quick_succession_are_all_answered_in_order(gateway: Running) -> None:
     async with raw_client(gateway) as client:
         pings = [bytes([number]) * 8 for number in range(4)]

@@ -89,6 +89,7 @@ async def test_headers_count_with_their_decoded_size(gateway: Running) -> None:
 REQUEST = {b":method": b"POST", b":scheme": b"http", b":path": b"/", b":authority": b"x"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("first", [REQUEST, {b":status": b"200"}], ids=["server", "client"])
 async def test_trailers_and_forbidden_fields_keep_the_table_right(
     first: dict[bytes, bytes],
@@ -143,6 +144,7 @@ def fuzz_connection(draw: random.Random, outcomes: Counter[str], *, is_client: b
         outcomes["trailers" if is_trailers else "headers"] += 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_client", [False, True], ids=["server", "client"])
 async def test_a_mutated_block_is_refused_or_means_the_same_as_to_another_decoder(
     is_client: bool,

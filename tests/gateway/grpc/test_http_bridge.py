@@ -6,6 +6,7 @@ import base64
 import json
 
 import hpack
+import pytest
 from aiohttp import web
 
 from dwcp_gateway.backends import Backends
@@ -48,6 +49,7 @@ async def ask(client: RawClient, number: int, block: bytes, body: bytes = b"") -
             )
 
 
+@pytest.mark.thorough
 async def test_small_and_large_requests_share_a_connection(gateway: Running) -> None:
     value = base64.b64encode(bytes(1_200_000)).decode()
     put = json.dumps({"key": "aw==", "value": value}).encode()

@@ -59,6 +59,7 @@ async def test_too_many_operations_and_open_calls_are_counted() -> None:
         assert gateway.metrics.registry.get_sample_value("dwcp_refusals_total", labels) == 1
 
 
+@pytest.mark.thorough
 async def test_the_queue_knows_the_user_and_the_deadline_of_a_call(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway(file=True)

@@ -117,6 +117,7 @@ async def test_errors_have_etcds_codes_and_texts(
     assert codes == {Code.INVALID_ARGUMENT, Code.INTERNAL, Code.UNAVAILABLE}
 
 
+@pytest.mark.thorough
 async def test_a_physical_compaction_waits_for_the_deletion(gateway: Running) -> None:
     revision = [(await gateway.client.put("k", "v")).revision for _ in range(3)][-1]
     driver = gateway.backend.driver

@@ -60,6 +60,7 @@ async def bytes_before_a_small_answer(gateway: Running, client: RawClient, windo
             return before
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 @pytest.mark.parametrize(
     ("window", "has_tls"), [(1, False), (2**30, False), (2**30, True)], ids=["window", "tcp", "tls"]

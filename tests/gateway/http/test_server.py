@@ -87,6 +87,7 @@ async def test_a_key_is_written_read_and_deleted_over_json(caller: Caller) -> No
     assert "kvs" not in await caller.ok("/v3/kv/range", key=b64("foo"))
 
 
+@pytest.mark.thorough
 async def test_errors_have_etcds_form_and_codes(caller: Caller) -> None:
     refused = (400, Code.INVALID_ARGUMENT, "etcdserver: key is not provided")
     assert await caller.error("/v3/kv/put") == refused
@@ -120,6 +121,7 @@ async def test_cross_origin_requests_are_refused(caller: Caller) -> None:
     assert (await caller.raw("/v3/kv/put", body, Origin=own))[0] == 200
 
 
+@pytest.mark.thorough
 async def test_health_and_metrics_reflect_the_connected_replicas(caller: Caller) -> None:
     assert await caller.raw("/health", b"", "GET") == (200, {"health": "true", "reason": ""})
     await caller.client.lease_grant(60)  # an entry without a revision
@@ -149,6 +151,7 @@ async def test_health_and_metrics_reflect_the_connected_replicas(caller: Caller)
     assert late[2] == "etcdserver: request timed out"
 
 
+@pytest.mark.thorough
 @pytest.mark.liars
 async def test_requests_of_many_users_share_envelopes_and_a_liar_is_outvoted(
     caller: Caller,

@@ -142,6 +142,7 @@ async def test_a_copy_refuses_a_cluster_without_authentication(tmp_path: Path, t
         assert await target.admin.get("secret/db") is not None
 
 
+@pytest.mark.thorough
 async def test_a_caller_without_a_token_does_not_get_the_proxys_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     files = msgspec.structs.replace(authority.issue("gateway"), authority=tmp_path / "ca.crt")

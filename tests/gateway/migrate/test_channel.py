@@ -62,6 +62,7 @@ async def test_an_error_of_the_requests_reaches_the_reader(client: GrpcChannel) 
         _ = [answer async for answer in client.stream("Watch.Watch", requests())]
 
 
+@pytest.mark.thorough
 async def test_a_stream_that_the_server_ends_stops_reading_requests(gateway: Running) -> None:
     port, backends = free_port(), Backends(gateway.backend)
     client, stopped = GrpcChannel([f"127.0.0.1:{port}"]), asyncio.Event()

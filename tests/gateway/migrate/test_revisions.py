@@ -32,6 +32,7 @@ def test_watches_continue_after_the_last_revision(asked: int, starts_at: int) ->
     assert CHANGED.start(asked) == starts_at
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("shown", [0, 1007, 1051])
 @pytest.mark.parametrize("asked", [0, 500, 1000, 1007, 1051, 2000])
 @pytest.mark.parametrize("result", pb.Compare.CompareResult.values())

@@ -55,6 +55,7 @@ async def holder(gateway: Running, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
         yield holder
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "renewals",  # the pause before it in s, the lease, how long it may wait in ms
     [
@@ -75,6 +76,7 @@ async def test_a_renewal_waits_only_if_no_lease_is_endangered(
         assert holder.waits_ms.pop() == wait_ms
 
 
+@pytest.mark.thorough
 async def test_a_grant_tells_the_gateway_a_long_ttl(holder: Holder, gateway: Running) -> None:
     await holder.renew(60)
     for ttl_s, wait_ms in ((10, 250), (9, 0)):
@@ -84,6 +86,7 @@ async def test_a_grant_tells_the_gateway_a_long_ttl(holder: Holder, gateway: Run
         assert holder.waits_ms.pop() == wait_ms
 
 
+@pytest.mark.thorough
 async def test_the_first_renewal_of_a_stream_never_waits(holder: Holder, gateway: Running) -> None:
     await holder.renew(60)
     once = Holder(gateway)

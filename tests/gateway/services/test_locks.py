@@ -29,6 +29,7 @@ async def gateway() -> AsyncIterator[Running]:
         yield started
 
 
+@pytest.mark.thorough
 async def test_a_lock_without_a_lease_keeps_others_out(gateway: Running) -> None:
     async with asyncio.timeout(30):
         request = lock.LockRequest(name=b"door")
@@ -71,6 +72,7 @@ async def test_a_negative_lease_keeps_its_sign_in_the_key(gateway: Running) -> N
     assert held.key == b"gate/-a"
 
 
+@pytest.mark.thorough
 async def test_joining_a_busy_lock_shares_an_entry_with_the_next_release(
     gateway: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,6 +52,7 @@ async def expected(gateway: Running, request: pb.RangeRequest) -> pb.RangeRespon
     return messages.range_response(result, gateway.backend.header(header.revision))
 
 
+@pytest.mark.thorough
 async def test_each_call_of_a_list_gives_the_bytes_of_a_single_read(
     gateway: Running, channel: grpc.aio.Channel
 ) -> None:
@@ -84,6 +85,7 @@ async def test_members_count_a_list_once_and_a_compaction_ends_it(
         await get(channel, request)
 
 
+@pytest.mark.thorough
 async def test_a_list_of_the_newest_revision_survives_a_compaction(
     gateway: Running, channel: grpc.aio.Channel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,6 +103,7 @@ async def test_a_list_of_the_newest_revision_survives_a_compaction(
     assert (len(answer.kvs), [answer.header.revision]) == (12, compacted)
 
 
+@pytest.mark.thorough
 async def test_the_gateway_sorts_and_filters_like_the_members(gateway: Running) -> None:
     old = await fill(gateway)
     options: list[dict[str, Any]] = [

@@ -112,6 +112,7 @@ async def test_no_reading_call_adds_a_log_entry() -> None:
         assert await calls_that_write(gateway.backend, lambda: len(gateway.loopback.log)) == []
 
 
+@pytest.mark.thorough
 async def test_a_new_client_that_only_reads_opens_no_session() -> None:
     async with running() as gateway:
         members = gateway.loopback.members

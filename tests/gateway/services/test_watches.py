@@ -98,6 +98,7 @@ async def test_a_progress_request_reports_the_revision_of_all_watches(
     assert first.events[0].kv.key == b"busy"
 
 
+@pytest.mark.thorough
 async def test_a_progress_request_during_another_gets_a_later_answer(gateway: Running) -> None:
     stream, request = watches.WatchCall(gateway.backend), pb.WatchRequest(progress_request={})
     async with asyncio.timeout(WAIT_S):
@@ -112,6 +113,7 @@ async def test_a_progress_request_during_another_gets_a_later_answer(gateway: Ru
     await stream.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("starts", "answers"), [((), 0), ((0, 3), 0), ((0, 2), 1)])
 async def test_progress_is_not_reported_before_a_watch_begins(
     gateway: Running, starts: tuple[int, ...], answers: int
@@ -155,6 +157,7 @@ async def test_a_large_revision_comes_in_fragments(
     assert parts >= 3
 
 
+@pytest.mark.thorough
 async def test_progress_goes_only_to_the_stream_that_asked(
     channel: grpc.aio.Channel, gateway: Running
 ) -> None:
@@ -169,6 +172,7 @@ async def test_progress_goes_only_to_the_stream_that_asked(
         assert (await stream.next()).events, "nothing came before the event"
 
 
+@pytest.mark.thorough
 async def test_idle_watches_outlive_a_compaction_and_get_progress_if_they_asked(
     stream: WatchStream, gateway: Running
 ) -> None:
@@ -207,6 +211,7 @@ async def test_a_watch_that_nobody_reads_holds_few_bytes(monkeypatch: pytest.Mon
         assert seen == written
 
 
+@pytest.mark.thorough
 async def test_a_watch_from_the_last_answer_needs_no_read_and_notices_a_compaction(
     stream: WatchStream, gateway: Running
 ) -> None:
@@ -223,6 +228,7 @@ async def log_index(gateway: Running) -> int:
     return (await gateway.client.store_status()).header.index
 
 
+@pytest.mark.thorough
 async def test_keep_alives_of_one_stream_share_log_entries() -> None:
     async def requests() -> AsyncIterator[pb.LeaseKeepAliveRequest]:
         for lease in range(1, 601):
@@ -241,6 +247,7 @@ async def queued(requests: asyncio.Queue[pb.WatchRequest]) -> AsyncIterator[pb.W
         yield await requests.get()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("shared", [1, 3])
 async def test_each_watch_stays_in_order_when_its_stream_is_full(shared: int) -> None:
     """Some events are queued at once, and others by their watch's task when there is room."""
@@ -264,6 +271,7 @@ async def test_each_watch_stays_in_order_when_its_stream_is_full(shared: int) ->
         assert list(seen.values()) == [written] * count
 
 
+@pytest.mark.thorough
 async def test_no_event_overtakes_a_progress_notification_that_waits_for_room() -> None:
     limits = GatewayLimits(responses_waiting_max=1)
     async with running(limits=limits) as gateway, asyncio.timeout(WAIT_S):
@@ -302,6 +310,7 @@ async def test_one_stream_can_hold_ten_thousand_watches() -> None:
             assert (await anext(answers)).header.revision == revision
 
 
+@pytest.mark.thorough
 async def test_streaming_methods_work_over_json() -> None:
     async with running() as gateway, aiohttp.ClientSession(gateway.url) as http:
         key = base64.b64encode(b"k").decode()
@@ -341,6 +350,7 @@ async def result(lines: AsyncIterator[bytes | str]) -> Any:
         return json.loads(await anext(lines))["result"]
 
 
+@pytest.mark.thorough
 async def test_one_json_stream_holds_several_watches() -> None:
     """Create, cancel and request progress, over a WebSocket and over a streaming body."""
     first = {"create_request": {"key": "YQ==", "watch_id": "1"}}

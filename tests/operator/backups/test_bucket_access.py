@@ -58,6 +58,7 @@ def test_only_the_command_line_asks_for_the_nodes_identity(
     assert node.proofs
 
 
+@pytest.mark.thorough
 def test_a_metadata_server_that_is_blocked_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SOURCE_VARIABLE, CredentialSource.ACCOUNT)
     monkeypatch.setenv("GCE_METADATA_IP", f"127.0.0.1:{free_port()}")
@@ -74,6 +75,7 @@ def test_a_google_key_signs_requests(node: TokenService, monkeypatch: pytest.Mon
     assert json.loads(base64.urlsafe_b64decode(claims + "=="))["iss"] == ISSUER
 
 
+@pytest.mark.thorough
 def test_a_silent_store_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(storage, "SILENCE_MAX", timedelta(milliseconds=100))
     for key in S3.keys:
@@ -83,6 +85,7 @@ def test_a_silent_store_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
         assert "cannot be reached: check AWS_ENDPOINT_URL" in failure("s3://backups")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("url", "variables", "advice"),
     [
@@ -100,6 +103,7 @@ def test_a_typing_error_is_named(
     assert advice in failure(url)
 
 
+@pytest.mark.thorough
 def test_an_error_does_not_repeat_credentials() -> None:
     error = OSError(
         "GET https://store/a?sig=secret in 1.5ms - 400 Bad Request: <Error><Code>ExpiredToken"

@@ -42,6 +42,7 @@ def test_retention_deletes_whole_chains_that_are_not_needed(
     assert catalog.expired("demo", keep, days, NOON_ON_THE_NINTH_S) == order[:count]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("jump_days", [0, 1, 400, -1, -400])
 @pytest.mark.parametrize("wrong_for", [pytest.param(1, marks=pytest.mark.slow), 3])
 def test_a_clock_jump_neither_deletes_backups_early_nor_keeps_them_for_ever(

@@ -170,6 +170,7 @@ LIES: dict[str, Callable[[], list[Holding] | None]] = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("agreed", ["", "ab"])
 @pytest.mark.parametrize("lie", LIES)
 def test_an_edit_that_only_one_honest_member_has_is_in_the_backup(
@@ -195,6 +196,7 @@ def unmerged(folder: Path, *held: list[Holding] | None) -> list[BackupPart]:
     return NewDocuments(KEYS.genesis, KEYS.genesis, files, {}).parts()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("compacted", [0, 2])
 @pytest.mark.parametrize("lie", LIES)
 def test_a_liar_cannot_spoil_an_untested_backup(tmp_path: Path, lie: str, compacted: int) -> None:
@@ -210,6 +212,7 @@ def test_a_liar_cannot_spoil_an_untested_backup(tmp_path: Path, lie: str, compac
         assert (texts, verified.warning) == ({"notes": "abc"}, "")
 
 
+@pytest.mark.thorough
 def test_the_order_of_a_liars_edits_cannot_spoil_an_untested_backup(tmp_path: Path) -> None:
     text = "x" * (HELD_PER_AUTHOR_MAX + 2)
     (honest,) = has(copy(text))
@@ -287,6 +290,7 @@ def _later_time(part: BackupPart) -> BackupPart:
     return part
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("change", "sentence"),
     [
@@ -397,6 +401,7 @@ def assemble(*names: str) -> Verified:
     )
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("agreed", ["", "ab"])
 def test_joined_backups_have_all_edits_and_every_site_accepts_them(
     tmp_path: Path, agreed: str
@@ -414,6 +419,7 @@ def test_joined_backups_have_all_edits_and_every_site_accepts_them(
         stored.check_contains(assemble(name))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("agreed", "offered", "own"),
     [

@@ -37,6 +37,7 @@ async def serve(request: web.Request) -> web.StreamResponse:
     return response
 
 
+@pytest.mark.thorough
 async def test_only_the_last_f_members_have_a_time_limit(tmp_path: Path) -> None:
     app = web.Application()
     app.router.add_get("/{member}/dwcp/v1/backup/witness", serve)

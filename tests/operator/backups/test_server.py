@@ -108,6 +108,7 @@ async def test_the_operator_believes_only_the_real_server(
             assert (seen.state, "TLS certificate" in seen.problem) == (state, keys is not real)
 
 
+@pytest.mark.thorough
 async def test_keys_that_members_cannot_mount_are_replaced() -> None:
     backup = {"claim": "backups", "file": "old.dwcpbackup", "genesisHash": HASH.hex()}
     async with serving() as (server, api), open_session() as http:

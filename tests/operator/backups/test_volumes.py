@@ -81,6 +81,7 @@ def test_the_backup_comes_from_the_newest_volume(stopped: Stopped, tmp_path: Pat
     assert take(volumes_in(folder)[3], genesis, tmp_path / "one").revision <= PUTS - 2
 
 
+@pytest.mark.thorough
 def test_a_backup_ends_at_the_named_entry(stopped: Stopped, tmp_path: Path) -> None:
     last = take(*stopped, tmp_path / "all").origin.index
     cut = take(*stopped, tmp_path / "cut", last - 2)
@@ -90,6 +91,7 @@ def test_a_backup_ends_at_the_named_entry(stopped: Stopped, tmp_path: Path) -> N
         take(*stopped, tmp_path / "more", last + 1)
 
 
+@pytest.mark.thorough
 def test_damaged_volumes_do_not_hide_a_good_one(stopped: Stopped, tmp_path: Path) -> None:
     folder = Path(shutil.copytree(stopped[0], tmp_path / "members"))
     first, _, third, _ = volumes_in(folder)
@@ -104,6 +106,7 @@ def test_damaged_volumes_do_not_hide_a_good_one(stopped: Stopped, tmp_path: Path
     ]
 
 
+@pytest.mark.thorough
 def test_a_former_members_volume_causes_one_warning(stopped: Stopped, tmp_path: Path) -> None:
     folder = Path(shutil.copytree(stopped[0], tmp_path / "members"))
     former = volumes_in(folder)[3]
@@ -113,6 +116,7 @@ def test_a_former_members_volume_causes_one_warning(stopped: Stopped, tmp_path: 
     assert warnings == [f"{former} is not used: it has no key, as is usual for a former member"]
 
 
+@pytest.mark.thorough
 def test_volumes_and_plain_backups_show_the_keys(stopped: Stopped, tmp_path: Path) -> None:
     """The security model warns of this. Change the page if it is no longer true."""
     take(*stopped, tmp_path / "backup")
@@ -120,6 +124,7 @@ def test_volumes_and_plain_backups_show_the_keys(stopped: Stopped, tmp_path: Pat
     assert all(b"k19" in file.read_bytes() for file in (log, tmp_path / "backup"))
 
 
+@pytest.mark.thorough
 def test_a_volume_cannot_make_the_command_copy_other_files(
     stopped: Stopped, tmp_path: Path
 ) -> None:

@@ -22,6 +22,7 @@ from support.kube.simulated.world import World
 EPOCH = "1970-01-01T00:00:00Z"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("state", ["healthy", "hibernated", "taken over"])
 def test_a_status_is_renewed_and_nothing_else_changes(state: str) -> None:
     with closing(World()) as world:
@@ -42,6 +43,7 @@ def test_a_status_is_renewed_and_nothing_else_changes(state: str) -> None:
         assert [sample.value for sample in gauge.samples] == [world.clock.time()]
 
 
+@pytest.mark.thorough
 def test_a_stale_status_claims_no_health() -> None:
     with closing(World()) as world:
         world.converge()

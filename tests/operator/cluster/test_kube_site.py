@@ -47,6 +47,7 @@ def routes(server: ApiServer) -> dict[int, list[tuple[str, int]]]:
     return found
 
 
+@pytest.mark.thorough
 async def test_each_port_leads_to_one_member_and_follows_a_corrected_address() -> None:
     async with serving() as (server, api), open_session() as http:
         for first in (7000, 8000):
@@ -58,6 +59,7 @@ async def test_each_port_leads_to_one_member_and_follows_a_corrected_address() -
         assert "clusterId" not in status_of(server), "the sites have not chosen it yet"
 
 
+@pytest.mark.thorough
 async def test_a_name_that_is_corrected_before_the_founding_leaves_nothing_behind() -> None:
     async with serving() as (server, api), open_session() as http:
         for name in ("prs", "paris"):
@@ -80,6 +82,7 @@ async def test_closing_the_budget_is_retried() -> None:
             assert budget["spec"]["minAvailable"] == least
 
 
+@pytest.mark.thorough
 async def test_a_new_operator_closes_the_budget_of_a_paused_site() -> None:
     async with serving() as (server, api), open_session() as http:
         await apply(server, reconciler(api, http), SITE)
@@ -92,6 +95,7 @@ async def test_a_new_operator_closes_the_budget_of_a_paused_site() -> None:
         assert server.objects["poddisruptionbudgets", "shop", "demo"]["spec"]["minAvailable"] == 2
 
 
+@pytest.mark.thorough
 async def test_a_step_that_keeps_failing_does_not_make_a_site_miss_its_turns() -> None:
     async with serving() as (server, api), open_session() as http:
         server.fail = lambda method, path: method == "PATCH" and path.endswith("/demo-site")
@@ -100,6 +104,7 @@ async def test_a_step_that_keeps_failing_does_not_make_a_site_miss_its_turns() -
         await loop.close()
 
 
+@pytest.mark.thorough
 async def test_a_key_that_the_policy_names_is_not_replaced_if_it_is_lost() -> None:
     async with serving() as (server, api), open_session() as http:
         await apply(server, reconciler(api, http), SITE)

@@ -21,6 +21,7 @@ from dwcp_runtime.wire import notices
 from support.cli.sites import NAMES, free_address, local_sites, policy_of
 
 
+@pytest.mark.thorough
 async def test_notices_cannot_be_replayed_and_closed_ports_are_named(tmp_path: Path) -> None:
     with local_sites(tmp_path) as sites:
         paris, *_ = four = [sites.add(name) for name in NAMES]

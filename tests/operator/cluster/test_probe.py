@@ -127,6 +127,7 @@ def encoded(**changes: object) -> bytes:
     return json.dumps({**STATUS, **changes}).encode()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("handler", "sentence"),
     [

@@ -37,6 +37,7 @@ async def problem(check: RequestCheck) -> str | None:
     return check.result.problem
 
 
+@pytest.mark.thorough
 async def test_a_check_fails_only_if_every_client_is_refused() -> None:
     # room for three sessions, and a reserve
     limits = StoreLimits(sessions=SessionLimits(session_bytes=32 * 1024**2))
@@ -46,6 +47,7 @@ async def test_a_check_fails_only_if_every_client_is_refused() -> None:
         assert "too many sessions" in str(await problem(check))
 
 
+@pytest.mark.thorough
 async def test_a_change_of_the_key_is_no_outage_unless_it_lasts(cluster: Loopback) -> None:
     names = ["web"]
     check = check_of(cluster, names)
@@ -56,6 +58,7 @@ async def test_a_change_of_the_key_is_no_outage_unless_it_lasts(cluster: Loopbac
     assert "is not a client" in str(await problem(check))
 
 
+@pytest.mark.thorough
 async def test_a_check_without_an_answer_fails(cluster: Loopback) -> None:
     for node in cluster.nodes:
         node.alter = altered(request=bytes(32))  # requests are executed, but never answered
@@ -69,6 +72,7 @@ def test_sites_pause_as_documented() -> None:
     assert [site_pause_s(count) for count in (4, 6, 7)] == [30, 30, 70]
 
 
+@pytest.mark.thorough
 async def test_sites_check_less_often(cluster: Loopback) -> None:
     check = check_of(cluster, ["web"])
     for site_count, expected_checks in ((4, 0), (0, 1)):
@@ -80,6 +84,7 @@ async def test_sites_check_less_often(cluster: Loopback) -> None:
     await check.close()
 
 
+@pytest.mark.thorough
 async def test_a_check_comes_early_once_when_writes_stop(cluster: Loopback) -> None:
     checks = []
 
@@ -104,6 +109,7 @@ async def test_a_check_comes_early_once_when_writes_stop(cluster: Loopback) -> N
     await check.close()
 
 
+@pytest.mark.thorough
 async def test_a_proof_of_a_quorum_ends_when_other_members_are_seen(cluster: Loopback) -> None:
     proof = QuorumProof(lambda: ["web"], lambda name: connect(cluster, name))
     assert not await proof.holds({"a", "b"}, 10_000)

@@ -104,6 +104,7 @@ async def staged() -> AsyncIterator[Stage]:
         yield stage
 
 
+@pytest.mark.thorough
 async def test_a_rotation_survives_a_restart_of_the_operator_after_each_step() -> None:
     async with staged() as stage:
         old = stage.stored()["admin.key"].seed
@@ -133,6 +134,7 @@ async def test_a_rotation_survives_a_restart_of_the_operator_after_each_step() -
         assert stage.status.public_key == stage.stored()["admin.key"].public_key.hex()
 
 
+@pytest.mark.thorough
 async def test_the_status_warns_of_a_thiefs_orders_until_the_key_is_rotated() -> None:
     async with staged() as stage:
         first, *others = stage.record.members
@@ -159,6 +161,7 @@ async def test_the_status_warns_of_a_thiefs_orders_until_the_key_is_rotated() ->
         assert len(stage.status.foreign_changes) == FOREIGN_CHANGES_MAX
 
 
+@pytest.mark.thorough
 async def test_the_status_warns_of_rights_that_no_operator_can_have_ordered() -> None:
     async with staged() as stage:
         stage.change_last_client(rights=ClientRights(read=("before the restart/",)))
@@ -203,6 +206,7 @@ async def test_the_status_says_so_if_a_thief_rotates_first() -> None:
         assert stage.stored().keys() == {"admin.key", "admin.next.key"}, "nothing is erased"
 
 
+@pytest.mark.thorough
 async def test_an_old_request_for_new_keys_does_not_hide_a_thiefs_key() -> None:
     async with staged() as stage:
         stage.keys = KeyRotationStatus(asked="2030", epoch=1)
@@ -225,6 +229,7 @@ async def test_a_promotion_that_has_left_the_new_key_in_both_files_is_finished()
         assert {name: key.seed for name, key in stage.stored().items()} == {"admin.key": new.seed}
 
 
+@pytest.mark.thorough
 async def test_an_operator_with_an_old_snapshot_cannot_overwrite_the_next_key() -> None:
     async with staged() as stage:
         stage.ask("1")

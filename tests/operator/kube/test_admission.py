@@ -161,6 +161,7 @@ async def test_templates_that_break_a_member_or_reach_a_key_are_refused_with_a_r
             await admission.member()
 
 
+@pytest.mark.thorough
 async def test_a_cluster_cannot_be_named_after_the_account_of_somebody_else() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         metadata = {"name": "demo-member", "namespace": "shop"}
@@ -226,6 +227,7 @@ def fields_of(node: Object, path: str = "") -> Iterator[tuple[str, Object]]:
         yield from fields_of(child, f"{path}.{name}")
 
 
+@pytest.mark.thorough
 def test_no_field_of_a_resource_can_name_the_operators_secrets() -> None:
     specs = (schema["properties"]["spec"] for schema in (crds.schema(), crds.backup_schema()))
     fields = [field for spec in specs for field in fields_of(spec)]
@@ -239,6 +241,7 @@ def test_no_field_of_a_resource_can_name_the_operators_secrets() -> None:
             subject(gateway={"users": {"secretName": name}})
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("spec", "reason"),
     [({"serviceAccountName": "root"}, "SpecRefused"), ({"schedulerName": "x"}, "ActionFailed")],

@@ -186,6 +186,7 @@ async def test_a_failure_is_shown_and_an_edit_ends_the_wait() -> None:
         assert not server.names("pods"), "an edit starts only one attempt"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("phase", "message", "why"),
     [

@@ -69,6 +69,7 @@ async def test_each_cause_is_named_and_a_pod_that_only_starts_has_none() -> None
         assert await cause_of(api, pod) is None, "the Event is out of date"
 
 
+@pytest.mark.thorough
 async def test_a_pod_waits_for_its_volume_and_then_the_status_says_why_there_is_none() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         server.put("dwcpclusters", resource(storage={"storageClassName": "fast"}))
@@ -106,6 +107,7 @@ async def test_the_status_names_the_cause_of_a_gateway() -> None:
         assert condition(server, "Degraded")["message"].count("demo-gateway: the container") == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("event", "reason"),
     [
@@ -155,6 +157,7 @@ async def test_a_missing_secret_is_a_fault_at_once() -> None:
         assert await fault_of(api, {"metadata": OLD, "status": {"phase": "Pending"}})
 
 
+@pytest.mark.thorough
 async def test_the_time_for_a_start_begins_after_the_disk_is_attached() -> None:
     cases = [(-1, 0, True), (-60, 0, False), (-1, 1, False)]
     async with serving() as (server, api), aiohttp.ClientSession() as http:
@@ -169,6 +172,7 @@ async def test_the_time_for_a_start_begins_after_the_disk_is_attached() -> None:
             assert platform.member("demo-0").is_starting == is_starting
 
 
+@pytest.mark.thorough
 async def test_a_refused_pod_is_remembered_until_it_exists() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         server.put("dwcpclusters", resource())
@@ -182,6 +186,7 @@ async def test_a_refused_pod_is_remembered_until_it_exists() -> None:
         assert not platform.member("demo-0").cannot_be_created
 
 
+@pytest.mark.thorough
 async def test_a_restore_that_keeps_failing_shows_in_the_summary() -> None:
     bucket = {"url": "s3://typo", "secretName": "keys"}
     backup = {"bucket": bucket, "file": "demo.dwcpbackup", "genesisHash": "ab" * 32}

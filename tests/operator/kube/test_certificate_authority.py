@@ -60,6 +60,7 @@ async def handshake(server: TlsFiles, user: TlsFiles | None, host: str) -> None:
         listening.close()
 
 
+@pytest.mark.thorough
 async def test_users_and_gateways_accept_each_others_certificates(tmp_path: Path) -> None:
     ca = authority(None, "shop/demo", NOW)
     gateway = write_files(ca.issue("demo-gateway", HOSTS, NOW), tmp_path / "gateway")
@@ -105,6 +106,7 @@ def test_a_damaged_or_mismatched_certificate_is_reissued(change: str) -> None:
     assert renewed(again, ca, "demo-gateway", hosts, NOW) is None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("days", [-20_000, -1, 61, 3300, 40_000])
 async def test_a_renewal_locks_nobody_out_whatever_the_clock_says(
     tmp_path: Path, days: int
@@ -126,6 +128,7 @@ async def test_a_renewal_locks_nobody_out_whatever_the_clock_says(
         await handshake(gateway, user, HOSTS[0])
 
 
+@pytest.mark.thorough
 def test_thirty_years_of_renewals_never_cause_a_warning() -> None:
     ca, data = authority(None, "shop/demo", NOW), None
     for now in (NOW + timedelta(weeks=weeks) for weeks in range(30 * 52)):

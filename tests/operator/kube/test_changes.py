@@ -59,6 +59,7 @@ async def test_before_the_genesis_pods_with_a_wrong_image_are_evicted() -> None:
         assert "MemberRolled" in events(server)
 
 
+@pytest.mark.thorough
 async def test_no_member_is_evicted_if_its_new_pod_fails_the_dry_run() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server, image="dwcp:1")
@@ -77,6 +78,7 @@ async def test_no_member_is_evicted_if_its_new_pod_fails_the_dry_run() -> None:
         assert "no such priority class" in degraded["message"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("memory", "image"), [("400Mi", "dwcp:2"), ("401Mi", "dwcp:1")])
 async def test_a_full_quota_blocks_a_rolling_update_only_if_the_new_pod_needs_more(
     memory: str, image: str
@@ -95,6 +97,7 @@ async def test_a_full_quota_blocks_a_rolling_update_only_if_the_new_pod_needs_mo
         assert images(server) == [image] * 4
 
 
+@pytest.mark.thorough
 async def test_a_rolling_update_waits_for_the_disruption_budget() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server, image="dwcp:1")
@@ -111,6 +114,7 @@ async def test_a_rolling_update_waits_for_the_disruption_budget() -> None:
         assert condition(server, "Degraded")["status"] == "False"
 
 
+@pytest.mark.thorough
 async def test_another_image_of_the_operator_restarts_no_member() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server)
@@ -125,6 +129,7 @@ async def test_another_image_of_the_operator_restarts_no_member() -> None:
 # --- pause -----------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 async def test_a_paused_cluster_is_unchanged_and_keeps_its_observed_generation() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server, image="dwcp:1")
@@ -165,6 +170,7 @@ def use_claims(server: ApiServer) -> None:
         body["metadata"].get("annotations", {}).pop(BLANK, None)
 
 
+@pytest.mark.thorough
 async def test_claims_grow_with_the_resource_although_no_member_answers() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server)
@@ -181,6 +187,7 @@ async def test_claims_grow_with_the_resource_although_no_member_answers() -> Non
         assert not [w for w in server.writes[mark:] if "persistentvolumeclaims" in w]
 
 
+@pytest.mark.thorough
 async def test_a_refused_expansion_is_reported_and_can_be_undone() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server)
@@ -207,6 +214,7 @@ def claim_says(server: ApiServer, index: int, *, asked: str, holds: str, pending
         ]
 
 
+@pytest.mark.thorough
 async def test_a_volume_that_needs_a_restart_to_grow_gets_exactly_one() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server, storage={"size": "2Gi"})
@@ -233,6 +241,7 @@ async def test_a_volume_that_needs_a_restart_to_grow_gets_exactly_one() -> None:
         assert any("VolumeGrown" in note for note in notes)
 
 
+@pytest.mark.thorough
 async def test_a_volume_that_still_grows_is_waited_for() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server, storage={"size": "2Gi"})
@@ -276,6 +285,7 @@ async def test_another_operator_finishes_a_change_that_was_interrupted_at_any_wr
 EVERYTHING = {"podMonitor": True, "rules": True, "dashboard": True}
 
 
+@pytest.mark.thorough
 async def test_monitoring_objects_are_created_and_removed_with_the_spec() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         server.apis = {"monitoring.coreos.com/v1"}
@@ -311,6 +321,7 @@ async def test_certificates_are_requested_only_if_cert_manager_is_installed() ->
         assert server.names("certificates") == {"demo"}
 
 
+@pytest.mark.thorough
 async def test_an_ignored_field_is_reported_once_and_degrades_nothing() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server, mode="Internet", modes={"bandwidthMbps": 5})
@@ -319,6 +330,7 @@ async def test_an_ignored_field_is_reported_once_and_degrades_nothing() -> None:
         assert condition(server, "Degraded")["status"] == "False"
 
 
+@pytest.mark.thorough
 async def test_a_missing_monitoring_api_is_reported_once_and_degrades_nothing() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server, monitoring=EVERYTHING)
@@ -329,6 +341,7 @@ async def test_a_missing_monitoring_api_is_reported_once_and_degrades_nothing() 
         assert "demo-dashboard" in server.names("configmaps"), "needs no API of others"
 
 
+@pytest.mark.thorough
 async def test_a_foreign_config_map_with_the_dashboards_name_is_left_alone() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         meta = {"name": "demo-dashboard", "namespace": "shop"}
@@ -340,6 +353,7 @@ async def test_a_foreign_config_map_with_the_dashboards_name_is_left_alone() -> 
         assert not server.objects["configmaps", "shop", "demo-dashboard"].get("data")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "index", [0, *(pytest.param(i, marks=pytest.mark.slow) for i in (1, 2, 3))]
 )
@@ -360,6 +374,7 @@ async def test_the_status_shows_each_members_node_and_zone(index: int) -> None:
 # --- placement -------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 async def test_a_new_member_may_take_the_node_of_the_one_that_it_replaces() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         _, platform = await published(server, api)

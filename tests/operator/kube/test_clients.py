@@ -79,6 +79,7 @@ class Stage:
         return Ed25519Signer(bytes.fromhex(data["client.key"].decode().strip())).public_key
 
 
+@pytest.mark.thorough
 async def test_a_client_has_its_secret_when_an_epoch_names_its_key() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         stage = Stage(server, api, http)
@@ -105,6 +106,7 @@ async def test_a_client_has_its_secret_when_an_epoch_names_its_key() -> None:
         await stage.clients.round(votes=True)
 
 
+@pytest.mark.thorough
 async def test_new_rights_and_new_keys_are_pending_until_an_epoch_has_them() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         stage = Stage(server, api, http)
@@ -122,6 +124,7 @@ async def test_new_rights_and_new_keys_are_pending_until_an_epoch_has_them() -> 
         assert stage.clients.status()[1].rights == "do nothing"
 
 
+@pytest.mark.thorough
 async def test_records_that_do_not_fit_into_a_secret_are_reported() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         stage = Stage(server, api, http)
@@ -154,6 +157,7 @@ async def test_records_that_do_not_fit_into_a_secret_are_reported() -> None:
             await stage.clients.round(votes=False)
 
 
+@pytest.mark.thorough
 async def test_a_revoked_client_loses_its_secrets_and_its_name_gets_another_key() -> None:
     """Revokes a genesis client, then a client added later."""
     async with serving() as (server, api), aiohttp.ClientSession() as http:
@@ -176,6 +180,7 @@ async def test_a_revoked_client_loses_its_secrets_and_its_name_gets_another_key(
             seen.add(stage.key_in("demo-client-batch"))
 
 
+@pytest.mark.thorough
 async def test_an_annotation_gives_the_first_client_and_any_other_a_new_key_each_time() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         stage = Stage(server, api, http)
@@ -225,6 +230,7 @@ async def test_a_client_added_before_the_genesis_gets_a_key() -> None:
             assert [*Keyring(platform).clients()] == clients
 
 
+@pytest.mark.thorough
 async def test_a_secret_of_another_owner_is_not_used_changed_or_deleted() -> None:
     async with serving() as (server, api):
         _, platform = await published(server, api)
@@ -240,6 +246,7 @@ async def test_a_secret_of_another_owner_is_not_used_changed_or_deleted() -> Non
         assert server.objects[place] == before
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lost", ["admin", "key-app", "key-batch"])
 async def test_a_key_that_is_lost_with_the_genesis_is_not_created_again(lost: str) -> None:
     async with serving() as (server, api):

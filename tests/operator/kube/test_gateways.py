@@ -73,6 +73,7 @@ async def stage(**spec: Any) -> AsyncIterator[Stage]:
         yield cluster
 
 
+@pytest.mark.thorough
 async def test_gateways_are_created_after_the_genesis_and_removed_with_the_spec() -> None:
     async with stage(gateway={}) as cluster:
         await cluster.round(published=False)
@@ -107,6 +108,7 @@ async def test_the_next_round_finishes_gateways_that_were_interrupted_at_any_ste
             )
 
 
+@pytest.mark.thorough
 async def test_a_certificate_is_renewed_and_the_authority_stays() -> None:
     async with stage(gateway={}) as cluster:
         await cluster.round()
@@ -122,6 +124,7 @@ async def test_a_certificate_is_renewed_and_the_authority_stays() -> None:
         assert cluster.secret("demo-gateway-ca") == authority
 
 
+@pytest.mark.thorough
 async def test_a_users_tls_secret_must_have_certificate_key_and_authority() -> None:
     async with stage(gateway={"tls": {"secretName": "mine"}}) as cluster:
         with pytest.raises(StoreError, match=r"mine, which spec\.gateway\.tls names, is missing"):
@@ -143,6 +146,7 @@ async def test_a_users_tls_secret_must_have_certificate_key_and_authority() -> N
         )
 
 
+@pytest.mark.thorough
 async def test_a_damaged_authority_is_reported_and_not_replaced() -> None:
     async with stage(gateway={}) as cluster:
         await cluster.round()
@@ -165,6 +169,7 @@ async def test_a_foreign_deployment_is_left_alone() -> None:
         assert cluster.server.names("deployments") == {"demo-gateway"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("client", "is_used"), [("default", True), ("web", True), ("job", False)])
 async def test_a_new_key_annotates_the_pods_and_restarts_none(client: str, is_used: bool) -> None:
     """The Secret decides, because the operator also replaces a key that somebody has revoked."""
@@ -239,6 +244,7 @@ async def test_the_status_counts_ready_gateways() -> None:
         assert gateway_status(await cluster.snapshot()) is None
 
 
+@pytest.mark.thorough
 async def test_the_certificate_follows_the_extra_names_and_the_load_balancer() -> None:
     def covered() -> set[str]:
         issued = x509.load_pem_x509_certificate(cluster.secret("demo-gateway-tls")["tls.crt"])
@@ -278,6 +284,7 @@ async def test_pods_that_the_quota_refuses_are_reported_with_the_field_to_set() 
             await cluster.round()
 
 
+@pytest.mark.thorough
 async def test_gateways_get_a_client_only_when_its_rights_are_in_force() -> None:
     async with stage(gateway={}) as cluster:
         for pending, deployments in ((["default"], set()), (["other"], {"demo-gateway"})):

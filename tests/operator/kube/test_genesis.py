@@ -55,6 +55,7 @@ async def test_the_genesis_has_the_settings_of_the_resource() -> None:
         assert record.cluster_id.hex() == platform.state.cluster_id
 
 
+@pytest.mark.thorough
 async def test_only_one_of_two_operators_can_create_the_genesis() -> None:
     async with serving() as (server, api):
         first, platform = await with_keys(server, api)
@@ -66,6 +67,7 @@ async def test_only_one_of_two_operators_can_create_the_genesis() -> None:
         assert (await refreshed(platform)).signed == first.signed
 
 
+@pytest.mark.thorough
 async def test_published_secrets_are_all_that_a_client_needs(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
@@ -80,6 +82,7 @@ async def test_published_secrets_are_all_that_a_client_needs(
         assert ("secrets", "shop", "demo-client-batch") in server.objects
 
 
+@pytest.mark.thorough
 async def test_a_restarted_operator_reads_everything_back() -> None:
     async with serving() as (server, api):
         genesis, platform = await published(server, api)
@@ -90,6 +93,7 @@ async def test_a_restarted_operator_reads_everything_back() -> None:
         assert later.held() == genesis.held()
 
 
+@pytest.mark.thorough
 async def test_a_lost_client_secret_is_made_again_with_the_same_key() -> None:
     async with serving() as (server, api):
         genesis, platform = await published(server, api)
@@ -132,6 +136,7 @@ async def test_a_genesis_of_another_admin_or_cluster_is_not_adopted() -> None:
                 await Genesis(platform).adopt(foreign, chain)
 
 
+@pytest.mark.thorough
 async def test_a_damaged_genesis_record_is_refused_with_advice() -> None:
     async with serving() as (server, api):
         genesis, platform = await with_keys(server, api)
@@ -192,6 +197,7 @@ async def old_keys(server: ApiServer, genesis: Genesis, epoch: int, asked: str =
     return set(membership.old_keys)
 
 
+@pytest.mark.thorough
 async def test_keys_older_than_the_requested_rotation_count_as_old() -> None:
     async with serving() as (server, api):
         genesis, _ = await with_keys(server, api)
@@ -211,6 +217,7 @@ def test_the_status_lists_only_the_newest_names() -> None:
     assert newest_names(set(names)) == tuple(names[-USED_NAMES_MAX:])
 
 
+@pytest.mark.thorough
 async def test_a_learner_that_is_given_up_loses_its_token() -> None:
     async with serving() as (server, api):
         _, platform = await published(server, api)

@@ -34,6 +34,7 @@ def terms(body: Object) -> Any:
     return body["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("may_list_nodes", [True, False])
 async def test_a_successor_takes_the_free_zone_or_else_any(may_list_nodes: bool) -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
@@ -64,6 +65,7 @@ async def test_a_successor_takes_the_free_zone_or_else_any(may_list_nodes: bool)
         assert [t["matchExpressions"][0]["values"][0] for t in terms(pod(server, 4))] == [*"dcba"]
 
 
+@pytest.mark.thorough
 async def test_founders_are_spread_and_a_new_operator_knows_where_they_were() -> None:
     rule = {"key": "spot", "operator": "DoesNotExist"}
     affinity = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [rule]}]}}}
@@ -113,6 +115,7 @@ def test_only_nodes_that_the_template_allows_are_tried(spec: Object, suits: bool
     assert KubeNode({"disk": "ssd"}, [taint], NodeState.READY).suits(spec) == suits
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("zone", "is_excluded"), [("a", False), ("b", True), ("typo", False)])
 async def test_a_node_is_excluded_only_if_another_is_allowed(zone: str, is_excluded: bool) -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:

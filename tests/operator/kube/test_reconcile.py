@@ -42,6 +42,7 @@ def writes(server: ApiServer) -> list[str]:
     return [w for w in server.writes if "/events" not in w and not w.endswith("/status")]
 
 
+@pytest.mark.thorough
 async def test_a_new_resource_gets_keys_volumes_and_pods() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
@@ -68,6 +69,7 @@ async def test_a_new_resource_gets_keys_volumes_and_pods() -> None:
         assert condition(server, "Progressing")["reason"] == "WaitingForIdentity"
 
 
+@pytest.mark.thorough
 async def test_a_settled_round_writes_nothing() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
@@ -78,6 +80,7 @@ async def test_a_settled_round_writes_nothing() -> None:
         assert server.writes == before
 
 
+@pytest.mark.thorough
 async def test_a_restarted_operator_touches_no_pod_key_or_volume() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
@@ -113,6 +116,7 @@ async def test_creation_interrupted_at_any_write_ends_with_the_same_objects_and_
                 assert server.objects[place]["data"] == secret["data"]
 
 
+@pytest.mark.thorough
 async def test_nothing_is_written_if_any_read_fails() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
@@ -137,6 +141,7 @@ async def test_nothing_is_done_for_a_resource_that_is_deleted() -> None:
         assert server.writes == []
 
 
+@pytest.mark.thorough
 async def test_a_terminating_pod_is_replaced_only_after_it_is_gone() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
@@ -154,6 +159,7 @@ async def test_a_terminating_pod_is_replaced_only_after_it_is_gone() -> None:
         assert "demo-1" in server.names("pods")
 
 
+@pytest.mark.thorough
 async def test_a_failed_pod_is_deleted_and_recreated() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
@@ -167,6 +173,7 @@ async def test_a_failed_pod_is_deleted_and_recreated() -> None:
         assert server.objects["pods", "shop", "demo-2"]["metadata"]["uid"] != old
 
 
+@pytest.mark.thorough
 async def test_a_foreign_service_is_left_alone_and_reported() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
@@ -187,6 +194,7 @@ async def test_a_foreign_service_is_left_alone_and_reported() -> None:
         assert not [w for w in server.writes[mark:] if w.endswith("/status")]
 
 
+@pytest.mark.thorough
 async def test_objects_of_a_deleted_cluster_with_the_same_name_are_not_reused() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
@@ -205,6 +213,7 @@ async def test_objects_of_a_deleted_cluster_with_the_same_name_are_not_reused() 
         assert {f"demo-{i}-aaaaaaaa" for i in range(4)} <= server.names("persistentvolumeclaims")
 
 
+@pytest.mark.thorough
 async def test_volumes_and_keys_follow_a_changed_reclaim() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
@@ -224,6 +233,7 @@ async def test_volumes_and_keys_follow_a_changed_reclaim() -> None:
         assert all("ownerReferences" not in server.objects[k]["metadata"] for k in kept)
 
 
+@pytest.mark.thorough
 async def test_a_lost_claim_is_recreated_before_the_genesis() -> None:
     """Nothing was ever written to the claim."""
     async with serving() as (server, api), aiohttp.ClientSession() as http:
@@ -253,6 +263,7 @@ async def test_an_invalid_resource_is_reported_and_left_alone() -> None:
         assert [w for w in server.writes[mark:] if w.endswith("/status")] == []
 
 
+@pytest.mark.thorough
 async def test_availability_is_unknown_while_the_resource_is_unreadable() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
@@ -264,6 +275,7 @@ async def test_availability_is_unknown_while_the_resource_is_unreadable() -> Non
         assert (available["status"], available["reason"]) == ("Unknown", "ResourceUnreadable")
 
 
+@pytest.mark.thorough
 async def test_a_crash_is_shown_with_one_event_until_a_round_succeeds() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
@@ -289,6 +301,7 @@ def test_only_a_new_value_of_the_annotation_rotates_keys() -> None:
     assert rotation(None, before, 3) is None, "who removes it stops the change"
 
 
+@pytest.mark.thorough
 async def test_problems_of_a_former_member_leave_the_status() -> None:
     """It is no longer polled, so the operator would never see it recover."""
     async with serving() as (server, api), aiohttp.ClientSession() as http:

@@ -50,6 +50,7 @@ async def test_every_object_is_watched_and_the_restore_service_comes_back(setup:
     assert set(watched(server)) == before
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("edit", "restarts"),
     [
@@ -78,6 +79,7 @@ async def test_objects_get_their_labels_and_owner_back_and_none_is_replaced(
     assert identities() == before
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("data", [None, {}, {"record.msgpack": "AAAA"}])
 async def test_a_deleted_or_edited_genesis_is_put_back_without_the_members(
     data: Object | None,

@@ -129,6 +129,7 @@ async def shop() -> AsyncIterator[Namespace]:
         yield Namespace(server, api, http)
 
 
+@pytest.mark.thorough
 async def test_the_last_members_start_once_their_old_pods_are_gone(shop: Namespace) -> None:
     await shop.begin(gateway={})
     authority = deepcopy(shop.get("secrets", "demo-gateway-ca")["data"])
@@ -464,6 +465,7 @@ async def begin_with_old_records(shop: Namespace, scratch: Path) -> None:
     shop.server.writes.clear()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("spec", [{}, {"clients": ["default"], "access": []}])
 async def test_a_cluster_of_another_format_is_refused_whatever_its_spec_is(
     shop: Namespace, tmp_path: Path, spec: Object

@@ -36,6 +36,7 @@ def test_a_healthy_status_is_short_and_the_same_for_the_next_operator(world: Wor
     assert not [write for write in world.kube.writes[mark:] if "/events" in write]
 
 
+@pytest.mark.thorough
 def test_details_that_are_not_stored_cause_no_write(world: World) -> None:
     world.restart_operator()
     world.annotate("example.com/note", "rounds are a second apart again")
@@ -44,6 +45,7 @@ def test_details_that_are_not_stored_cause_no_write(world: World) -> None:
     assert not [write for write in world.kube.writes[mark:] if "/status" in write]
 
 
+@pytest.mark.thorough
 def test_other_conditions_show_only_while_they_hold(world: World) -> None:
     del world.kube.objects["pods", "shop", "demo-1"]
     world.run(1)

@@ -56,6 +56,7 @@ def test_members_of_a_local_cluster_use_tls(tmp_path: Path) -> None:
     assert member.client_url == f"https://127.0.0.1:{member.client_port}"
 
 
+@pytest.mark.thorough
 def test_the_same_manifest_resumes_with_the_same_id_and_ports(tmp_path: Path) -> None:
     make(tmp_path / "d", manifest())
     before = open_layout(tmp_path / "d")[1]
@@ -63,6 +64,7 @@ def test_the_same_manifest_resumes_with_the_same_id_and_ports(tmp_path: Path) ->
     assert open_layout(tmp_path / "d")[1] == before
 
 
+@pytest.mark.thorough
 def test_an_allowed_change_increments_the_generation(tmp_path: Path) -> None:
     make(tmp_path / "d", manifest())
     make(tmp_path / "d", manifest("{mode: Internet}"))
@@ -74,6 +76,7 @@ def test_an_allowed_change_increments_the_generation(tmp_path: Path) -> None:
     assert (applied.metadata.generation, applied.spec.replicas) == (3, 7)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("wanted", "sentence"),
     [
@@ -175,6 +178,7 @@ def changed_by_commands(root: Path, applied: str, now: str) -> Layout:
     return layout
 
 
+@pytest.mark.thorough
 def test_an_unchanged_manifest_keeps_what_commands_have_changed(tmp_path: Path) -> None:
     layout = changed_by_commands(tmp_path, "{replicas: 4}", f"{{replicas: 7, {WEB}}}")
     before = open_layout(tmp_path)[2]
@@ -191,6 +195,7 @@ def test_a_client_that_a_command_revoked_does_not_come_back(tmp_path: Path) -> N
     assert open_layout(tmp_path)[2].spec == manifest("{mode: Internet}").spec
 
 
+@pytest.mark.thorough
 def test_a_manifest_removes_only_the_clients_that_it_had_named(tmp_path: Path) -> None:
     with_old = WEB.replace(DEFAULT, f"{DEFAULT}, {{name: old}}")
     applied = f"{{clients: [{DEFAULT}, {{name: old}}]}}"
@@ -234,6 +239,7 @@ def annotated(cluster: DWCPCluster, annotations: dict[str, str]) -> DWCPCluster:
     return cluster.model_copy(update={"metadata": metadata})
 
 
+@pytest.mark.thorough
 def test_an_unchanged_annotation_does_not_rotate_a_key_again(tmp_path: Path) -> None:
     key = rotation_annotation("default")
     file = annotated(manifest(), {key: "1"})
@@ -247,6 +253,7 @@ def test_an_unchanged_annotation_does_not_rotate_a_key_again(tmp_path: Path) -> 
     assert preview(layout, annotated(file, {key: "2"})).changes == [f"annotation {key}: 2"]
 
 
+@pytest.mark.thorough
 def test_a_pause_is_reported_and_ends_when_the_manifest_drops_it(tmp_path: Path) -> None:
     make(tmp_path, manifest())
     layout = Layout(tmp_path)

@@ -141,6 +141,7 @@ async def test_signatures_are_collected_then_published(layout: Layout) -> None:
     assert again.complete
 
 
+@pytest.mark.thorough
 async def test_a_lost_genesis_is_adopted_only_with_the_same_admin_key(layout: Layout) -> None:
     shown = (await created(layout)).signed
     assert shown is not None
@@ -159,6 +160,7 @@ async def test_a_lost_genesis_is_adopted_only_with_the_same_admin_key(layout: La
     assert (await genesis_of(layout)).held() == fresh.held() is not None
 
 
+@pytest.mark.thorough
 async def test_a_damaged_genesis_or_an_invalid_manifest_is_refused_with_advice(
     layout: Layout,
 ) -> None:
@@ -173,6 +175,7 @@ async def test_a_damaged_genesis_or_an_invalid_manifest_is_refused_with_advice(
         await platform_of(layout)
 
 
+@pytest.mark.thorough
 async def test_a_joining_replica_gets_ports_and_a_removed_one_loses_ports_and_key(
     layout: Layout,
 ) -> None:
@@ -198,6 +201,7 @@ async def test_a_joining_replica_gets_ports_and_a_removed_one_loses_ports_and_ke
     assert not any(key.parent.iterdir()), "the next learner with this name starts empty"
 
 
+@pytest.mark.thorough
 async def test_an_abandoned_learner_keeps_its_key_while_an_order_may_name_it(
     layout: Layout,
 ) -> None:
@@ -239,6 +243,7 @@ async def test_only_the_last_former_members_keep_their_directories(layout: Layou
     assert {path.stem for path in layout.log("any").parent.iterdir()} == kept
 
 
+@pytest.mark.thorough
 async def test_a_rotated_client_key_records_its_annotation(layout: Layout) -> None:
     await created(layout)
     name = rotation_annotation("batch")

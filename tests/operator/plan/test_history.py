@@ -71,6 +71,7 @@ def test_liars_and_lagging_members_cause_nothing(n: int, trust: str) -> None:
         assert operator.sees([*lying, *lagging, *sound]) == before
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("n", "trust"), ALL_SIZES)
 @pytest.mark.parametrize(("index", "branch"), [(99, "right"), (150, "wrong")])
 def test_a_quorum_without_the_entry_is_noticed(n: int, trust: str, index: int, branch: str) -> None:

@@ -93,6 +93,7 @@ def survives(nodes: Any) -> tuple[bool, bool]:
     return max(Counter(nodes).values()) <= limit, max(zones.values()) <= limit
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(25))
 def test_members_end_up_as_safe_as_any_placement_and_stay_so(seed: int) -> None:
     rng = Random(seed)

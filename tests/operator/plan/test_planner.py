@@ -246,6 +246,7 @@ def test_every_prefix_of_every_plan_reaches_the_goal() -> None:
         assert all(m.running and m.genesis == "complete" for m in end.members)
 
 
+@pytest.mark.thorough
 def test_every_prefix_of_every_restore_reaches_the_goal() -> None:
     """The backup's server may fail too. The backup is served until all have restored it."""
     begun = World(keys=True, members=(SHOWN,) * 4, faults=1, restores=True)

@@ -187,6 +187,7 @@ def reachable(start: World, want: Desired) -> set[World]:
     return seen
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "primary", [0, *(pytest.param(i, marks=pytest.mark.slow) for i in range(1, N))]
 )

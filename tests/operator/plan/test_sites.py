@@ -127,6 +127,7 @@ def test_reports_of_the_epoch_before_do_not_stop_a_former_member() -> None:
     assert has_settled(known, {"ohio": new, "tokyo": new, "perth": new}, "Byzantine")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(20))
 def test_four_planners_restart_one_member_at_a_time(seed: int) -> None:
     """Reports are up to 5 s old, a stop takes up to 1 s, and one member lies about the clock."""
@@ -185,6 +186,7 @@ def test_the_retries_of_a_drain_meet_the_sites_turn(count: int, places: int) -> 
         assert any(map(is_open, range(first_ms, 400_000, DRAIN_RETRY_MS)))
 
 
+@pytest.mark.thorough
 def test_a_client_that_waits_delays_neither_a_revocation_nor_a_repair() -> None:
     talk = SitesConversation().grow()
     clients = tuple(talk.site_client("perth", f"c{number}") for number in range(11))

@@ -59,6 +59,7 @@ def test_defaults_that_are_filled_in_cause_no_message(environment: Environment) 
     assert not refusals(stored.spec, environment)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("spec", "field"),
     [
@@ -104,6 +105,7 @@ def test_ranges_are_refused_where_they_would_not_protect(kind: str) -> None:
             load_manifest(manifest(spec))
 
 
+@pytest.mark.thorough
 def test_up_names_each_ignored_field_once(tmp_path: Path) -> None:
     file = tmp_path / "cluster.yaml"
     spec = "storage: {size: 2Gi, reclaim: Delete}, image: a, gateway: {service: {nodePort: 1}}"

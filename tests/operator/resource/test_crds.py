@@ -54,6 +54,7 @@ def test_the_schema_is_structural() -> None:
             assert node.get("description"), f"{path} has no description"
 
 
+@pytest.mark.thorough
 def test_defaults_are_those_of_the_models() -> None:
     properties = spec_schema()["properties"]
     assert {k: v["default"] for k, v in properties.items() if "default" in v} == {
@@ -67,6 +68,7 @@ def test_defaults_are_those_of_the_models() -> None:
     }
 
 
+@pytest.mark.thorough
 def test_the_crd_has_its_subresources_and_printer_columns() -> None:
     (version,) = crds.definition()["spec"]["versions"]
     assert version["subresources"]["scale"] == {
@@ -93,6 +95,7 @@ def test_the_crd_has_its_subresources_and_printer_columns() -> None:
     assert conditions["x-kubernetes-list-map-keys"] == ["type"]
 
 
+@pytest.mark.thorough
 def test_each_trust_has_a_rule_for_its_sizes() -> None:
     byzantine, crash = spec_schema()["x-kubernetes-validations"][:2]
     assert byzantine["rule"].endswith(f"'Byzantine' || self.replicas in {list(range(4, 14))}")
@@ -102,6 +105,7 @@ def test_each_trust_has_a_rule_for_its_sizes() -> None:
     assert {"minimum", "maximum"}.isdisjoint(spec_schema()["properties"]["replicas"])
 
 
+@pytest.mark.thorough
 def test_fixed_fields_are_compared_on_their_parent_with_has() -> None:
     texts = [r["rule"] for r in crds.schema()["x-kubernetes-validations"]]
     for fixed in rules.FIXED:
@@ -116,6 +120,7 @@ def test_fixed_fields_are_compared_on_their_parent_with_has() -> None:
                 assert "oldSelf" not in rule["rule"], f"bypassed by removing {path}"
 
 
+@pytest.mark.thorough
 def test_the_crd_allows_undoing_a_refused_expansion() -> None:
     """Otherwise a StorageClass that cannot expand would leave the resource degraded forever."""
     rules_of_root = crds.schema()["x-kubernetes-validations"]
@@ -124,12 +129,14 @@ def test_the_crd_allows_undoing_a_refused_expansion() -> None:
     assert growth["message"] == rules.SHRINKS
 
 
+@pytest.mark.thorough
 def test_the_file_is_yaml_for_kubectl() -> None:
     loaded = yaml.load((ROOT / "crds" / "dwcpclusters.yaml").read_text(), yaml.CSafeLoader)
     assert loaded == crds.definition()
     assert loaded["metadata"]["name"] == "dwcpclusters.dwcp.dev"
 
 
+@pytest.mark.thorough
 def test_kubectl_explain_names_the_defaults_that_are_not_filled_in() -> None:
     (version,) = crds.definition()["spec"]["versions"]
     spec = version["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]

@@ -24,6 +24,7 @@ def is_address(text: str) -> bool:
     return False
 
 
+@pytest.mark.thorough
 def test_exactly_the_valid_addresses_are_accepted() -> None:
     shapes = (one for size in range(3, 11) for one in itertools.product(("", "F0"), repeat=size))
     for text in (*map(":".join, shapes), "192.0.2.7", "192.0.2.256", "192.0.02.7", "192.0.2"):

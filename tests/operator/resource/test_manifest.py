@@ -233,11 +233,13 @@ def test_an_unknown_field_in_a_list_is_compared_with_the_fields_of_its_entries()
         load_manifest(head + "spec: {clients: [{name: default, reed: [a]}]}\n")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", AT_THE_LIMITS)
 def test_clients_at_the_limits_are_accepted(case: str) -> None:
     load_manifest(f"{HEAD}spec: {json.dumps(AT_THE_LIMITS[case])}")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("sentence", BEYOND_THE_LIMITS)
 def test_clients_beyond_the_limits_are_refused(sentence: str) -> None:
     with pytest.raises(ManifestError, match=sentence):

@@ -192,6 +192,7 @@ def test_a_failed_update_stalls_at_once_with_its_cause() -> None:
     assert story.ready().startswith("RollFailed: demo-0: cannot get the image; ")
 
 
+@pytest.mark.thorough
 def test_a_new_generation_is_ready_only_when_it_is_applied() -> None:
     story = running()
     assert story.see(failure="Service: conflict") == "Current"

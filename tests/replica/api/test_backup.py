@@ -54,6 +54,7 @@ async def backups(tmp_path_factory: pytest.TempPathFactory) -> tuple[bytes, byte
 Backups = tuple[bytes, bytes, SignedGenesis]
 
 
+@pytest.mark.thorough
 def test_a_backup_proves_everything_that_was_acknowledged(backups: Backups) -> None:
     young, old, genesis = backups
     for data, revision, has_checkpoint in ((young, 4, False), (old, 26, True)):
@@ -192,6 +193,7 @@ def test_a_tampered_backup_is_refused(
         imported(changed(backups[1], change))
 
 
+@pytest.mark.thorough
 def test_a_flipped_bit_is_detected_or_does_not_change_the_restored_state(backups: Backups) -> None:
     """A flipped bit anywhere is either detected or does not affect the verified content."""
     data = backups[1]
@@ -213,6 +215,7 @@ def test_a_truncated_backup_or_one_with_trailing_bytes_is_refused(backups: Backu
         list(parts_of([backups[1], b"\0"]))
 
 
+@pytest.mark.thorough
 async def test_a_cluster_restored_from_a_backup_has_its_keys_and_accepts_writes(
     backups: Backups, tmp_path: Path
 ) -> None:
@@ -269,6 +272,7 @@ async def test_only_the_backup_that_the_genesis_names_is_restored(
         await http.all_ready(cluster.places)
 
 
+@pytest.mark.thorough
 async def test_a_backup_needs_a_valid_permit_from_the_admin(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
@@ -288,6 +292,7 @@ async def test_a_backup_needs_a_valid_permit_from_the_admin(tmp_path: Path) -> N
             assert word in body.decode()
 
 
+@pytest.mark.thorough
 async def test_a_genesis_that_hides_its_origin_is_refused(backups: Backups, tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         http, operator = cluster.http, cluster.operator

@@ -49,6 +49,7 @@ async def test_a_waiting_replica_serves_its_identity_and_refuses_clients(tmp_pat
         assert status["view"] is status["id"] is None
 
 
+@pytest.mark.thorough
 async def test_a_genesis_signed_by_all_starts_the_cluster(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         genesis = await cluster.operator.bootstrap(cluster.places)
@@ -99,6 +100,7 @@ async def test_a_waiting_replica_keeps_its_identity_and_signature_across_a_resta
         await http.all_ready(places)
 
 
+@pytest.mark.thorough
 async def test_wrong_offers_are_refused_and_change_nothing(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         operator, http, place = cluster.operator, cluster.http, cluster.places[0]
@@ -156,6 +158,7 @@ async def test_a_genesis_without_the_right_token_mac_is_refused(tmp_path: Path) 
         assert place.data.joinpath("genesis.msgpack").exists() is False
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("body", "code", "reason"),
     [
@@ -175,6 +178,7 @@ async def test_a_malformed_or_oversized_genesis_is_refused(
         assert (status_code, msgspec.json.decode(answer)["error"]) == (code, reason)
 
 
+@pytest.mark.thorough
 async def test_a_replica_without_a_token_refuses_every_genesis(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         operator, http, place = cluster.operator, cluster.http, cluster.places[0]

@@ -55,6 +55,7 @@ async def genesis_of(cluster: Tasks) -> SignedGenesis:
     return await cluster.operator.bootstrap(cluster.places)
 
 
+@pytest.mark.thorough
 async def test_a_client_pins_the_certificates_that_the_genesis_names(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         genesis = await genesis_of(cluster)

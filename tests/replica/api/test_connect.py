@@ -80,6 +80,7 @@ async def _assert_nothing_arrived(ws: aiohttp.ClientWebSocketResponse) -> None:
     assert isinstance(await _receive(ws), Rejected)
 
 
+@pytest.mark.thorough
 async def test_the_reply_to_an_opening_goes_only_to_the_connection_that_asked(
     shared_cluster: Tasks,
 ) -> None:
@@ -119,6 +120,7 @@ async def test_a_reply_is_sent_over_all_connections_of_its_session(
         assert await shared_cluster.http.metric(second, "dwcp_client_connections") == 2
 
 
+@pytest.mark.thorough
 async def test_one_connection_can_have_many_envelopes_in_flight(shared_cluster: Tasks) -> None:
     client = await shared_cluster.open_session()
     before = await shared_cluster.http.status(shared_cluster.places[0])
@@ -132,6 +134,7 @@ async def test_one_connection_can_have_many_envelopes_in_flight(shared_cluster: 
     assert status["revision"] == before["revision"] + 100
 
 
+@pytest.mark.thorough
 async def test_a_client_that_does_not_prove_its_key_is_refused(shared_cluster: Tasks) -> None:
     client = await shared_cluster.open_session()
     place = shared_cluster.places[0]
@@ -254,6 +257,7 @@ async def test_a_full_queue_answers_busy_until_it_drains(tmp_path: Path) -> None
             assert isinstance(again, Reply)
 
 
+@pytest.mark.thorough
 async def test_connections_close_when_the_replica_stops(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
@@ -271,6 +275,7 @@ async def test_the_signed_bytes_of_a_client_hello_do_not_change() -> None:
     assert client_hello_signing_bytes(b"g" * 32, hello) == expected
 
 
+@pytest.mark.thorough
 async def test_a_stranger_who_floods_with_pings_is_disconnected(shared_cluster: Tasks) -> None:
     for path in ("connect", "docs/connect"):
         url, pongs = f"{shared_cluster.places[0].url}/dwcp/v1/{path}", 0
@@ -295,6 +300,7 @@ async def test_a_stranger_cannot_make_a_member_wait_for_a_large_frame(
             assert (await ws.receive(timeout=20)).extra == "hello-oversize", path
 
 
+@pytest.mark.thorough
 async def test_a_notice_names_the_first_gateways_of_its_group(shared_cluster: Tasks) -> None:
     client, place = await shared_cluster.open_session(), shared_cluster.places[0]
 

@@ -43,6 +43,7 @@ async def test_a_repeated_envelope_gets_the_first_answer(shared_cluster: Tasks) 
     assert again == first
 
 
+@pytest.mark.thorough
 async def test_bad_envelopes_are_refused_with_a_reason(shared_cluster: Tasks) -> None:
     client = await shared_cluster.open_session()
     genesis = shared_cluster.running[shared_cluster.places[0].name].record

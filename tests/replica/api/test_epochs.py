@@ -54,6 +54,7 @@ async def test_an_order_starts_a_new_epoch_that_survives_a_restart(tmp_path: Pat
         client.agreed(await http.post_all(places, client.put(b"k", b"after a restart")))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", ["stranger", "epoch", "three", "garbage"])
 async def test_an_invalid_order_is_refused_and_changes_nothing(
     shared_cluster: Tasks, case: str

@@ -43,6 +43,7 @@ def hang_up(port: int, path: str) -> None:
         used.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("path", ["/dwcp/v1/connect", "/dwcp/v1/docs/connect", PEER_PATH])
 async def test_a_disconnect_during_the_upgrade_logs_no_error(
     shared_cluster: Tasks, caplog: pytest.LogCaptureFixture, path: str

@@ -66,6 +66,7 @@ async def test_a_client_beyond_the_limit_of_connections_is_told_and_recovers(
                 await second.put("k", "v", timeout_ms=60_000)
 
 
+@pytest.mark.thorough
 @pytest.mark.asyncio(loop_scope="module")
 async def test_a_watch_beyond_the_limit_ends_with_an_error(
     shared_cluster: Tasks, monkeypatch: pytest.MonkeyPatch
@@ -87,6 +88,7 @@ async def test_a_watch_beyond_the_limit_ends_with_an_error(
     await counted(shared_cluster, "watches")
 
 
+@pytest.mark.thorough
 @pytest.mark.asyncio(loop_scope="module")
 async def test_a_mirror_beyond_the_limit_of_watches_polls(
     shared_cluster: Tasks, monkeypatch: pytest.MonkeyPatch
@@ -130,6 +132,7 @@ def test_a_client_can_report_only_the_limits_of_gateways(limit: str) -> None:
     assert isinstance(decoded, RefusalNote) == (limit == "watches")
 
 
+@pytest.mark.thorough
 @pytest.mark.asyncio(loop_scope="module")
 async def test_refusals_of_the_store_are_counted_for_their_owner(
     shared_cluster: Tasks, monkeypatch: pytest.MonkeyPatch

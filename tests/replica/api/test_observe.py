@@ -27,6 +27,7 @@ from support.wait import until
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
+@pytest.mark.thorough
 async def test_a_status_is_signed_with_the_callers_nonce(shared_cluster: Tasks) -> None:
     verifier = Ed25519Verifier()
     for number, place in enumerate(shared_cluster.places):
@@ -85,6 +86,7 @@ async def test_a_query_for_hashes_is_checked(
     assert code == expected
 
 
+@pytest.mark.thorough
 async def test_the_status_reports_role_indexes_and_peers(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap(PATIENT)
@@ -130,6 +132,7 @@ async def test_the_status_reports_role_indexes_and_peers(tmp_path: Path) -> None
                 assert peer["lastContactMs"] < 5000
 
 
+@pytest.mark.thorough
 async def test_the_metrics_report_view_indexes_and_executed_requests(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap(PATIENT)
@@ -294,6 +297,7 @@ async def test_a_member_that_reaches_no_quorum_is_not_ready(tmp_path: Path) -> N
         await http.all_ready((first, second, last))
 
 
+@pytest.mark.thorough
 async def test_a_restarted_member_is_not_ready_until_the_others_find_it(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster, Links() as links:
         await cluster.bootstrap()

@@ -25,6 +25,7 @@ from support.wait import until
 READ = RangeRequest(b"k")
 
 
+@pytest.mark.thorough
 async def test_each_replica_answers_from_its_own_state_without_the_log(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
@@ -161,6 +162,7 @@ async def _runs(process: object) -> bool:
     return getattr(process, "running", None) is not None
 
 
+@pytest.mark.thorough
 async def test_a_member_does_not_hide_a_write_that_it_has_voted_to_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

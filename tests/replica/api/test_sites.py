@@ -81,6 +81,7 @@ async def grow(cluster: Tasks, *prefixes: Prefix) -> RawClient:
     return raw
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 async def test_reads_skip_the_log_and_other_sites_get_no_replays_or_metrics(
     tmp_path: Path,
@@ -139,6 +140,7 @@ async def test_the_client_of_a_site_audits(tmp_path: Path) -> None:
     assert (last["site"], last["client"], last["key"]) == ("paris", "c0.paris", "k")
 
 
+@pytest.mark.thorough
 async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -51,6 +51,7 @@ async def test_unfinished_uploads_are_bounded_and_keep_nobody_out(
         await asyncio.gather(*ends, return_exceptions=True)
 
 
+@pytest.mark.thorough
 async def test_unauthenticated_connections_do_not_count_towards_the_connection_limit(
     tmp_path: Path,
 ) -> None:
@@ -68,6 +69,7 @@ async def test_unauthenticated_connections_do_not_count_towards_the_connection_l
                 await socket.close()
 
 
+@pytest.mark.thorough
 async def test_one_client_cannot_take_all_connections(tmp_path: Path) -> None:
     limits = NodeLimits(connections_max=16, doc_connections_max=16)
     async with (

@@ -48,6 +48,7 @@ def test_more_orders_than_members_keep_are_not_forwarded_forever() -> None:
     assert forwarded == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("claims_to_know", [False, True])
 def test_a_request_for_state_reads_a_long_value_only_a_few_times(claims_to_know: bool) -> None:
     talk = Stateful()

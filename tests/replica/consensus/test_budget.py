@@ -36,6 +36,7 @@ def vote(epoch: int, term: int, index: int, member: int) -> Prepare:
     return Prepare(header, member, bytes(64))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_a_flood_of_the_next_epoch_is_bounded_in_bytes(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
@@ -50,6 +51,7 @@ def test_a_flood_of_the_next_epoch_is_bounded_in_bytes(protocol: Protocol) -> No
     assert len(early.of(2)) == 1, "and others lose nothing"
 
 
+@pytest.mark.thorough
 def test_a_flood_of_the_next_view_is_bounded_in_bytes() -> None:
     talk = Conversation()
     for index in range(60):
@@ -79,6 +81,7 @@ def test_requested_bodies_are_bounded_in_bytes() -> None:
     assert kept_bytes(talk.replicas[1]) < SHARE_BYTES_MAX + MIB
 
 
+@pytest.mark.thorough
 def test_proposals_ahead_of_the_log_are_bounded_in_bytes() -> None:
     """The primary's signatures are valid, but each proposal's predecessor is missing."""
     talk = Conversation()

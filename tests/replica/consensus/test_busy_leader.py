@@ -60,6 +60,7 @@ class Cluster(Conversation):
         return all((s.epoch, s.view, s.active) == (0, 1, True) for s in statuses)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("protocol", "trust"), KINDS)
 @pytest.mark.parametrize("busy", [{0}, {1, 2}], ids=["leader", "followers"])
 @pytest.mark.parametrize(("delay_ms", "pause_ms"), [(0, 1400), (500, 5000)])
@@ -74,6 +75,7 @@ def test_a_pause_changes_nothing_and_may_be_longer_if_all_are_busy(
     assert not cluster.reasons()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("protocol", "trust"), KINDS)
 @pytest.mark.parametrize(("delay_ms", "timeouts"), [(0, 1), (10**9, 4)])
 def test_a_frozen_leader_is_replaced_within_four_timeouts_however_busy_the_members_are(
@@ -98,6 +100,7 @@ def test_a_dead_leader_gets_no_extra_time(protocol: Protocol, trust: Trust) -> N
     assert last.before == cluster.member(0).name != last.after
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("protocol", "trust"), KINDS)
 def test_idle_members_send_two_heartbeats_a_second(protocol: Protocol, trust: Trust) -> None:
     cluster = Cluster(protocol, trust)
@@ -108,6 +111,7 @@ def test_idle_members_send_two_heartbeats_a_second(protocol: Protocol, trust: Tr
     assert cluster.sent == Counter(Status=10 * cluster.n, Append=beats, Appended=beats)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("idle_ms", range(0, 500, 100))
 def test_the_election_timeout_of_idle_members_starts_when_connections_close(idle_ms: int) -> None:
     cluster = Cluster()
@@ -152,6 +156,7 @@ def test_pre_votes_do_not_count_after_the_leader_was_heard_again() -> None:
     assert cluster.is_unchanged()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("protocol", "followers"), [("raft", "handover"), ("pbft", "resigned")])
 def test_planned_changes_have_reasons_of_their_own(protocol: Protocol, followers: str) -> None:
     cluster = Cluster(protocol)

@@ -76,6 +76,7 @@ def test_a_process_that_is_always_late_waits_at_most_a_third_longer() -> None:
     assert (now_s - 100.0) / (counted_s - began_s) < 1.34
 
 
+@pytest.mark.thorough
 @given(st.lists(st.tuples(SECONDS, st.floats(-1, 1) | SECONDS), min_size=1, max_size=50))
 def test_time_never_goes_back_and_lags_within_bounds(readings: list[tuple[float, float]]) -> None:
     """Clock readings with arbitrary delays. `due` may be earlier than the previous reading."""

@@ -51,6 +51,7 @@ class Clocks:
         return [clock.ms for clock in self.all]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lie", LIES)
 def test_clocks_that_drift_stay_together_and_between_the_honest_ones(lie: str) -> None:
     clocks = Clocks(LIES[lie], rates=(0.9, 1, 1.1))
@@ -95,6 +96,7 @@ def write(talk: Conversation) -> int:
     return talk.core(up[0]).log.stamp_ms
 
 
+@pytest.mark.thorough
 @BOTH
 @pytest.mark.parametrize("members", [(0,), (1,), (0, 1), (0, 1, 2, 3)])
 def test_writes_go_on_while_wall_clocks_jump(protocol: Protocol, members: tuple[int, ...]) -> None:
@@ -109,6 +111,7 @@ def test_writes_go_on_while_wall_clocks_jump(protocol: Protocol, members: tuple[
     assert {replica.status().view for replica in talk.replicas} == {1}
 
 
+@pytest.mark.thorough
 @BOTH
 @pytest.mark.parametrize(("transfer_ms", "accepted"), [(0, 0), (BEHIND_MS, IN_FLIGHT_MAX)])
 def test_a_busy_link_excuses_only_the_old_entries_that_can_have_been_under_way(
@@ -140,6 +143,7 @@ def test_a_lying_leader_cannot_add_up_the_tolerance(protocol: Protocol) -> None:
     assert all(replica.clock_ms <= talk.now_ms for replica in talk.replicas[1:])
 
 
+@pytest.mark.thorough
 @BOTH
 def test_an_entry_from_a_long_outage_does_not_block_restarted_members(protocol: Protocol) -> None:
     """They have forgotten the time, and need the leader, whose log has a much later entry."""
@@ -156,6 +160,7 @@ def test_an_entry_from_a_long_outage_does_not_block_restarted_members(protocol: 
     assert write(talk) <= AHEAD_MS + 9000
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("shifts_ms", "expected_ms"),
     [

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import combinations
 
 import msgspec
+import pytest
 
 from dwcp.wire.constants import MAX_FRAME_BYTES
 from dwcp.wire.signing import digest
@@ -64,6 +65,7 @@ def test_elections_of_one_view_do_not_pile_up_on_disk() -> None:
     assert written <= 3, f"{written} election certificates written for one view that never began"
 
 
+@pytest.mark.thorough
 def test_a_forward_fits_a_frame() -> None:
     """Regression test. A backup forwards up to 256 waiting requests in one message. A dozen large
     ones exceeded the frame limit, so the sender dropped the frame. The primary never got the
@@ -84,6 +86,7 @@ def test_a_forward_fits_a_frame() -> None:
     assert 0 < longest <= MAX_FRAME_BYTES
 
 
+@pytest.mark.thorough
 def test_catch_up_works_over_links_with_a_long_delay() -> None:
     """Regression test. An answer counted only if it came from the last peer asked, and another peer
     is asked after 500 ms. With 400 ms one way (or a 4 MiB answer at 50 Mbit/s), every answer came

@@ -36,6 +36,7 @@ def test_dead_leaders_in_a_row_cost_only_one_timeout(n: int, protocol: Protocol)
     assert write_ms(talk) <= TIMEOUT_MS + 1100
 
 
+@pytest.mark.thorough
 @sizes
 @pytest.mark.parametrize(("down_for_ms", "pause_ms_max"), [(0, 2600), (2000, 1900)])
 def test_the_fallback_skips_dead_members(n: int, down_for_ms: int, pause_ms_max: int) -> None:

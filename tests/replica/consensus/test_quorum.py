@@ -49,6 +49,7 @@ def test_unknown_trust_is_refused() -> None:
         quorum(4, "Blind")
 
 
+@pytest.mark.thorough
 def test_quorum_sizes_match_the_independent_cases(conformance: Path) -> None:
     checked = 0
     for line in (conformance / "bft_facts" / "quorum.jsonl").read_text().splitlines():

@@ -34,6 +34,7 @@ def busy_cluster() -> Conversation:
     return talk
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("member", range(4))
 def test_a_member_restarts_from_every_prefix_of_its_log(member: int) -> None:
     talk = busy_cluster()
@@ -49,6 +50,7 @@ def test_a_member_restarts_from_every_prefix_of_its_log(member: int) -> None:
     assert view >= 3
 
 
+@pytest.mark.thorough
 def test_a_restart_executes_all_final_entries_again() -> None:
     talk = busy_cluster()
     before = talk.values(1)

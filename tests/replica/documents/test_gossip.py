@@ -96,6 +96,7 @@ def test_a_periodic_round_recovers_a_lost_operation() -> None:
     assert took <= 2 * ROUND_MS, took
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("one_way_ms", [50, 150])
 def test_both_sides_of_a_partition_write_and_become_equal_again(one_way_ms: int) -> None:
     world = World(4, seed=5, one_way_ms=one_way_ms, loss=0.01)
@@ -198,6 +199,7 @@ def heal(seed: int, missing: int, elsewhere: int) -> tuple[int, World]:
     return world.run(world.converged), world
 
 
+@pytest.mark.thorough
 def test_a_small_partition_heals_in_time() -> None:
     took, world = heal(8, 300, 100)
     assert took < LIMIT_MS

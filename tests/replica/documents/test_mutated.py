@@ -62,6 +62,7 @@ def _image(world: World) -> bytes:
     return image
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "kind",
     ["RootDigest", "Digests", "Versions", "Processed", "SyncMessage", "ImageRequest", "ImagePart"],

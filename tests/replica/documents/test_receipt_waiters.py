@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dwcp.crdt import DocumentStore
 from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim
 from dwcp.wire.documents.operations import Receipt
@@ -82,6 +84,7 @@ def test_only_a_clients_newest_claims_are_relayed() -> None:
     assert here.sent == [(CLIENT, receipt(names[-1], 1))]
 
 
+@pytest.mark.thorough
 def test_one_client_cannot_use_up_the_limit_of_waiting_claims() -> None:
     here = Member()
     names = [number.to_bytes(32, "big") for number in range(WAITING_MAX)]

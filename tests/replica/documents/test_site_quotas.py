@@ -81,6 +81,7 @@ def shares(member: MemberDocuments, site: str) -> float:
     return member.quotas.by_site[site] / member.quotas.site_bytes
 
 
+@pytest.mark.thorough
 def test_filling_each_member_differently_blocks_no_edit_that_builds_on_it(
     members: list[MemberDocuments],
 ) -> None:
@@ -102,11 +103,13 @@ def test_filling_each_member_differently_blocks_no_edit_that_builds_on_it(
         assert send(member, CLIENTS, fresh("ohio", 12)) == 12
 
 
+@pytest.mark.thorough
 def test_two_sites_together_cannot_store_without_limit(member: MemberDocuments) -> None:
     send(member, OHIO, fresh("perth", 100))
     assert 5 < shares(member, "perth") <= 6
 
 
+@pytest.mark.thorough
 async def test_neither_new_keys_nor_compaction_nor_a_restart_free_a_share(
     member: MemberDocuments,
 ) -> None:
@@ -137,6 +140,7 @@ async def test_a_full_site_frees_its_share_by_removing_content(member: MemberDoc
     assert shares(member, "ohio") < 0.02
 
 
+@pytest.mark.thorough
 def test_waiting_operations_pay_for_what_they_will_take(member: MemberDocuments) -> None:
     mine = unchecked(GENESIS)
     first = edits(mine, key("perth"), epoch=1, size=1)
@@ -146,6 +150,7 @@ def test_waiting_operations_pay_for_what_they_will_take(member: MemberDocuments)
     assert 1 < shares(member, "perth") <= 1.25
 
 
+@pytest.mark.thorough
 def test_names_count_even_if_their_waiting_operations_are_dropped(member: MemberDocuments) -> None:
     for number in range(150):
         orphan = edits(unchecked(GENESIS, f"all/{number}"), key("perth"), 2, 1, size=1)[1:]
@@ -154,12 +159,14 @@ def test_names_count_even_if_their_waiting_operations_are_dropped(member: Member
     assert 100 < sum(member.quotas.fullness(one.name) > 0 for one in member.store) < 125
 
 
+@pytest.mark.thorough
 def test_an_unknown_key_cannot_wait_for_its_epoch(member: MemberDocuments) -> None:
     send(member, CLIENTS, fresh("ohio"))
     send(member, PERTH, edits(unchecked(GENESIS), key("perth", "next"), epoch=2))
     assert not member.store.find("all/notes").held
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("link", [PERTH, OHIO, CLIENTS])
 def test_an_edit_without_the_right_is_invalid_whoever_sends_it(
     member: MemberDocuments, link: int
@@ -170,6 +177,7 @@ def test_an_edit_without_the_right_is_invalid_whoever_sends_it(
     assert send(member, link, fresh("paris", name="paris/plan"))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "record",
     [with_sites(GENESIS, 2, writers=SITES[:3]), with_sites(GENESIS, 2, SITES[:3])],
@@ -211,6 +219,7 @@ def test_sites_take_turns_in_compaction(member: MemberDocuments) -> None:
     assert member.quotas.fullness("all/small") < 0.1 < 0.9 < member.quotas.fullness("all/0")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["text", "list", "set", "value", "keys"])
 def test_an_image_is_charged_to_the_author_of_its_content(kind: str) -> None:
     notes, sites = unchecked(GENESIS), {key(site).public_key: site for site in SITES}
@@ -233,6 +242,7 @@ def test_an_image_is_charged_to_the_author_of_its_content(kind: str) -> None:
         assert 0.9 * notes.image_bytes < sums["perth"] <= cost_bytes
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 def test_the_charges_for_an_image_add_up_to_about_its_size(seed: int) -> None:
     notes = merged(history(seed))
@@ -242,6 +252,7 @@ def test_the_charges_for_an_image_add_up_to_about_its_size(seed: int) -> None:
         assert 0.7 * notes.image_bytes < total_bytes <= notes.image_bytes
 
 
+@pytest.mark.thorough
 def test_deleting_a_document_frees_the_share_of_every_site(member: MemberDocuments) -> None:
     for site in ("ohio", "perth"):
         assert send(member, CLIENTS, fresh(site))

@@ -37,6 +37,7 @@ def cut(wal: Wal, segment: int, path: Path, archive: Archive | None = None) -> N
     wal.remove_before(segment, path / "archive")
 
 
+@pytest.mark.thorough
 def test_a_compacted_log_starts_with_its_replacement_records(tmp_path: Path) -> None:
     wal, segment = written(tmp_path)
     before = wal.total_bytes
@@ -51,6 +52,7 @@ def test_a_compacted_log_starts_with_its_replacement_records(tmp_path: Path) -> 
     assert opened(tmp_path)[1] == [entry(35), entry(36), entry(37), entry(38)]
 
 
+@pytest.mark.thorough
 def test_a_crash_before_old_segments_are_removed_loses_no_record(tmp_path: Path) -> None:
     written(tmp_path)
     records = opened(tmp_path)[1]
@@ -81,6 +83,7 @@ def test_a_missing_first_segment_is_damage(tmp_path: Path) -> None:
     assert not damage.harmless
 
 
+@pytest.mark.thorough
 def test_the_headers_of_removed_entries_are_archived(tmp_path: Path) -> None:
     wal, segment = written(tmp_path)
     cut(wal, segment, tmp_path)

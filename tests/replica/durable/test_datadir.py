@@ -65,6 +65,7 @@ def test_the_certificate_is_self_signed_long_lived_and_matches_its_fingerprint(
     directory.close()
 
 
+@pytest.mark.thorough
 def test_a_second_process_is_refused_and_counted(tmp_path: Path) -> None:
     directory = open_directory(tmp_path)
     code = (
@@ -91,6 +92,7 @@ def test_a_second_process_is_refused_and_counted(tmp_path: Path) -> None:
     again.close()
 
 
+@pytest.mark.thorough
 def test_a_killed_process_leaves_no_lock(tmp_path: Path) -> None:
     code = (
         "import os, signal, sys; from pathlib import Path\n"
@@ -140,6 +142,7 @@ def test_a_lost_key_is_not_made_again(tmp_path: Path, lost: str) -> None:
     assert not (tmp_path / lost).exists()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("damaged", ["identity.key", "tls.key", "tls.crt", "member.json"])
 def test_a_damaged_key_or_member_file_is_refused(tmp_path: Path, damaged: str) -> None:
     make(tmp_path)
@@ -156,6 +159,7 @@ def test_a_key_that_the_member_file_does_not_name_is_refused(tmp_path: Path) -> 
         open_directory(tmp_path)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("done", range(5))
 def test_an_unfinished_first_start_is_finished_with_the_same_keys(
     tmp_path: Path, done: int

@@ -79,6 +79,7 @@ def overwrite(path: Path) -> None:
 STEPS: list[Callable[[Path], None]] = [link, decide, rename, overwrite]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("done", range(5), ids=["none", *(step.__name__ for step in STEPS)])
 def test_an_interrupted_key_change_is_completed_or_undone(tmp_path: Path, done: int) -> None:
     """The power may fail after any step. The next start finds either the old key or the new one."""

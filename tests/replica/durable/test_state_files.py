@@ -44,6 +44,7 @@ def test_a_killed_process_loses_nothing_that_it_synced(tmp_path: Path) -> None:
     again.close()
 
 
+@pytest.mark.thorough
 def test_a_machine_crash_may_leave_any_pages_of_a_commit(tmp_path: Path) -> None:
     seed = secrets.randbits(32)
     print(f"replay: set seed = {seed}")
@@ -346,6 +347,7 @@ def test_only_changes_up_to_the_stable_checkpoint_are_committed(tmp_path: Path) 
     again.close()
 
 
+@pytest.mark.thorough
 def test_a_large_state_is_written_part_by_part(tmp_path: Path) -> None:
     """Entries are executed in the meantime, and the next checkpoint is reached."""
     directory = StateDirectory.open(tmp_path / "state")
@@ -381,6 +383,7 @@ def test_a_crash_between_two_parts_leaves_the_previous_state(tmp_path: Path) -> 
     again.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_undone", [False, True])
 def test_the_transactions_of_an_unfinished_write_leave_the_previous_state(
     tmp_path: Path, is_undone: bool
@@ -430,6 +433,7 @@ def test_committed_changes_are_dropped_from_memory(tmp_path: Path) -> None:
     directory.close()
 
 
+@pytest.mark.thorough
 def test_checkpoints_that_wait_for_a_write_keep_only_their_newest_values(tmp_path: Path) -> None:
     directory = StateDirectory.open(tmp_path / "state")
     records, digests = directory.records, {}
@@ -449,6 +453,7 @@ def test_checkpoints_that_wait_for_a_write_keep_only_their_newest_values(tmp_pat
     again.close()
 
 
+@pytest.mark.thorough
 def test_a_put_does_not_digest_the_changes_of_a_large_delete(tmp_path: Path) -> None:
     records = LmdbRecords(tmp_path)
     keys = [b"\x10%d" % number for number in range(4 * HASH_EVERY)]
@@ -465,6 +470,7 @@ def test_a_put_does_not_digest_the_changes_of_a_large_delete(tmp_path: Path) -> 
     records.close()
 
 
+@pytest.mark.thorough
 def test_a_checkpoint_hashes_no_large_record(tmp_path: Path) -> None:
     """They were hashed when they were set. The checkpoint also has to split their range."""
     directory = StateDirectory.open(tmp_path / "state")

@@ -65,6 +65,7 @@ def test_a_new_log_is_empty_and_a_reopened_one_accepts_more_records(tmp_path: Pa
     assert read(tmp_path / "wal") == ([*records(3), entry_record(9)], None)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("segment_bytes", [1, 1_000_000])
 @pytest.mark.parametrize("fate", ["deleted", "moved", "replaced", "overwritten"])
 def test_no_sync_succeeds_once_the_log_has_left_its_place(
@@ -187,6 +188,7 @@ def two_groups(directory: Path) -> tuple[SegmentHeader, bytes, int]:
     return SegmentHeader.decode(data), data, synced_bytes
 
 
+@pytest.mark.thorough
 def test_any_part_of_an_unsynced_write_is_harmless(tmp_path: Path) -> None:
     header, data, synced_bytes = two_groups(tmp_path)
     whole = scan_segment(header, data).payloads
@@ -210,6 +212,7 @@ def test_a_later_record_shows_that_a_lost_sector_was_synced(tmp_path: Path) -> N
     assert scan_segment(header, lost).damage is DamageKind.MIDDLE
 
 
+@pytest.mark.thorough
 def test_a_flipped_bit_in_the_last_write_is_noticed_without_the_sync_mark(tmp_path: Path) -> None:
     header, data, synced_bytes = two_groups(tmp_path)
     for at in range(synced_bytes, len(data)):

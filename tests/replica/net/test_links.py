@@ -192,6 +192,7 @@ def test_a_probe_larger_than_the_bound_is_malformed() -> None:
         decode_frame(frame)
 
 
+@pytest.mark.thorough
 async def test_status_and_metrics_report_the_measured_links(tmp_path: Path) -> None:
     modes = ModePolicy(measure_ms=100, probe_bytes=65_536, rtt_low_us=10_000, rate_bps=1)
     settings = Settings(QUICK.checkpoint_interval, QUICK.request_timeout_ms, modes=modes)

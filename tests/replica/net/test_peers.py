@@ -68,6 +68,7 @@ async def test_a_peer_gets_a_broadcast_once(pair: Pair) -> None:
         assert listener.received == [(1, STATUS)]
 
 
+@pytest.mark.thorough
 async def test_the_dialer_retries_until_it_connects_and_reconnects_after_a_loss(pair: Pair) -> None:
     async with Dialing(pair.client) as dialer:
         await until(lambda: dialer.seen.failed["unreachable"] >= 2, what="failed dials")
@@ -81,6 +82,7 @@ async def test_the_dialer_retries_until_it_connects_and_reconnects_after_a_loss(
             await until(lambda: second.received, what="a frame after it")
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 async def test_a_connection_that_loses_all_packets_is_replaced(pair: Pair) -> None:
     async with pair.listener() as listener, Dialing(pair.client) as dialer:
@@ -92,6 +94,7 @@ async def test_a_connection_that_loses_all_packets_is_replaced(pair: Pair) -> No
         assert dialer.seen.failed["stalled"] == 1
 
 
+@pytest.mark.thorough
 async def test_a_member_that_connects_to_us_is_redialed_at_once(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +117,7 @@ async def test_a_member_that_connects_to_us_is_redialed_at_once(
         writer.close()
 
 
+@pytest.mark.thorough
 async def test_another_certificate_is_refused_by_the_dialer(pair: Pair, tmp_path: Path) -> None:
     impostor = make_keys(tmp_path, "impostor")
     async with pair.listener(impostor) as listener, Dialing(pair.client) as dialer:
@@ -123,6 +127,7 @@ async def test_another_certificate_is_refused_by_the_dialer(pair: Pair, tmp_path
         assert not dialer.dialer.connected(0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 async def test_a_member_that_lists_the_address_of_another_does_not_disturb_it(
     pair: Pair, host: str
@@ -148,6 +153,7 @@ async def test_a_peer_whose_name_has_no_address_is_reported(pair: Pair) -> None:
         assert dialer.dialer.unresolved == (last.name,)
 
 
+@pytest.mark.thorough
 async def test_another_key_is_refused_by_the_server(pair: Pair) -> None:
     stranger = pair.local(1, Ed25519Signer.generate())
     async with pair.listener() as listener, Dialing(stranger) as dialer:
@@ -183,6 +189,7 @@ def _hello_with(pair: Pair, **fields: int | bytes) -> bytes:
     return msgspec.msgpack.encode(msgspec.structs.replace(hello, **fields))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("frame", "reason"),
     [
@@ -253,6 +260,7 @@ async def test_malformed_frames_are_dropped_and_oversized_ones_close_the_connect
         assert ws.close_code in CLOSED_EARLY
 
 
+@pytest.mark.thorough
 async def test_a_frame_at_the_limit_passes_and_one_above_is_not_sent(pair: Pair) -> None:
     async with pair.listener() as listener, Dialing(pair.client) as dialer:
         overhead = len(encode_message(Bodies((bytes(MAX_FRAME_BYTES // 2),)))) - (
@@ -285,6 +293,7 @@ async def test_the_newer_connection_of_a_member_replaces_the_older(pair: Pair) -
             assert 1 in listener.server.inbound
 
 
+@pytest.mark.thorough
 async def test_the_oldest_frames_for_a_peer_that_does_not_read_are_dropped(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -342,6 +351,7 @@ async def test_votes_do_not_wait_behind_a_burst_of_documents(pair: Pair) -> None
         assert listener.seen.pauses == 0
 
 
+@pytest.mark.thorough
 async def test_parts_count_even_if_their_message_never_ends(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:

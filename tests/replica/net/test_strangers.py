@@ -40,6 +40,7 @@ async def test_strangers_do_not_keep_a_member_out(
             await until(lambda: 1 in listener.server.inbound, what="the member")
 
 
+@pytest.mark.thorough
 @pytest.mark.linux
 async def test_strangers_do_not_evict_a_members_handshake(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -45,6 +45,7 @@ class Metered(Conversation):
         return next(event.message for _, event, _ in self.steps if type(event.message) is kind)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 @pytest.mark.parametrize("value_bytes", [1, 10_000])
 def test_an_infinitely_fast_machine_pauses_no_honest_member(
@@ -85,6 +86,7 @@ def _forged(talk: Metered) -> Forward:
     return Forward((talk.envelope("new", "v"), replace(talk.envelope("k", "v"), sig=bytes(64))))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("message", "factor"),
     [

@@ -44,6 +44,7 @@ async def test_a_newcomer_is_not_removed_by_the_epoch_before_its_first(tmp_path:
         await replica.close()
 
 
+@pytest.mark.thorough
 async def test_a_status_names_the_primary_of_an_epoch_that_waits_for_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -78,6 +78,7 @@ async def buggy(path: Path) -> AsyncIterator[Buggy]:
             yield Buggy(cluster, client, patches)
 
 
+@pytest.mark.thorough
 async def test_a_bug_in_the_store_fails_one_operation_with_internal(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,6 +29,7 @@ def status(*, requests: int = 0) -> EngineStatus:
 PATIENCE_MS = PATIENCE_TIMEOUTS * 400
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("requests", "later_ms", "unable_ms", "commit_age_ms", "expected"),
     [

@@ -10,6 +10,7 @@ from dwcp.wire.records import Protocol
 from support.replica.lease_liars import measure
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("protocol", "lie"),
     [("pbft", "early"), pytest.param("raft", "forever", marks=pytest.mark.slow)],

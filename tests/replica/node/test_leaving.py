@@ -5,12 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import msgspec
+import pytest
 from aiohttp import WSCloseCode
 
 from dwcp.wire.hello import ServerHello, client_hello
 from support.replica.harness import Tasks
 
 
+@pytest.mark.thorough
 async def test_a_stopping_replica_disconnects_its_clients_before_its_engine_stops(
     tmp_path: Path,
 ) -> None:

@@ -210,6 +210,7 @@ async def test_a_volume_that_lags_or_has_no_marks_does_not_hide_wrong_code(
         beyond.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
 
 
+@pytest.mark.thorough
 async def test_only_a_members_key_can_leave_commands_out_and_never_silently(tmp_path: Path) -> None:
     async with Tasks(tmp_path / "old") as cluster:
         client = await cluster.bootstrap(Settings(machine=BANK_1))

@@ -34,6 +34,7 @@ async def is_removed(http: Http, place: Place) -> bool:
     return bool((await http.status(place))["phase"] == "Removed")
 
 
+@pytest.mark.thorough
 async def test_a_replaced_member_erases_its_key_and_reports_its_removal(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
@@ -376,6 +377,7 @@ async def test_a_connected_client_learns_an_epoch_without_fetching_it(
             assert missing_confirmations(client) == 3, "it may miss any number of epochs now"
 
 
+@pytest.mark.thorough
 async def test_a_member_that_was_down_during_its_key_change_catches_up(tmp_path: Path) -> None:
     """Its log ends in the old epoch and its volume has both keys. It catches up from the others."""
     async with Tasks(tmp_path) as cluster:
@@ -397,6 +399,7 @@ async def test_a_member_that_was_down_during_its_key_change_catches_up(tmp_path:
         raw.agreed(await http.post_all(places, raw.put(b"k", b"v")))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", ["epoch", "signature", "member", "garbage", "size"])
 async def test_an_invalid_key_request_creates_no_key(shared_cluster: Tasks, case: str) -> None:
     raw = await shared_cluster.open_session()

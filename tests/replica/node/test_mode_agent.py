@@ -39,6 +39,7 @@ async def decided(http: Http, places: list[Place]) -> list[dict[str, Any]]:
     return [(await http.status(place))["modes"] for place in places]
 
 
+@pytest.mark.thorough
 async def test_all_members_decide_the_same_mode_from_their_reports(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         http, places = cluster.http, cluster.places
@@ -101,6 +102,7 @@ async def test_a_fixed_mode_stays_until_it_is_auto_again(tmp_path: Path) -> None
         assert {m["fixed"] for m in await decided(http, places)} == {False}
 
 
+@pytest.mark.thorough
 async def test_without_detection_links_are_measured_and_nothing_is_reported(tmp_path: Path) -> None:
     modes = ModePolicy(measure_ms=50, probe_bytes=0)
     async with Tasks(tmp_path) as cluster:

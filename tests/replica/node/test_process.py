@@ -155,6 +155,7 @@ async def test_a_second_process_on_a_directory_exits_with_code_75(cluster: Proce
         assert await http.metric(place, "dwcp_data_directory_refusals") == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("spoil", "reason"),
     [
@@ -317,6 +318,7 @@ async def test_a_port_in_use_ends_the_process_with_code_70(cluster: Processes) -
         assert "address already in use" in fault["detail"].lower()
 
 
+@pytest.mark.thorough
 def test_the_replica_refuses_to_run_without_assertions(cluster: Processes) -> None:
     code, stderr = cluster.run(cluster.places[0], options=["-O"])
     assert code == 78

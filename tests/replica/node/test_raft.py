@@ -42,6 +42,7 @@ async def test_a_stopped_raft_leader_is_replaced_and_catches_up(
         client.agreed(third)
 
 
+@pytest.mark.thorough
 async def test_under_crash_trust_an_answer_carries_its_certificate(tmp_path: Path) -> None:
     async with cluster(tmp_path, "Crash") as tasks:
         client = await tasks.bootstrap()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import LeaseKeepAliveRequest, Operation, PutRequest
@@ -35,6 +36,7 @@ def fill(pool: RequestPool, key: bytes, operation: Operation) -> int:
     return count
 
 
+@pytest.mark.thorough
 def test_clients_that_fill_the_queue_do_not_lock_another_out() -> None:
     pool = RequestPool()
     assert min(fill(pool, key, PutRequest(b"k")) for key in KEYS) == PENDING_MAX // len(KEYS)

@@ -50,6 +50,7 @@ READS = 1024
 ANSWER_BYTES = StoreLimits().answer_bytes
 
 
+@pytest.mark.thorough
 def test_an_envelope_of_reads_does_not_stop_the_cluster() -> None:
     """An envelope holds 4096 operations, and each can scan every key: a count at an old revision, a
     sort, a limit of one. With 100,000 keys, one 100 kB envelope could block every replica's event
@@ -139,6 +140,7 @@ def test_duplicate_keys_are_found_without_comparing_all_pairs() -> None:
     assert comparisons < 100_000
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("revision", [0, 400], ids=["now", "past"])
 @pytest.mark.parametrize(
     ("options", "keys"),
@@ -180,6 +182,7 @@ def nested(operations: list[Any]) -> TxnRequest:
     return TxnRequest(success=tuple(TxnRequest(success=group) for group in groups))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "operation",
     [
@@ -208,6 +211,7 @@ def test_an_operation_over_its_budget_is_refused_and_changes_nothing(operation: 
     assert not isinstance(store.execute(operation, ANSWER_BYTES)[0], Failure)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("order", ["NONE", "ASCEND", "DESCEND"])
 def test_a_range_far_larger_than_the_budget_can_be_paged_and_counted(order: Any) -> None:
     """Also at an old revision, after many other keys were deleted and many more were written."""
@@ -237,6 +241,7 @@ def test_the_keys_of_a_large_delete_can_be_counted_at_an_earlier_revision() -> N
         assert (len(result.kvs), result.count) == (5, count)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("limit", [1, 10, 200])
 def test_a_limited_range_is_counted_without_passing_its_keys(tmp_path: Path, limit: int) -> None:
     """In a transaction that has written, at an old revision, and while deleted keys are pending."""
@@ -258,6 +263,7 @@ def test_a_limited_range_is_counted_without_passing_its_keys(tmp_path: Path, lim
     records.close()
 
 
+@pytest.mark.thorough
 def test_the_cost_does_not_depend_on_what_a_member_holds_in_memory(tmp_path: Path) -> None:
     """One member has committed its state and built its index. The other has done neither."""
     on_disk = LmdbRecords(tmp_path)

@@ -53,6 +53,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.thorough
 @settings(max_examples=scaled(25))
 @given(STEPS)
 def test_members_agree_whenever_they_digest_commit_and_restart(
@@ -75,6 +76,7 @@ def test_members_agree_whenever_they_digest_commit_and_restart(
     check_ranges(calm)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("count", "key"),
     [
@@ -107,6 +109,7 @@ def test_any_changed_byte_changes_the_digest() -> None:
     assert record_hash(b"ab", b"c") != record_hash(b"a", b"bc")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("mine", "theirs"), [(1, 2000), (2000, 3), (1500, 2600)])
 def test_aligned_ranges_have_the_bounds_of_another_state(mine: int, theirs: int) -> None:
     records, wanted = filled(mine), filled(theirs).ranges().table().ranges
@@ -116,6 +119,7 @@ def test_aligned_ranges_have_the_bounds_of_another_state(mine: int, theirs: int)
     check_ranges(records)
 
 
+@pytest.mark.thorough
 def test_the_cost_of_a_change_does_not_depend_on_the_number_of_records() -> None:
     def cost(count: int) -> tuple[int, int]:
         """The records that are hashed for a change, and the bytes that are stored."""

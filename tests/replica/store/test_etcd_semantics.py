@@ -236,6 +236,7 @@ def test_a_false_expectation_is_noticed() -> None:
         assert_answer(Etcd(), false)
 
 
+@pytest.mark.thorough
 def test_the_store_gives_etcds_recorded_answers(
     conformance: Path, tell: Callable[[str], None]
 ) -> None:

@@ -65,6 +65,7 @@ class Alone:
                 self.store.apply(self.store.applied_index + 1, Batch(self.stamp_ms, (vote,)))
 
 
+@pytest.mark.thorough
 def test_many_leases_end_in_few_votes_and_do_not_delay_those_of_another_client() -> None:
     alone = Alone()
     for id_ in range(1, 3 * RENEWALS_PER_VOTE):
@@ -91,6 +92,7 @@ def test_a_vote_deletes_a_limited_number_of_keys_and_the_rest_is_repeated() -> N
     assert alone.keys.keys.head.leases == 0
 
 
+@pytest.mark.thorough
 def test_renewed_and_revoked_leases_cost_no_votes_and_leave_no_timers() -> None:
     alone = Alone()
     alone.keys.execute(LeaseGrantRequest(3, 1), 1000)
@@ -196,6 +198,7 @@ def ended(sim: Simulation) -> tuple[int, int]:
     return sim.checker.leases.ended[0]
 
 
+@pytest.mark.thorough
 @BOTH
 @pytest.mark.usefixtures("scaled")
 def test_honest_members_end_a_lease_promptly_while_one_is_down(protocol: Protocol) -> None:
@@ -205,6 +208,7 @@ def test_honest_members_end_a_lease_promptly_while_one_is_down(protocol: Protoco
     assert TTL_MS <= ended_ms - renewed_ms < TTL_MS + PROMPT_MS
 
 
+@pytest.mark.thorough
 @BOTH
 @pytest.mark.usefixtures("scaled")
 def test_a_leader_that_ignores_votes_is_replaced(protocol: Protocol) -> None:
@@ -230,6 +234,7 @@ def _stop_all(sim: Simulation) -> None:
         host.crash()
 
 
+@pytest.mark.thorough
 @BOTH
 @pytest.mark.parametrize("outage", [_cut, _stop_two, _stop_all])
 @pytest.mark.usefixtures("scaled")

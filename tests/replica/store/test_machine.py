@@ -91,6 +91,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["apply", "migrate"])
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_mistake_in_the_machine_fails_only_its_command(mistake: str, method: str) -> None:
@@ -202,6 +203,7 @@ def test_skipped_commands_leave_the_keys_as_they_were(tmp_path: Path) -> None:
     assert marks.keys_differ_from is None
 
 
+@pytest.mark.thorough
 def test_in_a_full_store_skipped_commands_still_take_and_free_room(tmp_path: Path) -> None:
     log = Log(TALLY, ResultsFile(tmp_path))
     settings = Settings(machine=TALLY, quota_bytes=2**20)

@@ -45,6 +45,7 @@ def test_the_members_reports_change_the_mode_after_the_dwell_time() -> None:
     assert log.store.modes.state.switches == 2
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("n", [4, 7, 10, 13])
 @pytest.mark.parametrize("lie_ms", [0.001, 3_000.0, None])
 def test_f_liars_cannot_change_the_mode(n: int, lie_ms: float | None) -> None:

@@ -114,6 +114,7 @@ def taken(step: tuple[object, ...], kinds: list[StateRecords], model: dict[bytes
                 records.commit() if what == "commit" else records.seal(1)
 
 
+@pytest.mark.thorough
 @settings(max_examples=scaled(60))
 @given(STEPS)
 def test_records_in_memory_and_on_disk_behave_like_a_dictionary(

@@ -166,6 +166,7 @@ def test_markers_of_unacknowledged_answers_fit_the_budget(monkeypatch: pytest.Mo
     assert driver.store.revision == 1 + len(items), "nothing was executed twice"
 
 
+@pytest.mark.thorough
 @given(st.lists(st.tuples(st.integers(0, 6), st.sampled_from([0, 0, 1, 2 * MINUTE_MS]))))
 def test_a_restarted_member_evicts_the_same_sessions(steps: list[tuple[int, int]]) -> None:
     steady, restarted = Driver(TWO_SESSIONS), Driver(TWO_SESSIONS)
@@ -252,6 +253,7 @@ def test_a_refusal_can_be_looked_up_again() -> None:
         assert driver.lookup(item) == outcome
 
 
+@pytest.mark.thorough
 def test_a_client_cannot_push_out_the_refusals_of_another() -> None:
     driver = Driver()
     item = envelope(driver.open(), 65, PUT)
@@ -359,6 +361,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.thorough
 @given(STEPS)
 def test_no_delivery_executes_an_envelope_twice(steps: list[tuple[int, int, int]]) -> None:
     """Each (sequence, content) writes its own key, whose version counts the executions."""

@@ -139,6 +139,7 @@ EVENTS = st.lists(
 )
 
 
+@pytest.mark.thorough
 @given(EVENTS)
 def test_incremental_digest_equals_from_scratch_and_replay(
     events: list[tuple[object, ...]],
@@ -212,6 +213,7 @@ def test_invalid_envelopes_are_refused_and_change_nothing(item: Envelope, code: 
     assert [pair for pair in driver.store.records() if pair[0] != ROOT] == before
 
 
+@pytest.mark.thorough
 @given(st.binary(max_size=60))
 def test_no_body_makes_apply_raise(body: bytes) -> None:
     (result,) = results_of(Driver().one(seal(body)))

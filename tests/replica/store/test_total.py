@@ -81,6 +81,7 @@ def test_an_exception_undoes_one_operation_and_the_others_go_on(bug: pytest.Monk
     assert len(log.errors) == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "operation",
     [

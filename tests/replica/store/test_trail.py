@@ -116,6 +116,7 @@ def test_administration_is_recorded_without_secrets() -> None:
     assert b"secret" not in stored(log.store)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("delete", [op.DeleteRangeRequest(b"k", b"l"), op.LeaseRevokeRequest(1)])
 @pytest.mark.parametrize(("keys", "rows"), [(1024, 1024), (1025, 257)])
 def test_a_large_delete_covers_each_key_with_few_rows(delete: Any, keys: int, rows: int) -> None:
@@ -149,6 +150,7 @@ def test_refused_requests_push_out_no_change_and_take_no_quota() -> None:
     assert log.quota.size_bytes == size_bytes
 
 
+@pytest.mark.thorough
 def test_a_site_that_floods_the_trail_pushes_out_only_its_own_rows() -> None:
     log = SitesStore().change()
     check = TrailCheck(log.store)

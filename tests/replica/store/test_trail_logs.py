@@ -73,6 +73,7 @@ def log_of(client: str) -> Log:
     return CHANGES, site, name
 
 
+@pytest.mark.thorough
 def test_a_client_that_floods_in_every_way_loses_only_its_own_rows() -> None:
     log = SitesStore()
     check = TrailCheck(log.store)
@@ -121,6 +122,7 @@ def test_former_clients_together_have_the_room_of_one() -> None:
     assert not logs.losers() & {"/web", "/former-and-quiet"}
 
 
+@pytest.mark.thorough
 def test_the_state_stays_small_while_a_site_has_1500_clients_in_turn() -> None:
     logs = Logs()
     logs.put("paris/former", b"k")
@@ -136,6 +138,7 @@ def test_the_state_stays_small_while_a_site_has_1500_clients_in_turn() -> None:
     logs.check_that_gaps_show()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(4))
 def test_clients_that_return_hide_no_gap_and_use_no_offset_again(
     seed: int, monkeypatch: pytest.MonkeyPatch

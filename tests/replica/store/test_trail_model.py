@@ -149,6 +149,7 @@ class Model:
         self.rows += [replace(row, revision=self._revision, position=1) for row in rows]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 def test_the_rows_are_those_of_the_model_and_have_no_secret(seed: int) -> None:
     draw = Random(seed)
@@ -199,6 +200,7 @@ def test_no_write_hides_at_the_end_of_a_long_refused_transaction(last: Any, end:
     assert rest.outcome == "permission_denied"
 
 
+@pytest.mark.thorough
 def test_the_rows_of_refused_transactions_count_as_work() -> None:
     log = Log()
     log.store.enter(with_client(log.store.record, "alice", rights=NO_RIGHTS))

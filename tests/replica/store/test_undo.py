@@ -23,6 +23,7 @@ def join(value: bytes, first: int, parts: Sequence[bytes]) -> bytes:
     return value + b"".join(bytes([n % 256]) * len(part) for n, part in enumerate(parts, first))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 def test_the_records_and_their_sizes_are_those_of_a_dict(seed: int) -> None:
     random, stored = Random(seed), MemoryRecords()

@@ -61,6 +61,7 @@ def test_every_function_that_plants_a_bug_is_listed() -> None:
     assert set(plants) == listed, "add new ones to a list that planted_bugs.PLANTED joins"
 
 
+@pytest.mark.thorough
 def test_every_planted_bug_patches_names_that_exist() -> None:
     """If you rename a function, rename it in the planted bugs that patch it, too."""
     for bug in PLANTED.values():

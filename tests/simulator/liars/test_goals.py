@@ -34,6 +34,7 @@ def refused(simulation: Simulation, number: int, size_bytes: int) -> Envelope:
     return envelope
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("goal", "protocol"),
     [
@@ -123,6 +124,7 @@ def test_requests_that_a_liar_plants_at_the_backups_do_not_replace_the_leader() 
     assert simulation.checker.views == 1
 
 
+@pytest.mark.thorough
 @both
 @pytest.mark.parametrize("delay_ms", [100, pytest.param(400, marks=pytest.mark.slow)])
 def test_a_leader_stays_if_the_network_is_slower_than_the_timeout(

@@ -51,6 +51,7 @@ def test_every_removed_rule_has_a_counterexample(rule: str) -> None:
     assert result.counterexample
 
 
+@pytest.mark.thorough
 def test_removing_only_a_redundant_rule_breaks_nothing() -> None:
     """One row also skips the check of a member's own votes. That alone must cause no violation."""
     for row in REMOVED.values():

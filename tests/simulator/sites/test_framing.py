@@ -76,6 +76,7 @@ def test_a_settled_request_that_stays_in_the_backups_pools_does_not_count() -> N
     assert attack.run.checker.views == 1
 
 
+@pytest.mark.thorough
 def test_a_refused_request_that_the_leader_still_remembers_does_not_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -104,6 +105,7 @@ def test_a_refused_request_that_the_leader_still_remembers_does_not_count(
     assert attack.leader.store.revision == revision + len(too_early)
 
 
+@pytest.mark.thorough
 def test_refusals_that_restarted_members_have_forgotten_cost_only_one_view_change() -> None:
     """The leader ignores what they wait for. Its successor orders it, and must get the votes."""
     attack = Attack()

@@ -28,6 +28,7 @@ from dwcp_sim.sites.scenarios import derive_sites
 from dwcp_sim.world.network import Link
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("protocol", "is_grown"), [("pbft", False), ("raft", True)])
 def test_a_site_that_tries_everything_is_evicted_and_replaced(
     protocol: Protocol, is_grown: bool

@@ -73,6 +73,7 @@ def test_bytes_in_flight_are_limited_by_the_window() -> None:
     assert pair.are_equal("big")
 
 
+@pytest.mark.thorough
 def test_a_false_processed_count_does_not_widen_the_window() -> None:
     pair = Pair()
     pair.write("big", *("x" * 200_000 for _ in range(40)))
@@ -104,6 +105,7 @@ def test_equal_replicas_send_nothing() -> None:
         assert not pair.frames_from(side, 60_000)
 
 
+@pytest.mark.thorough
 def test_documents_take_turns() -> None:
     pair = Pair()
     for name in ("one", "two"):
@@ -115,6 +117,7 @@ def test_documents_take_turns() -> None:
     assert names[:4] == ["one", "two", "one", "two"]
 
 
+@pytest.mark.thorough
 def test_an_empty_document_is_not_kept() -> None:
     """A stranger who mentions a thousand names does not create a thousand documents."""
     pair = Pair()

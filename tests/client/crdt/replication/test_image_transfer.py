@@ -78,6 +78,7 @@ async def test_sources_that_hang_or_lie_do_not_delay_a_download() -> None:
     assert asked == {hung: 1, liar: 4, honest: 4, spare: 1}
 
 
+@pytest.mark.thorough
 async def test_a_liar_that_answers_first_and_sends_slowly_is_overtaken() -> None:
     """Each part arrives in time, but the whole image would take a minute."""
     liar, _ = sources = range(2)
@@ -92,6 +93,7 @@ async def test_a_liar_that_answers_first_and_sends_slowly_is_overtaken() -> None
     assert await asyncio.wait_for(fetcher.fetch(sources, "notes", DIGEST), 10) == IMAGE
 
 
+@pytest.mark.thorough
 async def test_a_slow_link_carries_the_image_once() -> None:
     asked = []
 

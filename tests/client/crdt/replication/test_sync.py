@@ -123,6 +123,7 @@ def test_what_a_peer_sent_is_not_sent_back() -> None:
     assert [len(message.operations) for side, message in pair.sent if side == 1] in ([], [0])
 
 
+@pytest.mark.thorough
 def test_only_what_differs_is_sent() -> None:
     a, b = branches(200, 5, 5)
     pair = Pair(a, b)
@@ -143,6 +144,7 @@ def test_messages_are_bounded() -> None:
     assert max(sizes) < MESSAGE_BYTES + 100_000
 
 
+@pytest.mark.thorough
 def test_a_receiver_is_silent_until_a_stream_ends() -> None:
     """Sending a summary after each message would rebuild the whole filter each time."""
     a, b = document(), document()
@@ -160,6 +162,7 @@ def test_a_receiver_is_silent_until_a_stream_ends() -> None:
     assert generate(b, pair.states[1]) is not None
 
 
+@pytest.mark.thorough
 def test_an_interrupted_transfer_resumes_on_a_new_connection() -> None:
     a, b = document(), document()
     for _ in range(12):
@@ -175,6 +178,7 @@ def test_an_interrupted_transfer_resumes_on_a_new_connection() -> None:
     assert sum(len(message.operations) for _, message in second.sent) == 12 - received_count
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(12))
 def test_the_next_round_recovers_lost_messages(seed: int) -> None:
     random = Random(seed)
@@ -256,6 +260,7 @@ class TestLiars:
                 continue
             receive(document(), SyncState(), message)
 
+    @pytest.mark.thorough
     def test_operations_without_predecessors_wait_within_a_limit(self) -> None:
         """A liar withholds the first operation and sends the rest. Memory use stays bounded."""
         a, b = document(), document()
@@ -268,6 +273,7 @@ class TestLiars:
         assert_equal(a, b)
         assert not len(b.held)
 
+    @pytest.mark.thorough
     def test_a_thousand_invented_predecessors_do_not_hide_a_real_one(self) -> None:
         """Requests by hash are divided among the authors. Otherwise b would never ask."""
         honest, b = document(), document()
@@ -312,6 +318,7 @@ def test_honest_replicas_converge_despite_selective_sending() -> None:
     assert a.graph.equivocations.keys() == b.graph.equivocations.keys()
 
 
+@pytest.mark.thorough
 def test_replicas_converge_if_new_operations_do_not_fit_into_one_filter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -322,6 +329,7 @@ def test_replicas_converge_if_new_operations_do_not_fit_into_one_filter(
     assert_equal(a, b)
 
 
+@pytest.mark.thorough
 def test_a_long_common_history_is_not_sent_on_first_contact(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -365,6 +373,7 @@ def test_an_operation_hidden_by_a_false_positive_is_requested_by_hash(followers:
     assert all(operation.hash() in a.graph for operation in (hidden, *later))
 
 
+@pytest.mark.thorough
 def test_a_summary_is_short_when_one_side_only_lags() -> None:
     a, b = branches(500, 0, 0)
     pair = Pair(a, b)

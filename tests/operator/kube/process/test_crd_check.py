@@ -12,6 +12,7 @@ from tools import crds
 PATH = "/openapi/v3/apis/dwcp.dev/v1alpha1"
 
 
+@pytest.mark.thorough
 async def test_fields_that_an_older_definition_drops_are_named() -> None:
     async with serving() as (server, api):
         old = copy.deepcopy(crds.schema())

@@ -49,6 +49,7 @@ def give(talk: Conversation, given: AdminOrder) -> None:
     talk.wait(1500)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> None:
     talk = started(protocol)
@@ -97,6 +98,7 @@ def test_a_member_cannot_carry_out_a_change_that_was_only_announced() -> None:
     assert chain_of(talk).current.epoch == 0
 
 
+@pytest.mark.thorough
 def test_members_can_join_after_a_thiefs_orders_have_named_a_thousand() -> None:
     talk = started()
     chain, members = chain_of(talk), talk.genesis.members

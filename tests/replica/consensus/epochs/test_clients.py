@@ -38,6 +38,7 @@ def ordered(talk: Conversation, clients: Mapping[str, bytes]) -> None:
     talk.wait(1500)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_every_member_has_the_same_clients_after_an_order(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)

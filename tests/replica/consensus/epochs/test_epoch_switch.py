@@ -74,6 +74,7 @@ def test_a_next_leader_that_is_down_costs_little_time(protocol: Protocol) -> Non
     assert all(b"after" in talk.values(member) for member in (0, 2, 3))
 
 
+@pytest.mark.thorough
 def test_many_switches_under_load_lose_and_repeat_nothing() -> None:
     talk = Conversation(interval=4)
     sent = []
@@ -225,6 +226,7 @@ def tick(talk: Conversation) -> object:
 # --- members that are down, slow or restarted --------------------------------------------------
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("down", [0, 1, 2, 3])
 def test_a_switch_completes_with_one_member_down(down: int) -> None:
     """Even the leader, or the slot's first primary (member 1 for epoch 1)."""
@@ -281,6 +283,7 @@ def test_a_member_that_missed_three_epochs_follows_them() -> None:
     makes_progress(talk, "after")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("rounds", range(1, 9))
 def test_the_cluster_recovers_if_all_members_restart_during_a_switch(rounds: int) -> None:
     talk = served(3, interval=2)
@@ -300,6 +303,7 @@ def test_the_cluster_recovers_if_all_members_restart_during_a_switch(rounds: int
     makes_progress(talk, "and after that")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("member", [0, 1, 2, 3])
 def test_a_member_restarts_from_every_prefix_of_its_records(member: int) -> None:
     """A replica that kept all its promises on disk resumes from wherever its log ends."""
@@ -441,6 +445,7 @@ def test_f_plus_one_members_may_ask_for_a_refresh() -> None:
     assert epochs(talk) == [1, 1, 1, 1]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("what", ["order", "requests"])
 def test_a_primary_that_withholds_a_switch_is_replaced(what: str) -> None:
     """It does everything else correctly, so only the withheld switch can get it replaced."""

@@ -72,6 +72,7 @@ def test_an_order_ignores_the_cool_down() -> None:
     assert agreed_protocol(talk) == (2, "raft")
 
 
+@pytest.mark.thorough
 def test_the_fixed_mode_returns_after_a_fail_over() -> None:
     talk = Conversation(protocol="pbft")
     talk.set_mode("Datacenter")

@@ -42,6 +42,7 @@ def makes_progress(talk: Conversation, value: str) -> None:
     assert all(talk.values(i)[-1] == value.encode() for i in up)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_a_member_keeps_voting_with_its_new_key(protocol: Protocol) -> None:
     talk = served(protocol)
@@ -131,6 +132,7 @@ def adopt_where_settled(talk: Conversation) -> None:
             talk.keys[member].adopted()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))]
 )

@@ -33,6 +33,7 @@ def refresh(talk: Stateful, epochs: int, puts: int = 0) -> None:
         assert talk.replicas[0].record.epoch == epoch + 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("protocol", "puts"), [("pbft", 0), ("raft", 0), ("pbft", 7)])
 def test_memory_and_log_do_not_grow_with_epochs(protocol: Protocol, puts: int) -> None:
     """Without requests, every checkpoint could fall on a SWITCH."""
@@ -52,6 +53,7 @@ def test_memory_and_log_do_not_grow_with_epochs(protocol: Protocol, puts: int) -
     assert engine.chain.record(10) is None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("puts", [0, 3], ids=["idle", "busy"])
 def test_a_member_that_was_away_skips_the_dropped_records(puts: int) -> None:
     talk = Stateful(interval=2)

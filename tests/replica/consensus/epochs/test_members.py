@@ -150,6 +150,7 @@ def test_refreshes_on_request_wait_for_the_cooldown() -> None:
     assert max(epochs(talk)) == 1, f"the next one comes after {asked} ms"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("member", FOUR)
 def test_a_member_does_not_treat_its_own_tail_as_final(member: int) -> None:
     """Isolated with entries that nobody else has, it learns of two epochs at once (seed 505)."""
@@ -199,6 +200,7 @@ def test_entries_of_an_epoch_wait_until_its_start_is_fetched() -> None:
     assert talk.values(3) == talk.values(0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("interval", [2, 100])
 def test_all_members_can_be_replaced_at_once(interval: int) -> None:
     """New members ask the former members for data of the old epoch that only those have."""

@@ -121,6 +121,7 @@ def test_sources_offer_the_old_checkpoint_after_compaction_and_a_restart() -> No
     assert len(set(talk.digests())) == 1
 
 
+@pytest.mark.thorough
 def test_a_transfer_follows_sources_that_hold_only_a_newer_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -160,6 +161,7 @@ def test_an_old_checkpoint_that_was_not_asked_for_changes_nothing() -> None:
     assert ready.transfer is None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("votes", [2, 4])
 def test_an_old_checkpoint_without_a_quorum_is_refused(votes: int) -> None:
     talk = refreshed()

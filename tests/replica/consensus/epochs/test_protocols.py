@@ -47,6 +47,7 @@ def makes_progress(talk: Conversation, value: str, to: int = 1) -> None:
     assert len({tuple(talk.values(member)) for member in SAME}) == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 @pytest.mark.parametrize("following", ["pbft", "raft"])
 def test_the_admin_orders_a_protocol(protocol: Protocol, following: Protocol) -> None:
@@ -61,6 +62,7 @@ def test_the_admin_orders_a_protocol(protocol: Protocol, following: Protocol) ->
     makes_progress(talk, "and after that")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("interval", [4, 100])
 def test_alternating_protocols_under_load_lose_and_repeat_nothing(interval: int) -> None:
     talk = Conversation(interval=interval, protocol="raft")
@@ -102,6 +104,7 @@ def test_a_panic_wins_over_a_switch_to_raft() -> None:
     makes_progress(talk, "after")
 
 
+@pytest.mark.thorough
 def test_a_raft_leader_that_equivocates_is_followed_by_pbft_and_never_leads() -> None:
     talk = served("raft")
     talk.receive(2, 3, equivocation(talk))
@@ -116,6 +119,7 @@ def test_a_raft_leader_that_equivocates_is_followed_by_pbft_and_never_leads() ->
     makes_progress(talk, "and still")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 @pytest.mark.parametrize("down", [0, 1, 2, 3])
 def test_a_switch_completes_with_one_member_down(protocol: Protocol, down: int) -> None:
@@ -136,6 +140,7 @@ def test_a_switch_completes_with_one_member_down(protocol: Protocol, down: int) 
     makes_progress(talk, "after")
 
 
+@pytest.mark.thorough
 def test_a_member_that_missed_switches_follows_them() -> None:
     talk = served("raft", 3, interval=2)
     talk.isolate(3)
@@ -152,6 +157,7 @@ def test_a_member_that_missed_switches_follows_them() -> None:
     makes_progress(talk, "after")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("rounds", range(1, 10))
 def test_the_cluster_recovers_if_all_members_restart_while_leaving_raft(rounds: int) -> None:
     talk = served("raft", 3, interval=2)
@@ -171,6 +177,7 @@ def test_the_cluster_recovers_if_all_members_restart_while_leaving_raft(rounds: 
     makes_progress(talk, "and after that")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("member", SAME)
 def test_a_member_restarts_from_every_prefix_of_its_records(member: int) -> None:
     talk = served("raft", 2, interval=2)
@@ -193,6 +200,7 @@ def test_a_member_restarts_from_every_prefix_of_its_records(member: int) -> None
     assert talk.values(member) == talk.values((member + 1) % 4)
 
 
+@pytest.mark.thorough
 def test_a_seal_after_an_election_shows_certificates_by_digest() -> None:
     """The start is recovered across Raft terms, even by a member that missed the second term."""
     talk = served("raft", 2)
@@ -224,6 +232,7 @@ def signed_request(talk: Conversation, member: int, protocol: Protocol) -> Switc
     return msgspec.structs.replace(unsigned, sig=sig)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_requests_of_f_plus_one_members_switch_the_protocol(protocol: Protocol) -> None:
     talk = served(protocol)
@@ -240,6 +249,7 @@ def test_requests_of_f_plus_one_members_switch_the_protocol(protocol: Protocol) 
 ALL = frozenset({"Vote", "Append", "Appended", "Prepare"})
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("lost", "reason"),
     [(ALL, PanicReason.ELECTIONS_FAILED), (ALL | {"PreVote"}, PanicReason.STARVED)],

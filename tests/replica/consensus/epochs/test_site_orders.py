@@ -49,6 +49,7 @@ def test_the_first_policy_needs_the_admin_key() -> None:
     assert "admin key" in talk.problem(replace(order, policy=talk.policy(2)))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_a_site_is_evicted_and_another_takes_its_place(protocol: Protocol) -> None:
     talk = SitesConversation(protocol=protocol).grow()
@@ -74,6 +75,7 @@ def test_a_flood_and_a_new_epoch_do_not_cancel_an_eviction(talk: SitesConversati
     assert (talk.record.epoch, talk.current.version) == (3, 2)
 
 
+@pytest.mark.thorough
 def test_a_site_makes_ten_changes_and_then_one_an_hour(talk: SitesConversation) -> None:
     for number in range(12):
         talk.send(churn(talk, number))
@@ -135,6 +137,7 @@ def test_a_ban_stays_when_the_site_replaces_its_member(talk: SitesConversation) 
     assert barred_in(replaced, talk.record, [3]) == (3,)
 
 
+@pytest.mark.thorough
 def test_a_thief_cannot_block_the_replacement_of_a_site_key(talk: SitesConversation) -> None:
     *others, perth = talk.current.sites
     policy = talk.policy(2, sites=(*others, replace(perth, key=talk.key("new").public_key)))
@@ -229,6 +232,7 @@ ATTACKS: list[tuple[str, Callable[[SitesConversation], SitesOrder]]] = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("words", "attack"), ATTACKS)
 def test_an_invalid_order_is_refused_and_admits_no_learner(
     talk: SitesConversation, words: str, attack: Callable[[SitesConversation], SitesOrder]

@@ -31,6 +31,7 @@ def makes_progress(talk: Conversation, value: str, members: list[int]) -> None:
     assert len({tuple(talk.values(member)) for member in members}) == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["raft", "pbft"])
 @pytest.mark.parametrize("n", [1, 3, 5])
 def test_requests_are_executed_after_each_epoch_switch(n: int, protocol: Protocol) -> None:
@@ -43,6 +44,7 @@ def test_requests_are_executed_after_each_epoch_switch(n: int, protocol: Protoco
         makes_progress(talk, f"after {turn}", members)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("n", [1, 3, 5])
 def test_the_admin_switches_the_protocol(n: int) -> None:
     talk = served(n)
@@ -55,6 +57,7 @@ def test_the_admin_switches_the_protocol(n: int) -> None:
         makes_progress(talk, f"{record.epoch} {protocol}", members)
 
 
+@pytest.mark.thorough
 def test_a_single_member_grows_to_five_and_shrinks_to_three() -> None:
     talk = served(1)
     newcomers = [talk.join() for _ in range(4)]
@@ -80,6 +83,7 @@ def test_an_order_for_an_even_number_of_members_is_refused() -> None:
     assert epochs(talk)[:3] == [0, 0, 0]
 
 
+@pytest.mark.thorough
 def test_only_panics_of_a_majority_end_the_epoch() -> None:
     talk = served(5)
     talk.alarm(1)
@@ -93,6 +97,7 @@ def test_only_panics_of_a_majority_end_the_epoch() -> None:
     makes_progress(talk, "after", [0, 1, 2, 3, 4])
 
 
+@pytest.mark.thorough
 def test_a_mute_member_votes_again_in_a_new_epoch() -> None:
     talk = served(3)
     talk.crash(2)
@@ -116,6 +121,7 @@ def forgotten(talk: Conversation, member: int, kept: int) -> None:
     talk.restart(member)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("more", [0, 5], ids=["shorter", "longer"])
 def test_a_start_without_executed_entries_halts_the_replica(more: int) -> None:
     """Two of three disks lost data. Only the third member can notice, and it halts."""

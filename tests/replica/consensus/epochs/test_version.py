@@ -35,6 +35,7 @@ def versions(talk: Conversation) -> set[int]:
     return {replica.record.version for replica in talk.replicas}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_the_version_rises_to_the_lowest_after_the_last_member_has_run_for_a_while(
     protocol: Protocol,
@@ -60,6 +61,7 @@ def test_the_offer_of_a_member_that_was_rolled_back_expires() -> None:
     assert not any(replica.status().halted for replica in talk.replicas)
 
 
+@pytest.mark.thorough
 def test_a_learner_with_older_code_stops_and_says_why() -> None:
     talk = Conversation()
     update(talk, range(4), NEW)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dwcp.wire.constants import MEMBER_REQUEST_BYTES_MAX
 from dwcp.wire.envelope import Envelope
 from dwcp_replica.consensus.log.request_pool import (
@@ -64,6 +66,7 @@ def test_one_client_cannot_fill_the_pool() -> None:
     assert pool.add(envelope(2, 0), 0)
 
 
+@pytest.mark.thorough
 def test_the_pool_is_bounded() -> None:
     pool = RequestPool()
     for client in range(8):
@@ -119,6 +122,7 @@ def test_each_new_leader_may_repeat_a_request_once() -> None:
         assert pool.stale(digest, term)
 
 
+@pytest.mark.thorough
 def test_a_full_pool_makes_room_for_another_client() -> None:
     pool = RequestPool()
     for client in range(PENDING_MAX // PENDING_PER_CLIENT_MAX):
@@ -130,6 +134,7 @@ def test_a_full_pool_makes_room_for_another_client() -> None:
     assert envelope(9, 0) in pool.take(1 << 20, 5)
 
 
+@pytest.mark.thorough
 def test_a_pool_that_is_full_of_bytes_makes_room_for_another_client() -> None:
     pool, body = RequestPool(), bytes(PENDING_BYTES_PER_CLIENT_MAX - 128)
     for client in range(PENDING_BYTES_MAX // PENDING_BYTES_PER_CLIENT_MAX):

@@ -105,6 +105,7 @@ def test_one_differing_measurement_restarts_the_dwell() -> None:
     assert switch is not None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("threshold_ms", [10, 50])
 @pytest.mark.parametrize("seed", range(20))
 def test_noise_at_a_threshold_does_not_make_the_mode_flap(threshold_ms: int, seed: int) -> None:

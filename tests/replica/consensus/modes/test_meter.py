@@ -136,6 +136,7 @@ def switches_under_jitter(seed: int, base_us: int) -> int:
     return switches
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("base_us", [300, 700, 1100])
 def test_jitter_around_the_threshold_rarely_switches_there_and_back(base_us: int) -> None:
     seeds = [seed for seed in range(20) if switches_under_jitter(seed, base_us) > 1]

@@ -83,6 +83,7 @@ def test_sites_move_the_lead_close_to_most_of_their_clients() -> None:
     assert content_leaders(continents(), has_sites=False) == set(range(7))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("down", range(7))
 def test_a_sites_outage_does_not_move_a_well_placed_leader(down: int) -> None:
     rows = continents()
@@ -122,6 +123,7 @@ def test_a_leader_does_not_hand_over_for_a_small_gain() -> None:
     assert better_leader("raft", alike, 0) is None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_false_reports_cannot_make_a_liar_look_faster(protocol: Protocol) -> None:
     """Whatever one of four reports about its links, in 300 networks. It can only look slower."""

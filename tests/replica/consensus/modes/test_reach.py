@@ -49,6 +49,7 @@ def test_fewer_than_a_quorum_of_reports_decide_nothing() -> None:
     assert median([report] * 3, 4).rtt_us == 5
 
 
+@pytest.mark.thorough
 @given(st.data())
 def test_f_liars_cannot_move_the_median_past_the_honest(data: st.DataObject) -> None:
     f = data.draw(st.integers(1, 4))

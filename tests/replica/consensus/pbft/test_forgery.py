@@ -62,6 +62,7 @@ def test_a_forged_proposal_and_commits_of_non_members_execute_nothing() -> None:
 Change = Callable[[Conversation], PrePrepare]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("make", "reason"),
     [

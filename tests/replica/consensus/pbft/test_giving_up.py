@@ -33,6 +33,7 @@ def cut_link(talk: Conversation, first: int, second: int) -> None:
     talk.cut |= {(first, second), (second, first)}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 @pytest.mark.parametrize(
     ("n", "trust"), [(4, "Byzantine"), pytest.param(3, "Crash", marks=pytest.mark.slow)]
@@ -75,6 +76,7 @@ def test_cut_links_to_the_primary_do_not_add_up(n: int, trust: Trust) -> None:
     assert voting_in(talk) == [1] * n
 
 
+@pytest.mark.thorough
 def test_a_liar_that_asks_alone_never_replaces_the_primary() -> None:
     talk = running()
     view_change.start(talk.core(LIAR), 2, ViewChangeReason.TIMEOUT)
@@ -90,6 +92,7 @@ def test_a_member_that_has_left_counts_towards_the_quorum() -> None:
     assert voting_in(talk) == [2, 2, 2]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_all_follow_a_member_that_a_liar_has_lured_out(*, is_restarted: bool) -> None:
     talk = running()

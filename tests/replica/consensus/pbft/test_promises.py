@@ -121,6 +121,7 @@ def test_a_request_to_a_backup_reaches_the_primary(n: int) -> None:
     assert views(talk) == {1}
 
 
+@pytest.mark.thorough
 def test_a_client_with_many_requests_does_not_delay_another() -> None:
     """The next batch includes the other client's request, however long the queue is."""
     talk = Conversation()
@@ -149,6 +150,7 @@ def test_a_client_with_many_requests_does_not_delay_another() -> None:
 # --- checkpoints and water marks ------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_a_checkpoint_is_taken_every_hundred_entries_by_default() -> None:
     assert Settings().checkpoint_interval == 100
     talk = Conversation()
@@ -158,6 +160,7 @@ def test_a_checkpoint_is_taken_every_hundred_entries_by_default() -> None:
     assert {r.status().stable for r in talk.replicas} == {100}
 
 
+@pytest.mark.thorough
 @every_size
 def test_nothing_is_proposed_above_the_high_water_mark(n: int) -> None:
     """The log stops growing while no checkpoint becomes stable, and resumes afterwards."""
@@ -196,6 +199,7 @@ def test_votes_and_entries_below_a_stable_checkpoint_are_collected(n: int) -> No
 # --- messages are lost ---------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 @every_size
 @pytest.mark.parametrize("kind", [PrePrepare, Prepare, Commit])
 def test_a_replica_that_lost_messages_catches_up_without_a_view_change(
@@ -213,6 +217,7 @@ def test_a_replica_that_lost_messages_catches_up_without_a_view_change(
     assert views(talk) == {1}
 
 
+@pytest.mark.thorough
 @every_size
 @pytest.mark.parametrize("kind", [PrePrepare, Prepare, Commit])
 def test_messages_that_all_members_lost_are_resent_without_a_view_change(
@@ -247,6 +252,7 @@ def test_view_changes_repeat_until_a_primary_works(n: int) -> None:
     assert all(talk.values(m) == [b"1"] for m in range(f, n))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("n", [10, 13])
 def test_the_timeout_doubles_with_each_failed_view_change(n: int) -> None:
     talk = Conversation(n, timeout_ms=TIMEOUT_MS)

@@ -21,6 +21,7 @@ def restarted(late_ms: int) -> Conversation:
     return talk
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("late_ms", [300, 500, 650])
 def test_a_restarted_member_waits_for_connections_before_it_suspects_the_primary(
     late_ms: int,

@@ -26,6 +26,7 @@ def leaders(talk: Conversation) -> set[tuple[int, int]]:
     return {(one.status().epoch, one.view) for one in talk.replicas}
 
 
+@pytest.mark.thorough
 @both
 def test_a_leader_cannot_hide_a_request_behind_its_own(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
@@ -71,6 +72,7 @@ def test_a_request_that_became_settled_does_not_count_against_the_leader(
     assert not talk.values(0)
 
 
+@pytest.mark.thorough
 @both
 def test_a_leader_orders_few_requests_of_a_member_that_floods_it(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
@@ -102,6 +104,7 @@ def test_an_entry_with_two_requests_of_one_member_is_refused() -> None:
     assert stage.replicas[1].status().last == 0
 
 
+@pytest.mark.thorough
 @both
 def test_f_members_cannot_replace_a_leader_by_suspecting_it(protocol: Protocol) -> None:
     talk = Conversation(n=7, protocol=protocol)
@@ -112,6 +115,7 @@ def test_f_members_cannot_replace_a_leader_by_suspecting_it(protocol: Protocol) 
     assert leaders(talk) == {(0, 1)}
 
 
+@pytest.mark.thorough
 @both
 def test_a_leader_that_f_plus_one_members_suspect_is_replaced_once(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)

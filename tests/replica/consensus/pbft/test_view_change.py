@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from dwcp_replica.consensus.effects import FromPeer, MessageRefused, Tick, ViewChangeReason
 from dwcp_replica.consensus.pbft import view_change
@@ -20,6 +21,7 @@ def tick(talk: Conversation, ms: int) -> None:
         talk.feed(i, Tick(talk.now_ms, WALL_MS + talk.now_ms))
 
 
+@pytest.mark.thorough
 def test_a_request_after_a_long_idle_time_causes_no_view_change() -> None:
     talk = Conversation()
     talk.submit(0, "a", "1")
@@ -42,12 +44,14 @@ def test_an_idle_cluster_replaces_a_dead_primary() -> None:
     assert views(talk)[1:] == [2, 2, 2]
 
 
+@pytest.mark.thorough
 def test_an_idle_cluster_stays_in_its_view() -> None:
     talk = Conversation(timeout_ms=400)
     talk.wait(10_000)
     assert views(talk) == [1, 1, 1, 1]
 
 
+@pytest.mark.thorough
 def test_the_cluster_survives_two_dead_primaries_in_a_row() -> None:
     """A cluster of 7 survives both: the timer doubles and the second view change runs."""
     talk = Conversation(n=7, timeout_ms=400)

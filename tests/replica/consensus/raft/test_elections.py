@@ -177,6 +177,7 @@ def test_forged_votes_elect_nobody() -> None:
     assert not talk.replicas[2].status().active
 
 
+@pytest.mark.thorough
 def test_a_leader_without_a_quorum_steps_down() -> None:
     talk = cluster()
     talk.submit(0, "a", "1")

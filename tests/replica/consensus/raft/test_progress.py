@@ -39,6 +39,7 @@ def test_a_follower_that_acks_and_rejects_entries_is_paused_until_the_next_heart
     assert talk.replicas[3].status().final == 20
 
 
+@pytest.mark.thorough
 def test_without_the_pause_such_a_follower_keeps_the_leader_busy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -49,6 +49,7 @@ def test_a_member_restarts_from_every_prefix_of_its_log(n: int, trust: str) -> N
         assert view >= 3
 
 
+@pytest.mark.thorough
 def test_a_restart_executes_all_final_entries_again() -> None:
     talk = busy_cluster(4, "Byzantine")
     before = talk.values(1)

@@ -73,6 +73,7 @@ def promises(core: PbftCore) -> tuple[object, ...]:
     )
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("member", range(4))
 def test_a_crash_during_log_compaction_keeps_all_promises(member: int) -> None:
     """A compacted log's first records follow the old ones. A crash may keep any prefix."""
@@ -89,6 +90,7 @@ def test_a_crash_during_log_compaction_keeps_all_promises(member: int) -> None:
     assert not alone.execution.stateless
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("member", range(4))
 def test_a_crash_during_log_compaction_keeps_all_promises_in_a_later_epoch(member: int) -> None:
     """The compacted log repeats the epoch record, which must not undo what was signed since."""
@@ -110,6 +112,7 @@ def test_a_crash_during_log_compaction_keeps_all_promises_in_a_later_epoch(membe
         assert promises(started(talk, member, old + anew[:kept])) == expected, kept
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("member", range(4))
 def test_a_member_restarts_from_its_compacted_log(member: int) -> None:
     talk = busy_cluster()
@@ -143,6 +146,7 @@ def test_the_log_in_memory_stays_short() -> None:
     assert max(count for _, count in sizes) <= 20
 
 
+@pytest.mark.thorough
 def test_election_certificates_are_deleted_with_the_entries_of_their_terms() -> None:
     talk = Stateful(interval=2, timeout_ms=400)
     talk.open()

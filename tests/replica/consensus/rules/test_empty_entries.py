@@ -64,6 +64,7 @@ def test_a_liar_cannot_fill_the_log_with_empty_entries() -> None:
     assert core.log.last == 2
 
 
+@pytest.mark.thorough
 def test_a_primary_whose_clock_stands_still_is_replaced() -> None:
     """The others wait for as long as its clock may be behind, plus a timeout."""
     talk = talk_with_garbage()

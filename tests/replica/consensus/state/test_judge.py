@@ -92,6 +92,7 @@ def test_two_long_stalls_do_not_make_a_leader_suspected() -> None:
     assert not backup.suspects
 
 
+@pytest.mark.thorough
 @both
 def test_only_a_few_new_entries_excuse_a_wait(record: EpochRecord) -> None:
     assert not Backup(record).suspects_delays(10, 10, requests(OTHER, 12))
@@ -99,6 +100,7 @@ def test_only_a_few_new_entries_excuse_a_wait(record: EpochRecord) -> None:
     assert not Backup(record).suspects_delays(10, 10, requests(OTHER, 60), backlog=50)
 
 
+@pytest.mark.thorough
 @both
 @pytest.mark.parametrize("sender", [LEADING, WAITING, OTHER], ids=["leading", "own", "other"])
 @pytest.mark.parametrize("size", [40_000, 10**6])
@@ -120,6 +122,7 @@ def test_only_a_full_batch_excuses_a_queue(record: EpochRecord) -> None:
     assert not Backup(record).suspects_a_queue(WAITING, requests(OTHER, 127))
 
 
+@pytest.mark.thorough
 def test_the_leaders_own_site_neither_fills_a_batch_nor_is_timed() -> None:
     assert Backup(SITES).suspects_a_queue(WAITING, requests(LEADING, 511))
     assert not Backup(SITES).suspects_a_queue(LEADING)

@@ -75,6 +75,7 @@ def test_a_lagging_member_fetches_only_the_parts_that_differ() -> None:
     assert sizes.total() < whole / 2
 
 
+@pytest.mark.thorough
 def test_a_member_votes_again_after_a_state_transfer() -> None:
     talk = left_behind()
     talk.restart(3)
@@ -87,6 +88,7 @@ def test_a_member_votes_again_after_a_state_transfer() -> None:
     assert talk.replicas[3].status().final == talk.replicas[0].status().final
 
 
+@pytest.mark.thorough
 def test_sessions_come_with_the_state() -> None:
     """A request that was executed while the member was away is not executed there again."""
     talk = left_behind()
@@ -140,6 +142,7 @@ LIES = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lie", LIES.values(), ids=LIES)
 def test_a_lying_source_is_reported_and_others_are_used(lie: Change) -> None:
     """The liar is the first member that gets a chance to tell this lie."""
@@ -162,6 +165,7 @@ def test_a_lying_source_is_reported_and_others_are_used(lie: Change) -> None:
     assert len(set(talk.digests())) == 1
 
 
+@pytest.mark.thorough
 def test_a_liar_cannot_fill_the_log_with_answers_that_nobody_asked_for() -> None:
     talk = left_behind()
     receive = talk.receive
@@ -179,6 +183,7 @@ def test_a_liar_cannot_fill_the_log_with_answers_that_nobody_asked_for() -> None
     assert len(talk.of(3, SourceLied)) == 1
 
 
+@pytest.mark.thorough
 def test_records_and_ranges_that_were_deleted_meanwhile_are_removed() -> None:
     talk = left_behind(keys=1500)
     before = {one.low for one in talk.stores[3].storage.ranges().table().ranges}
@@ -226,6 +231,7 @@ FORGED = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("forge", "reason"), FORGED.values(), ids=FORGED)
 def test_a_checkpoint_that_no_quorum_signed_starts_no_transfer(
     forge: Callable[[StableCheckpoint], StableCheckpoint], reason: str
@@ -240,6 +246,7 @@ def test_a_checkpoint_that_no_quorum_signed_starts_no_transfer(
     assert not talk.stores[3].is_fetching_state
 
 
+@pytest.mark.thorough
 def test_unrequested_state_is_refused() -> None:
     talk = left_behind()
     shown: list[StableCheckpoint] = []
@@ -283,6 +290,7 @@ def test_a_transfer_resumes_after_a_crash(monkeypatch: pytest.MonkeyPatch) -> No
     assert fetched(4) < 1.6 * fetched(0)
 
 
+@pytest.mark.thorough
 def test_large_values_and_long_keys_are_fetched_in_parts_of_limited_size() -> None:
     talk = Stateful(timeout_ms=4000)
     talk.open()
@@ -302,6 +310,7 @@ def test_large_values_and_long_keys_are_fetched_in_parts_of_limited_size() -> No
     assert max(sizes) < 2_200_000
 
 
+@pytest.mark.thorough
 def test_a_lost_state_is_fetched_if_the_log_is_compacted() -> None:
     talk = left_behind(entries=0)
     talk.restart(3)
@@ -321,6 +330,7 @@ def test_a_lost_state_is_fetched_if_the_log_is_compacted() -> None:
     assert len(set(talk.digests())) == 1
 
 
+@pytest.mark.thorough
 def test_a_member_recovers_if_its_state_is_ahead_of_its_damaged_log() -> None:
     """The log lost its end, and the state is ahead of the remaining log."""
     talk = left_behind(entries=0)
@@ -350,6 +360,7 @@ def test_state_sent_to_one_peer_is_rate_limited() -> None:
     assert 0 < sent < 40 * 1024 * 1024
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("pages", "ranges"), [((1,), ()), ((2**63 - 1,), ()), ((), (WantedRange(32, b""),))]
 )
@@ -405,6 +416,7 @@ def test_entries_are_fetched_instead_of_the_state_while_the_log_has_them() -> No
     assert isinstance(talk.stores[3].storage, MemoryRecords)
 
 
+@pytest.mark.thorough
 def test_a_primary_starts_its_view_as_soon_as_its_transfer_completes() -> None:
     """No further VIEW-CHANGE arrives, so the view would time out unless the member acts."""
     talk = left_behind()

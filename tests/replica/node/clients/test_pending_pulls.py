@@ -64,6 +64,7 @@ async def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
     assert [event.kv.mod_revision for page in pages for event in page.events] == [2, 3]
 
 
+@pytest.mark.thorough
 async def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another() -> None:
     driver, answered = Driver(), []
     driver.one(envelope(driver.open(), 1, *[PutRequest(b"a")] * 100))
@@ -79,6 +80,7 @@ async def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another
     assert (answered.index("alice"), len(answered)) == (1, 21)
 
 
+@pytest.mark.thorough
 async def test_pulls_with_long_keys_take_no_more_memory_than_others() -> None:
     pulls = PendingPulls(Driver().store, NodeLimits(), pytest.fail, pytest.fail)
     first = b"first"

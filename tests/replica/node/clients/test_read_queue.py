@@ -72,6 +72,7 @@ async def test_keys_are_counted_before_a_request_needs_it() -> None:
     await asyncio.wait([task])
 
 
+@pytest.mark.thorough
 async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> None:
     queue = ReadQueue(Store(GENESIS, records=MemoryRecords()), NodeLimits())
     first = [_query(b"a", n) for n in range(QUERIES_MAX // 4)]
@@ -95,6 +96,7 @@ async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> Non
     assert not large.admits(_query(b"z"))
 
 
+@pytest.mark.thorough
 async def test_a_query_that_waits_for_an_entry_has_reached_no_limit() -> None:
     """This happens whenever a leader fails."""
     queue, is_limit = ReadQueue(Store(GENESIS, records=MemoryRecords()), NodeLimits()), []
@@ -157,6 +159,7 @@ async def test_other_work_gets_time_after_an_expensive_read() -> None:
     await asyncio.wait([task])
 
 
+@pytest.mark.thorough
 async def test_the_wait_for_an_entry_does_not_count_as_time_in_the_queue() -> None:
     driver, ended = Driver(), []
     queue = ReadQueue(driver.store, limits := NodeLimits())

@@ -78,6 +78,7 @@ async def test_a_client_can_be_added_revoked_and_added_again_with_a_new_key(tmp_
             await other.put("k", "2")
 
 
+@pytest.mark.thorough
 async def test_a_revoked_client_can_neither_write_nor_read(tmp_path: Path) -> None:
     """Each member refuses both an envelope in an open session and a read that bypasses the log."""
     async with Tasks(tmp_path) as cluster:
@@ -121,6 +122,7 @@ async def test_open_watches_end_when_an_order_takes_their_right(tmp_path: Path) 
             assert (await anext(kept)).events[0].kv.value == b"seen"
 
 
+@pytest.mark.thorough
 async def test_a_connection_for_documents_ends_if_its_rights_change_or_are_unknown(
     tmp_path: Path,
 ) -> None:

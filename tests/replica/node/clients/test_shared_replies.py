@@ -74,6 +74,7 @@ def raft(directory: Path) -> Tasks:
     return cluster
 
 
+@pytest.mark.thorough
 async def test_sessions_that_ask_for_it_get_one_frame_and_one_signature(tmp_path: Path) -> None:
     async with raft(tmp_path) as cluster, AsyncExitStack() as stack:
         await cluster.bootstrap(PATIENT)
@@ -96,6 +97,7 @@ async def test_sessions_that_ask_for_it_get_one_frame_and_one_signature(tmp_path
         assert [checker.refuse(0, reply, bytes(64)) for reply in shared] == [None] * 6
 
 
+@pytest.mark.thorough
 async def test_a_frame_has_a_limited_number_of_replies(tmp_path: Path) -> None:
     async with raft(tmp_path) as cluster, AsyncExitStack() as stack:
         await cluster.bootstrap(PATIENT)
@@ -126,6 +128,7 @@ async def test_a_removed_member_shares_no_replies(
         assert isinstance(after, Rejected), "nothing came in between"
 
 
+@pytest.mark.thorough
 async def test_a_client_needs_fewer_frames_than_envelopes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

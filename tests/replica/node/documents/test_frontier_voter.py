@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from dwcp.crdt import Document
 from dwcp.documents.file import DocumentFile
 from dwcp_replica.node.documents.frontier_voter import MARKS_MAX, OperationAges
@@ -68,6 +70,7 @@ def test_a_clock_that_was_set_back_makes_nothing_old(tmp_path: Path) -> None:
     file.close()
 
 
+@pytest.mark.thorough
 def test_the_number_of_age_marks_is_bounded() -> None:
     notes, ages = document("notes"), OperationAges({})
     marks = None

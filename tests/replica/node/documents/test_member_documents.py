@@ -131,6 +131,7 @@ def only_genuine(document: Document, extra: tuple[Operation, ...] = ()) -> bool:
     return set(document.graph.hashes) <= {*HASHES, *(one.hash() for one in extra)}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", sorted(FROM_CLIENTS))
 async def test_a_member_accepts_no_forged_edit_from_mutated_frames(
     tmp_path: Path, kind: str
@@ -189,6 +190,7 @@ async def test_a_client_accepts_no_forged_edit_or_receipt_from_mutated_frames(ki
     assert doc.view() == NOTES.view()
 
 
+@pytest.mark.thorough
 async def test_a_members_claims_for_receipts_are_throttled(tmp_path: Path) -> None:
     small = partial(
         Allowance, 1e-9, 1e-6, wait_ms_max=throttle.PAUSE_MS_MAX

@@ -62,6 +62,7 @@ async def test_what_four_idle_members_do_in_a_second(
         assert 0 < counts["poll"] <= 10 * seconds
 
 
+@pytest.mark.thorough
 async def test_a_sleeping_engine_learns_at_once_that_a_connection_has_closed(
     tmp_path: Path,
 ) -> None:

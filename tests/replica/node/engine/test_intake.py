@@ -20,6 +20,7 @@ STATUS = Status(0, 1, active=True, last=0, prepared=0, final=0, stable=0)
 FLOOD_BYTES_MAX = 32 * 1024 * 1024
 
 
+@pytest.mark.thorough
 async def test_a_members_backlog_is_limited_in_bytes(tmp_path: Path) -> None:
     """Regression test. The backlog limited messages (8192), but not bytes. While the engine waited
     for its disk, or the gate for its threads, one member's 16 MiB frames could pile up to 128
@@ -82,6 +83,7 @@ HEADER = EntryHeader(0, 1, 1, bytes(32), bytes(32), bytes(64))
 NO_VOTES = Certificate("commit", HEADER, b"", ())
 
 
+@pytest.mark.thorough
 async def test_a_flood_of_small_forged_messages_does_not_block_other_members(
     tmp_path: Path,
 ) -> None:

@@ -106,6 +106,7 @@ async def test_concurrent_writes_share_a_sync(
         assert len(syncs) < 30
 
 
+@pytest.mark.thorough
 async def test_a_failed_sync_ends_the_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,6 +127,7 @@ async def test_a_failed_sync_ends_the_process(
         assert isinstance(await cluster.http.post(cluster.places[0], client.put(b"k2")), Reply)
 
 
+@pytest.mark.thorough
 async def test_a_member_with_a_full_disk_answers_busy_and_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,6 +217,7 @@ async def test_a_log_of_many_small_entries_is_compacted(tmp_path: Path) -> None:
         await until(lambda: any(cluster.places[0].data.glob("archive/*.kept")), what="a compaction")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("was_quick", [pytest.param(False, marks=pytest.mark.slow), True])
 async def test_a_member_reports_its_stalled_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was_quick: bool

@@ -121,6 +121,7 @@ CASES: list[tuple[ClientRights, Any, bool]] = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("rights", "operation", "allowed"), CASES)
 def test_a_client_may_do_only_what_its_rights_allow(
     rights: ClientRights, operation: Any, *, allowed: bool

@@ -45,6 +45,7 @@ def txn(*operations: Any) -> TxnRequest:
     return TxnRequest(success=operations)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "operation",
     [

@@ -40,6 +40,7 @@ def change_client(ledger: ArchivingLedger, first_name: str, **changes: object) -
     ledger.switch(clients=tuple(replace(c, **changes) if c.key == key else c for c in clients))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(8))
 def test_there_is_a_gap_exactly_if_a_row_is_lost(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -6,6 +6,7 @@ from collections import Counter
 from hashlib import sha256
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -43,6 +44,7 @@ def cost_of(store: KeyStore, operation: Any) -> tuple[Any, int]:
     return run(store, operation), store.meter.used - before
 
 
+@pytest.mark.thorough
 @settings(max_examples=scaled(60))
 @given(st.sets(NAMES.filter(bool), min_size=5), NAMES, st.integers(1, 4), st.booleans())
 def test_the_pages_of_a_folder_cover_each_key_once(
@@ -65,6 +67,7 @@ def test_the_pages_of_a_folder_cover_each_key_once(
     assert all(len(page.entries) == limit for page in pages[:-1])
 
 
+@pytest.mark.thorough
 @settings(max_examples=scaled(60))
 @given(st.lists(st.one_of(CHANGES, CHANGES, st.integers(0, 3)), min_size=4), st.booleans())
 def test_a_history_has_every_version_that_can_be_read(steps: list[Any], collects: bool) -> None:
@@ -83,6 +86,7 @@ def test_a_history_has_every_version_that_can_be_read(steps: list[Any], collects
     assert sum(kv.mod_revision <= history.compact_revision for kv in changes) <= 1
 
 
+@pytest.mark.thorough
 def test_the_work_depends_only_on_the_answer() -> None:
     store, _ = make()
     run(store, LeaseGrantRequest(60, 1))

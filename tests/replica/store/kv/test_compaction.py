@@ -73,6 +73,7 @@ def test_by_default_old_history_stays_until_a_client_compacts() -> None:
     assert log.compacted == 5
 
 
+@pytest.mark.thorough
 def test_overwrites_never_fill_the_store_and_most_of_the_room_holds_history() -> None:
     """Large values follow small ones, so that each must push out thousands of events."""
     log = SmallStore(quota_bytes=MIB)
@@ -85,6 +86,7 @@ def test_overwrites_never_fill_the_store_and_most_of_the_room_holds_history() ->
     assert log.compacted > 16_000
 
 
+@pytest.mark.thorough
 def test_an_entry_with_requests_compacts_less_than_an_empty_one() -> None:
     log = SmallStore()
     log.run(*(PutRequest(b"%d" % number) for number in range(3000)))
@@ -106,6 +108,7 @@ def test_one_entry_deletes_a_limited_number_of_bytes() -> None:
     assert log.settle() >= 10
 
 
+@pytest.mark.thorough
 def test_a_smaller_quota_trims_the_history_without_requests() -> None:
     log = SmallStore()
     log.run(*[PutRequest(b"k", bytes(1000))] * 1400)
@@ -116,6 +119,7 @@ def test_a_smaller_quota_trims_the_history_without_requests() -> None:
     assert MIB // 8 < log.quota.size_bytes < MIB // 4
 
 
+@pytest.mark.thorough
 def test_overwrites_go_on_while_the_history_is_far_above_a_new_quota() -> None:
     log, large = SmallStore(), PutRequest(b"k", bytes(MIB))
     log.run(*[PUT] * 3 * EVENTS_PER_SLICE)
@@ -127,6 +131,7 @@ def test_overwrites_go_on_while_the_history_is_far_above_a_new_quota() -> None:
     assert 2 * MIB + QUOTA_EXCESS_BYTES < log.quota.size_bytes <= before
 
 
+@pytest.mark.thorough
 def test_the_tombstones_of_one_large_deletion_go_away_without_another_write() -> None:
     log = SmallStore()
     log.run(*(PutRequest(b"%d" % i) for i in range(2000)))
@@ -137,6 +142,7 @@ def test_the_tombstones_of_one_large_deletion_go_away_without_another_write() ->
     assert log.run(PUT) == (PutResponse(),)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("keep_ms", [0, MINUTE_MS // 4])
 def test_a_restarted_member_compacts_at_the_same_places(keep_ms: int) -> None:
     steady, restarted = (SmallStore(quota_bytes=60_000, keep_ms=keep_ms) for _ in range(2))

@@ -127,6 +127,7 @@ def test_a_liar_decides_neither_the_size_nor_the_end_of_a_defragment(lie: int) -
     assert (status(log).file_bytes, status(log).is_defragmenting) == (100, False)
 
 
+@pytest.mark.thorough
 def test_large_entries_large_deletes_and_a_defragment_make_a_checkpoint_due() -> None:
     log = MemberLog()
     checkpoints = CheckpointStore(log.store)
@@ -160,6 +161,7 @@ def test_a_restored_store_has_a_checkpoint_for_new_members_at_once(*, is_restore
     assert due == [is_restored, False]
 
 
+@pytest.mark.thorough
 def test_small_requests_that_copy_large_values_make_a_checkpoint_due() -> None:
     log = MemberLog()
     checkpoints = CheckpointStore(log.store)

@@ -72,6 +72,7 @@ def event_records(records: MemoryRecords) -> int:
     return len(list(records.scan(EVENT, after(EVENT))))
 
 
+@pytest.mark.thorough
 @given(
     st.lists(STEPS, max_size=18),
     st.tuples(st.integers(0, 70), st.integers(0, 2)),

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,6 +18,7 @@ KEY = st.integers(0, 30).map(lambda number: LIVE + bytes([number]))
 STEP = st.tuples(st.sampled_from(["add", "remove", "undo", "count", "refresh"]), KEY, KEY)
 
 
+@pytest.mark.thorough
 @given(st.lists(STEP, max_size=40))
 def test_counts_are_exact_after_any_changes(steps: list[tuple[str, bytes, bytes]]) -> None:
     records = MemoryRecords()

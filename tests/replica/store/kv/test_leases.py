@@ -152,6 +152,7 @@ def test_a_liar_neither_grows_the_state_nor_repeats_a_vote() -> None:
     assert log.entry(again) == [(STALE_VOTE,)]
 
 
+@pytest.mark.thorough
 def test_a_liars_votes_cause_little_work_and_delay_no_honest_vote() -> None:
     store, count = KeyStore(MemoryRecords()), 1024
     leases, renewals = store.leases, tuple((id_, id_) for id_ in range(1, count + 1))

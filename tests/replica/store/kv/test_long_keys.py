@@ -120,6 +120,7 @@ def test_a_checkpoint_writes_and_deletes_long_keys_in_small_steps(records: LmdbR
             records.remove(key)
 
 
+@pytest.mark.thorough
 def test_a_member_copies_the_keys_that_it_has_missed() -> None:
     talk = Stateful(timeout_ms=4000)
     talk.open()
@@ -153,6 +154,7 @@ def test_the_meter_counts_the_bytes_of_keys() -> None:
     assert cost(store, DeleteRangeRequest(*EVERYTHING)) > 3 * 256
 
 
+@pytest.mark.thorough
 def test_lists_and_histories_end_before_their_keys_are_too_large() -> None:
     store = KeyStore(MemoryRecords())
     for key in KEYS:

@@ -105,6 +105,7 @@ def _compare_with_the_twin(
         assert (page.next_key, page.count) == rest
 
 
+@pytest.mark.thorough
 @given(STEPS)
 def test_compaction_deletes_exactly_the_old_versions(steps: list[Any]) -> None:
     """After garbage collection, only the readable versions and the newest events are left."""
@@ -123,6 +124,7 @@ def test_compaction_deletes_exactly_the_old_versions(steps: list[Any]) -> None:
     assert dead <= {event.key for _, event in left if event.deleted}
 
 
+@pytest.mark.thorough
 @given(STEPS)
 def test_compaction_does_not_change_the_hash_of_the_history(steps: list[Any]) -> None:
     plain, other = make()[0], make()[0]
@@ -141,6 +143,7 @@ def test_compaction_does_not_change_the_hash_of_the_history(steps: list[Any]) ->
     assert len(set(hashes.values())) == len(hashes)
 
 
+@pytest.mark.thorough
 def test_an_old_version_of_a_busy_key_is_found_in_few_steps() -> None:
     store, _ = make()
     count = 20_000
@@ -294,6 +297,7 @@ def test_transactions_nest_as_deeply_as_in_etcd(depth: int) -> None:
         )
 
 
+@pytest.mark.thorough
 def test_a_page_of_a_large_listing_looks_at_few_keys() -> None:
     """Both at the current revision and, after more writes, at the one where the listing began."""
     store, _ = make()
@@ -316,6 +320,7 @@ def test_a_page_of_a_large_listing_looks_at_few_keys() -> None:
     assert run(store, RangeRequest(b"k", b"l", limit=1)).count == 4992
 
 
+@pytest.mark.thorough
 def test_a_failed_transaction_does_not_change_later_counts() -> None:
     store, _ = make()
     for i in range(3000):

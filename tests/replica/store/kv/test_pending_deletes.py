@@ -97,6 +97,7 @@ def check_sizes(store: KeyStore, records: MemoryRecords) -> None:
     store.undo()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))]
 )
@@ -156,6 +157,7 @@ def stored_keys(store: Store) -> int:
     return len(list(store.storage.keys(LIVE, after(LIVE))))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "operation",
     [
@@ -213,6 +215,7 @@ def test_a_compaction_at_the_delete_frees_the_values_and_keeps_the_events() -> N
     assert len(list(log.store.key_store.keys.events((revision, 0), revision + 1))) == 1000
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("limit", "value"), [("pending_keys_max", 100), ("pending_bytes_max", 100 * (48 + 5))]
 )
@@ -292,6 +295,7 @@ def note_reads(log: SmallStore, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return passed
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("order", ["NONE", "DESCEND"])
 def test_scans_pass_the_hidden_keys_only_once(order: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Their number is not metered. Writes and undone deletes must not make scans start again."""
@@ -312,6 +316,7 @@ def test_scans_pass_the_hidden_keys_only_once(order: Any, monkeypatch: pytest.Mo
     assert len(passed) < 500
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("order", ["NONE", "DESCEND"])
 def test_keys_that_came_and_went_do_not_slow_down_scans(
     order: Any, monkeypatch: pytest.MonkeyPatch
@@ -326,6 +331,7 @@ def test_keys_that_came_and_went_do_not_slow_down_scans(
     assert len(passed) < 20
 
 
+@pytest.mark.thorough
 def test_an_undone_delete_of_short_keys_keeps_the_gaps_of_long_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -68,6 +68,7 @@ def full_store() -> SmallStore:
     return log
 
 
+@pytest.mark.thorough
 @given(STEPS)
 def test_the_size_is_that_of_all_records(steps: list[Any]) -> None:
     (store, records), now_ms = make(), START_MS
@@ -81,6 +82,7 @@ def test_the_size_is_that_of_all_records(steps: list[Any]) -> None:
     assert store.quota.history_bytes == sum(starmap(record_bytes, history))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "write",
     [

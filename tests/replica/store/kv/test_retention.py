@@ -27,6 +27,7 @@ def fill_with_history(log: SmallStore) -> SmallStore:
     return log
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("retention", RETENTIONS, ids=str)
 def test_writing_deleted_keys_back_does_not_compact_them(retention: dict[str, Any]) -> None:
     log = SmallStore(quota_bytes=MIB, **retention)
@@ -92,6 +93,7 @@ def test_low_disks_do_not_shorten_a_retention(retention: dict[str, Any]) -> None
     assert log.compacted == -1
 
 
+@pytest.mark.thorough
 def test_compacted_history_is_deleted_as_fast_as_clients_write() -> None:
     log = SmallStore(quota_bytes=MIB, keep_revisions=10)
     for _ in range(12):

@@ -46,6 +46,7 @@ def pages(store: KeyStore, pull: Pull, bytes_max: int, events_max: int) -> list[
     raise AssertionError("no end of pages")
 
 
+@pytest.mark.thorough
 @given(STEPS, KEYS, ENDS, st.integers(0, 12), st.integers(1, 200), st.integers(1, 5))
 def test_a_watch_gets_the_same_events_as_the_model(
     steps: list[Any], key: bytes, end: bytes, start: int, bytes_max: int, events_max: int
@@ -67,6 +68,7 @@ def test_a_watch_gets_the_same_events_as_the_model(
         assert list(seen.events) == [event for event in wanted if event.type == kind]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("changes", range(CHANGES_MAX + 3))
 @pytest.mark.parametrize("at_once_keys_max", [0, 256], ids=["pending", "deleted"])
 def test_a_watch_of_one_key_skips_the_history_of_others(
@@ -88,6 +90,7 @@ def test_a_watch_of_one_key_skips_the_history_of_others(
     assert store.keys.meter.used - before < 500
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("at_once_keys_max", [0, 256], ids=["pending", "deleted"])
 def test_skipping_misses_no_event_wherever_the_watch_starts(at_once_keys_max: int) -> None:
     writes = {"put": PutRequest(b"k", b""), "delete": DeleteRangeRequest(b"a", b"l")}

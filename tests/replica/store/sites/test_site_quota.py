@@ -45,6 +45,7 @@ def sizes(log: SitesStore) -> dict[str, int]:
     return found
 
 
+@pytest.mark.thorough
 def test_a_full_prefix_refuses_only_its_own_writes() -> None:
     log = SitesStore().change()
     full = failures.prefix_full("perth/", MIB)
@@ -59,6 +60,7 @@ def test_a_full_prefix_refuses_only_its_own_writes() -> None:
     assert log.run("perth", *puts(b"perth/x", 10, 100_000)) == DONE
 
 
+@pytest.mark.thorough
 def test_old_data_and_old_alarms_stop_no_other_prefix() -> None:
     log = SitesStore()
     for put in puts(b"old/", 70, MIB) + puts(b"paris/", 10, MIB):
@@ -99,6 +101,7 @@ def test_a_machine_counts_towards_its_prefix() -> None:
     assert isinstance(log.run("perth", words[0]), op.CommandResult)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("copies", [False, True], ids=["plain puts", "copies"])
 def test_overwrites_cannot_push_out_the_recent_history(*, copies: bool) -> None:
     log, revisions = SitesStore().change(), []
@@ -117,6 +120,7 @@ def test_overwrites_cannot_push_out_the_recent_history(*, copies: bool) -> None:
     assert log.store.key_store.keys.head.compacted > 0
 
 
+@pytest.mark.thorough
 def test_with_a_retention_a_site_that_writes_too_much_stops_only_itself() -> None:
     log = SitesStore().change()
     record = log.store.record
@@ -139,6 +143,7 @@ def test_with_a_retention_a_site_that_writes_too_much_stops_only_itself() -> Non
     assert log.store.key_store.keys.head.compacted > 0
 
 
+@pytest.mark.thorough
 def test_a_transaction_that_could_never_run_fails() -> None:
     log, large = SitesStore(), puts(b"a", 10, MIB)
     for put in large:
@@ -168,6 +173,7 @@ def random_operations(random: Random) -> list[Any]:
     return random.choice(choices)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(6))
 def test_the_sizes_equal_a_recount_after_anything(seed: int) -> None:
     limits = KeyLimits(
