@@ -21,9 +21,18 @@ from support.logs.recorder import name_of
 from support.logs.scenarios import SCENARIOS, random_log
 
 CURRENT = files_in(FOLDER / str(CLUSTER_VERSION))
+LONG_SCENARIOS = {"all_leases", "large_delete", "large_values", "many_keys", "quota"}
+"""`make test` replays these only for version 1, or each new version would slow it down."""
 
 
-@pytest.mark.parametrize("path", files_in(), ids=lambda path: f"{path.parent.name}/{path.name}")
+def as_parameter(path: Path) -> object:
+    version = path.parent.name
+    is_long = path.name.removesuffix(SUFFIX) in LONG_SCENARIOS
+    marks = [pytest.mark.thorough] if is_long and version != "1" else []
+    return pytest.param(path, id=f"{version}/{path.name}", marks=marks)
+
+
+@pytest.mark.parametrize("path", [as_parameter(path) for path in files_in()])
 def test_each_entry_has_its_recorded_results_and_digest(path: Path) -> None:
     assert first_difference(load(path)) is None, "see docs/design/versions.md"
 

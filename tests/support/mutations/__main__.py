@@ -3,7 +3,7 @@
     PYTHONPATH=tests python -m support.mutations [--seed SEED] [PATTERN]
 
 Each number and message (literals.py) of the store, the constants and the sentences is changed in
-turn. Either a check of `make test` must fail: the recorded logs or the pinned numbers. Or fresh
+turn. Either one of two checks must fail: the recorded logs or the pinned numbers. Or fresh
 random logs must have the same results and digests as without the change.
 
 No file is edited. A forked process changes a syntax tree, and imports our packages again. It
