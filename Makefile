@@ -102,8 +102,8 @@ test: setup-dev ## every feature once, also on real processes; needs no root
 	@$(PYTEST)
 
 .PHONY: test-thorough
-test-thorough: setup-dev ## like test, plus further cases of each feature; needs no root
-	@$(PYTEST) --thorough
+test-thorough: setup-dev ## further cases of each feature; needs no root
+	@$(PYTEST) -m "thorough and not (slow or kube or lint)"
 
 test-slow: setup-all ## planted bugs, campaigns, fuzzers and other programs, or one JOB=planted (Debian, as root)
 	@PYTHONPATH=tests $(BIN)/python -m support.jobs slow $(JOB)

@@ -29,7 +29,7 @@ from support.sandbox.shell import SandboxError
 TESTS = Path(__file__).resolve().parent
 SET_MARKERS = {"slow", "kube", "lint"}
 DEFAULT_SELECTION = "not (slow or kube or lint or thorough)"
-THOROUGH_SELECTION = "not (slow or kube or lint)"
+THOROUGH_SELECTION = "thorough and not (slow or kube or lint)"
 MODULE_IN_OTHER_SET = re.compile(rb"(?m)^pytestmark = (\[[^]#]*)?pytest\.mark\.(slow|kube|lint)\b")
 
 os.environ.setdefault("DWCP_GATEWAY", "off")  # test clusters would share one port
@@ -48,7 +48,6 @@ settings.load_profile("dwcp")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="rewrite the expected traces")
-    parser.addoption("--thorough", action="store_true", help="add the tests with this marker")
     parser.addoption("--job", help="run one job of tests/support/jobs.py; use with -m")
 
 
@@ -56,8 +55,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Run the tests of `make test`, unless the command names markers or a part of the tests."""
     named = {Path(argument).resolve() for argument in config.args}
     if not config.option.markexpr and named <= {TESTS, TESTS.parent}:
-        is_thorough = config.getoption("--thorough")
-        config.option.markexpr = THOROUGH_SELECTION if is_thorough else DEFAULT_SELECTION
+        config.option.markexpr = DEFAULT_SELECTION
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

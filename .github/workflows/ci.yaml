@@ -90,6 +90,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
+          - {job: test, factor: 25}
           - {job: test-thorough, factor: 25}
           - {job: test-slow fuzzers, factor: 100}
           - {job: test-slow simulator, factor: 25}
@@ -133,7 +134,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       # Without PYTHON, make could prefer the runner's own Python.
-      - run: make PYTHON=python${{ matrix.python }} demo test-thorough
+      - run: make PYTHON=python${{ matrix.python }} demo test test-thorough
 
   macos:
     runs-on: macos-15
@@ -145,7 +146,7 @@ jobs:
       - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
         with:
           python-version: "3.13"
-      - run: make demo test-thorough
+      - run: make demo test test-thorough
 
   windows-client:
     runs-on: windows-2025
