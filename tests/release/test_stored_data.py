@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from importlib.metadata import version
 from pathlib import Path
 
@@ -14,7 +16,11 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Client, ClientRights
+from dwcp.directory import read_directory, verified_genesis
+from dwcp.identity import Ed25519Verifier
 from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.signing import ZERO_HASH
+from dwcp.wire.sites import SitesOrder, founding_record, sites_of
 from dwcp_cli.group import dwcp
 from dwcp_gateway.auth.account_store import read_accounts
 from dwcp_gateway.auth.passwords import matches
@@ -22,12 +28,21 @@ from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.chain_tip import TipFile
 from dwcp_operator.backups.encryption import read_key
 from dwcp_operator.backups.storage import DirectoryStorage
+from dwcp_operator.local.layout import open_layout
+from dwcp_runtime.wire.site_rules import approvals_problem, list_problem
 from support.cli.local import Local, local_cluster
 from support.freeze import FROZEN
-from support.stored_data import FOLDER, GRANT, KEYS, SETTINGS, UNREADABLE, store, unpacked
+from support.stored_data import (
+    FOLDER,
+    GRANT,
+    KEYS,
+    RELEASES,
+    SETTINGS,
+    store,
+    unpacked,
+    unpacked_sites,
+)
 from tools.commands import ROOT
-
-RELEASES = sorted(set(FOLDER.iterdir()) - {UNREADABLE})
 
 
 def backups(release: Path) -> tuple[str, ...]:
@@ -67,6 +82,21 @@ def check_stored(release: Path, scratch: Path) -> None:
     with local_cluster(scratch / "new") as new:
         old.ok("backup restore", *backups(release), "--to", str(new.root))
         check_content(new)
+
+
+def check_stored_sites(release: Path, scratch: Path) -> None:
+    with ExitStack() as stack:
+        roots = unpacked_sites(release, scratch)
+        sites = [stack.enter_context(local_cluster(root)) for root in roots]
+        with ThreadPoolExecutor() as pool:  # each site waits for a quorum
+            list(pool.map(lambda site: site.ok("up", "--detach"), sites))
+        for site in sites:
+            site.settle()
+            assert site.here("get", "paris/colour") == "paris/colour\nblue\n"
+            assert "Hello" in site.here("doc get", "paris/notes")
+            site.here("put", f"{site.root.name}/after", "the update")
+        # The site signs a new list, with the stored proofs of its member and its other clients.
+        sites[0].here("admin client add", "later", "--read", "shared/")
 
 
 @pytest.mark.lint
@@ -118,6 +148,31 @@ def test_the_stored_volumes_of_members_are_read(release: Path, tmp_path: Path) -
     stopped.here("backup create", "--volumes", str(stopped.root / "members"), "--to", str(tmp_path))
 
 
+def test_the_signatures_of_stored_sites_are_valid(release: Path, tmp_path: Path) -> None:
+    paris = unpacked_sites(release, tmp_path)[0]
+    files = read_directory(paris)
+    verifier = Ed25519Verifier()
+    genesis = verified_genesis(files.genesis)
+    first = sites_of(genesis)
+    assert founding_record(genesis.cluster, first.policy, first.lists) == genesis
+    for listed in first.lists:
+        assert list_problem(ZERO_HASH, genesis.cluster, first.policy, listed, verifier) is None
+
+    last = sites_of(files.records[-1].record)
+    order = SitesOrder(last.policy, last.approvals, ())
+    assert approvals_problem(genesis.hash(), first.policy, order, verifier) is None
+    listed = last.list_of("paris")
+    assert list_problem(genesis.hash(), genesis.cluster, last.policy, listed, verifier) is None
+    # Otherwise, sites with different releases would not agree on the same manifest.
+    assert open_layout(paris).manifest.spec.policy.encoded().hash() == last.policy.hash()
+
+
+def test_a_receipt_and_a_backup_of_stored_sites_are_proven(release: Path, tmp_path: Path) -> None:
+    paris = Local(unpacked_sites(release, tmp_path)[0])
+    assert "put 'paris/colour' = 'blue'" in paris.here("verify", str(release / "sites.receipt"))
+    paris.here("backup verify", str(release / "sites-backup"))
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_data_of_this_version_and_of_all_releases_is_read(
@@ -126,3 +181,4 @@ def test_the_data_of_this_version_and_of_all_releases_is_read(
     own = store(tmp_path_factory.mktemp("own"))
     for release in (own, *RELEASES):  # one after the other, because they may have the same ports
         check_stored(release, tmp_path_factory.mktemp(release.name))
+        check_stored_sites(release, tmp_path_factory.mktemp(release.name))

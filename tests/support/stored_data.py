@@ -1,6 +1,6 @@
-"""Run a cluster, and keep its files. Every later version must read them, see freeze.py.
+"""Run clusters, and keep their files. Every later version must read them, see freeze.py.
 
-The private keys belong to this throw-away cluster only.
+The private keys belong to these throw-away clusters only.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ from dwcp.wire.operations import Grant
 from dwcp_gateway.auth.accounts import Accounts
 from dwcp_gateway.auth.passwords import hash_password
 from support.cli.local import QUICKSTART, Local, local_cluster
+from support.cli.sites import NAMES, agree, local_sites, policy_of, with_documents
 from tools.commands import ROOT, run
 
 FOLDER: Final = ROOT / "tests" / "release" / "fixtures"
 UNREADABLE: Final = FOLDER / "0.1.0"
 """Written before the formats were frozen. Later versions must refuse it."""
+RELEASES: Final = sorted(set(FOLDER.iterdir()) - {UNREADABLE})
 KEYS: Final = 300
 """Enough for a checkpoint, so that some keys are in the state and others only in the log."""
 GRANT: Final = Grant(key=b"ledger/", range_end=b"ledger0", read=True)
@@ -36,6 +38,7 @@ _RESERVED_PORTS: Final = (
     "ports.ephemeral_start = lambda: 0; "
 )
 """The genesis names the members' ports. No other test uses these."""
+_RESERVED_SITE_PORTS: Final = (11_400, 11_420, 11_440, 11_460)
 
 
 async def _write_settings_and_keys(directory: Path) -> None:
@@ -79,16 +82,32 @@ def _without_logs(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return None if entry.name.endswith(".log") else entry
 
 
+def store_sites(scratch: Path, folder: Path, *, reserves_ports: bool) -> None:
+    """Store the directories of four sites, with each kind of statement that a site signs."""
+    with local_sites(scratch) as sites:
+        for name, port in zip(NAMES, _RESERVED_SITE_PORTS, strict=True):
+            sites.add(name, f"127.0.0.1:{port}" if reserves_ports else "")
+        agree(sites.all, policy_of(sites.all))
+        agree(sites.all, with_documents(policy_of(sites.all, 2, appendOnly=["shared/"])))
+        paris = sites.all[0]
+        paris.here("admin client add", "reader", "--read", "shared/")
+        paris.here("put", "paris/colour", "blue", "--receipt", str(folder / "sites.receipt"))
+        paris.here("doc edit", "paris/notes", "--append", "body=Hello")
+        paris.here("backup create", "--to", str(folder / "sites-backup"))
+    with tarfile.open(folder / "sites.tar.xz", "w:xz") as archive:
+        for site in sites.all:
+            archive.add(site.root, site.name, filter=_without_logs)
+
+
 def store(scratch: Path, *, reserves_ports: bool = False) -> Path:
     """Write this version's data to a new folder in `scratch`, and return that folder."""
     folder = scratch / "stored"
-    for name in ("backups", "plain", "archive"):
+    for name in ("backups", "plain", "archive", "sites-backup"):
         (folder / name).mkdir(parents=True)
     manifest = scratch / "cluster.yaml"
     manifest.write_text(f"{QUICKSTART.read_text()}  mode: Internet\n  appendOnly: [ledger/]\n")
     with local_cluster(scratch / "data") as cluster:
         run(*cluster.command, "backup", "keygen", folder / "backup.key")
-        (folder / ".gitignore").unlink()  # this key must be committed
         if reserves_ports:
             cluster.command[-1] = _RESERVED_PORTS + cluster.command[-1]
         cluster.ok("up", "-f", str(manifest), "--detach", "--gateway", "off")
@@ -96,6 +115,9 @@ def store(scratch: Path, *, reserves_ports: bool = False) -> Path:
     with tarfile.open(folder / "data.tar.xz", "w:xz") as archive:
         archive.add(cluster.root, "data", filter=_without_logs)
         archive.add(scratch / "client", "client", filter=_without_logs)
+    store_sites(scratch, folder, reserves_ports=reserves_ports)
+    for ignore_file in list(folder.rglob(".gitignore")):  # these keys and backups must be committed
+        ignore_file.unlink()
     return folder
 
 
@@ -103,3 +125,9 @@ def unpacked(stored: Path, folder: Path) -> Path:
     """Unpack the stored data directory into `folder`, and return it. `client` is beside it."""
     run("tar", "-C", folder, "-xf", stored / "data.tar.xz")
     return folder / "data"
+
+
+def unpacked_sites(stored: Path, folder: Path) -> list[Path]:
+    """Unpack the stored directories of the sites into `folder`, and return them."""
+    run("tar", "-C", folder, "-xf", stored / "sites.tar.xz")
+    return [folder / name for name in NAMES]

@@ -87,6 +87,13 @@ def policy_of(sites: Iterable[AnySite], version: int = 1, **fields: Any) -> Tree
     return {"version": version, "sites": lines, "prefixes": prefixes, **fields}
 
 
+def with_documents(policy: Tree) -> Tree:
+    """The same policy, but all sites may also edit documents."""
+    names = [line["name"] for line in policy["sites"]]
+    documents = {"prefix": "documents/", "quota": "8Mi", "write": names}
+    return policy | {"prefixes": [*policy["prefixes"], documents]}
+
+
 def agree(sites: Iterable[Site], policy: Tree) -> None:
     """Apply a policy at these sites at once, and wait until it counts."""
     with ThreadPoolExecutor() as pool:
