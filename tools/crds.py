@@ -169,7 +169,7 @@ def _version(
 
 def schema() -> Schema:
     """The structural schema of the resource."""
-    root = _root(DWCPCluster)
+    root = model_schema(DWCPCluster)
     _describe_restrictions(root["properties"]["spec"], "spec")
     # A policy stays as it was written, because sites have different versions of the CRD.
     _describe_defaults(root["properties"]["spec"]["properties"]["policy"], keeps=False)
@@ -189,7 +189,7 @@ def _describe_restrictions(node: Schema, path: str) -> None:
 
 def backup_schema() -> Schema:
     """The structural schema of a backup."""
-    root = _root(DWCPBackup)
+    root = model_schema(DWCPBackup)
     same = f"self.cluster == oldSelf.cluster && {_unchanged(('claim',))}"
     same += f" && {_unchanged(('auditClient',))}"
     fixed = (
@@ -211,7 +211,8 @@ def backup_schema() -> Schema:
     return root
 
 
-def _root(model: type[BaseModel]) -> Schema:
+def model_schema(model: type[BaseModel]) -> Schema:
+    """The structural schema of a resource, with all defaults of its model."""
     raw = model.model_json_schema(by_alias=True, mode="validation")
     root = _structural(raw, raw.get("$defs", {}))
     properties = root["properties"]

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-import yaml
 from playwright.sync_api import Browser, BrowserContext, Page, Route, expect
 
 from dwcp.sync import SyncClient
+from dwcp_operator.resource.manifest import load_manifest
 from support.console.cluster import Cluster, running, start_gateway
 from support.console.crawl import crawl
 from support.console.page import apply, preview, status_of
@@ -405,8 +405,8 @@ def test_actions_are_previewed_and_change_the_manifest(
     expect(dialog).to_contain_text("agree on: mode Internet")
     apply(dialog)
     apply(stale, "The cluster has changed since the preview")
-    spec = yaml.safe_load(manifest.read_text())["spec"]
-    assert (spec["mode"], spec["replicas"]) == ("Internet", 4)
+    spec = load_manifest(manifest).spec
+    assert (spec.mode, spec.replicas) == ("Internet", 4)
     overview.get_by_role("link", name="Overview").click()
     health = overview.get_by_role("region", name="Health")
     expect(health).to_have_text(re.compile(r"Healthy.*PBFTInternet mode"))

@@ -18,6 +18,7 @@ from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
 from dwcp.wire.operations import Grant
 from dwcp_gateway.auth.accounts import Accounts
 from dwcp_gateway.auth.passwords import hash_password
+from support import operator_formats
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.cli.sites import NAMES, agree, local_sites, policy_of, with_documents
 from tools.commands import ROOT, run
@@ -116,6 +117,7 @@ def store(scratch: Path, *, reserves_ports: bool = False) -> Path:
         archive.add(cluster.root, "data", filter=_without_logs)
         archive.add(scratch / "client", "client", filter=_without_logs)
     store_sites(scratch, folder, reserves_ports=reserves_ports)
+    operator_formats.record(folder)
     for ignore_file in list(folder.rglob(".gitignore")):  # these keys and backups must be committed
         ignore_file.unlink()
     return folder

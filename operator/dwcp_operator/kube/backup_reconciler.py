@@ -453,7 +453,7 @@ def _condition(
 
 def _status_of(raw: Object) -> BackupStatus:
     try:
-        return BackupStatus.model_validate(raw.get("status") or {})
+        return BackupStatus.from_any_release(raw.get("status") or {})
     except ValidationError:
         return BackupStatus()
 

@@ -136,7 +136,7 @@ class KubeSnapshot:
     def status(self) -> ClusterStatus | None:
         """The resource's status. None if it is missing, invalid, or about another cluster."""
         try:
-            status = ClusterStatus.model_validate(self.raw.get("status"))
+            status = ClusterStatus.from_any_release(self.raw.get("status"))
         except ValidationError:
             return None
         is_ours = retained.id_in(self.raw["status"]) in (None, self.subject.cluster_id)

@@ -50,7 +50,7 @@ from dwcp_operator.resource.cluster import (
     ClusterSpec,
     DWCPCluster,
 )
-from dwcp_operator.resource.manifest import load_manifest
+from dwcp_operator.resource.manifest import ManifestError, Problem, load_manifest
 from dwcp_operator.resource.sites import origin_line, policy_line
 from dwcp_operator.secret_store import new_key
 from dwcp_runtime.addresses import join_address
@@ -123,7 +123,7 @@ class Layout:
         self.cluster_file = root / "cluster.json"
         """Name, cluster id and ports."""
         self.manifest = root / "manifest.yaml"
-        """The manifest as applied."""
+        """The manifest as applied, without the fields that have their defaults."""
         self.admin_key = root / "admin.key"
         """The private key that signs the genesis and later changes of the configuration."""
         self.next_admin_key = root / "admin.next.key"
@@ -184,7 +184,20 @@ def open_layout(path: Path) -> OpenedCluster:
     """Read an existing data directory. Raises NotADataDirectoryError."""
     check_format(path)
     layout = Layout(path.absolute())
-    return OpenedCluster(layout, read_cluster(path), load_manifest(layout.manifest))
+    return OpenedCluster(layout, read_cluster(path), _stored_manifest(layout))
+
+
+def _stored_manifest(layout: Layout) -> DWCPCluster:
+    try:
+        return load_manifest(layout.manifest)
+    except ManifestError as error:
+        if not layout.manifest.exists():
+            raise
+        advice = Problem(
+            "if a newer version of dwcp wrote this file, use that version to apply a manifest "
+            "without its new settings, and then roll back"
+        )
+        raise ManifestError(error.source, (*error.problems, advice)) from None
 
 
 def check_format(path: Path) -> None:
@@ -427,7 +440,8 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
         asked.setdefault("bootstrap", current["bootstrap"])
     applied: merge.Tree = json.loads(old.get(APPLIED_ANNOTATION, "null")) or current
     try:
-        spec = ClusterSpec.model_validate(merge.merged(applied, current, asked))
+        base = ClusterSpec.from_any_release(applied).manifest()
+        spec = ClusterSpec.model_validate(merge.merged(base, current, asked))
     except ValidationError as error:
         raise RefusedChangeError(
             f"the manifest conflicts with changes made by commands ({error.errors()[0]['msg']}): "
@@ -453,7 +467,7 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
 
 def _as_applied(wanted: DWCPCluster) -> str:
     """Encode the user's manifest as JSON. It is stored as the base for the next three-way merge."""
-    return json.dumps({**wanted.spec.manifest(), "annotations": _without_applied(wanted)})
+    return json.dumps({**wanted.spec.as_applied(), "annotations": _without_applied(wanted)})
 
 
 def _merged_annotations(
@@ -540,7 +554,7 @@ def _store_manifest(layout: Layout, wanted: DWCPCluster, generation: int) -> Non
             "generation": generation,
             "annotations": dict(wanted.metadata.annotations),
         },
-        "spec": wanted.spec.manifest(),
+        "spec": wanted.spec.without_defaults(),
     }
     replace_file(layout.manifest, yaml.safe_dump(tree, sort_keys=False).encode())
 

@@ -17,8 +17,6 @@ from dwcp_operator.local.layout import ClusterFile, Layout
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_runtime.files import PUBLIC, replace_file
 
-_FIELDS = frozenset(field.alias or name for name, field in ClusterStatus.model_fields.items())
-
 
 def status_tree(
     file: ClusterFile, status: ClusterStatus, pids: Mapping[str, int], *, supervised: bool = True
@@ -55,14 +53,8 @@ def write_status(
 def read_status(layout: Layout) -> ClusterStatus | None:
     """The last status that a supervisor wrote, or None if it is missing or unreadable."""
     try:
-        tree = msgspec.json.decode(layout.status.read_bytes(), type=dict[str, object])
-        # Remove what `status_tree` has added.
-        known = {key: value for key, value in tree.items() if key in _FIELDS and value is not None}
-        members = msgspec.convert(known.get("members", []), list[dict[str, object]])
-        for member in members:
-            member.pop("pid", None)
-        known["members"] = members
-        return ClusterStatus.model_validate(known)
+        tree = msgspec.json.decode(layout.status.read_bytes())
+        return ClusterStatus.from_any_release(tree)  # also skips what `status_tree` has added
     except (FileNotFoundError, msgspec.MsgspecError, ValidationError):
         return None
 

@@ -9,8 +9,8 @@ If ignoring the field would weaken security or contradict the user's request, th
 refused. Otherwise the user gets a warning. The reference page is generated from the same rows, and
 a test fails if a field has no row.
 
-A field that has its default value is treated as unset. Stored manifests have all defaults filled
-in, so we cannot tell whether the user wrote such a field.
+A field that has its default value is treated as unset. The API server fills in
+defaults, so we cannot tell whether the user wrote such a field.
 
 A cluster can span several sites, each with its own operator. The sites then agree on their shared
 settings in spec.policy. Fields that the policy replaces, such as spec.replicas, are refused.

@@ -7,9 +7,9 @@ message that says how to fix the value.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final, Self, TypeVar
 
 from pydantic import (
     AfterValidator,
@@ -27,6 +27,8 @@ from pydantic_core import PydanticCustomError
 from dwcp_operator.resource import rules
 
 T = TypeVar("T")
+Location = tuple[str | int, ...]
+"""The path to a field, such as ("spec", "clients", 0, "name")."""
 
 EMPTY: Final[dict[str, JsonValue]] = {"default": {}}
 """The schema default for a nested object in which every field has a default."""
@@ -53,6 +55,47 @@ class Model(BaseModel):
     def manifest(self) -> dict[str, Any]:
         """The fields as in a manifest: camelCase, defaults filled in, absent fields left out."""
         return self.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+    def without_defaults(self) -> dict[str, Any]:
+        """Like `manifest`, but only the fields that differ from their defaults.
+
+        Store a spec in this form. An older release refuses fields that it does not know, so the
+        default of a new field would prevent a rollback.
+        """
+        return self.model_dump(mode="json", by_alias=True, exclude_none=True, exclude_defaults=True)
+
+    @classmethod
+    def from_any_release(cls, tree: object) -> Self:
+        """Read what DWCP has stored, and skip the fields, choices and conditions of later releases.
+
+        Never use this for a spec that is to be carried out: a skipped field might limit access.
+        Raises ValidationError.
+        """
+        try:
+            return cls.model_validate(tree)
+        except ValidationError as error:
+            unknown = set(_unknown_locations(error))
+        return cls.model_validate(_without(tree, unknown))
+
+
+def _unknown_locations(error: ValidationError) -> Iterator[Location]:
+    for details in error.errors():
+        match details["type"], details["loc"]:
+            case "literal_error", ("conditions", index, "type"):
+                yield "conditions", index
+            case (("literal_error" | "extra_forbidden"), location):
+                yield location
+
+
+def _without(tree: object, unwanted: set[Location], here: Location = ()) -> object:
+    """A copy of `tree` that lacks the parts at these locations."""
+    if isinstance(tree, dict):
+        keys = (key for key in tree if (*here, key) not in unwanted)
+        return {key: _without(tree[key], unwanted, (*here, key)) for key in keys}
+    if isinstance(tree, list):
+        indexes = (index for index in range(len(tree)) if (*here, index) not in unwanted)
+        return [_without(tree[index], unwanted, (*here, index)) for index in indexes]
+    return tree
 
 
 def checked(problem: Callable[[str], str | None]) -> WrapValidator:

@@ -21,6 +21,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
+from dwcp_operator.resource.fields import Location
 
 MANIFEST_BYTES_MAX: Final = 1_000_000
 
@@ -30,8 +31,6 @@ _PLAIN: Final = re.compile(r"[A-Za-z_][\w.:/-]{0,79}|[0-9]+[A-Za-z]{1,2}")
 Other strings, such as "4", are shown in quotes. The user can then see that a number was quoted by
 mistake.
 """
-
-Location = tuple[str | int, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,9 @@
-"""What a later release would change to add a setting."""
+"""What a later release would change to add a setting, or fields to the manifest."""
 
 from __future__ import annotations
+
+import re
+from pathlib import Path
 
 from dwcp.wire.constants import CLUSTER_VERSION
 
@@ -15,6 +18,25 @@ def with_new_setting(source: str) -> str:
         assert source.count(place) == 1, place
         source = source.replace(place, place + added)
     return source
+
+
+def add_resource_fields(package: Path) -> None:
+    """In a copy of `dwcp_operator`, add a field with a default to the spec and to the status."""
+    field = "    is_later: bool = True\n"
+    paths = ("spec.isLater", "spec.storage.isLater", "spec.clients.isLater", "spec.policy.isLater")
+    rows = "".join(f'    "{path}": (),\n' for path in paths)
+    for module, place, added in (
+        ("cluster", r'class ClusterSpec\(.*?"""\n', field),
+        ("cluster", r'class Storage\(.*?"""\n', field),
+        ("cluster", r'class MemberStatus\(.*?"""\n', field),
+        ("access", r'class ClientSpec\(.*?"""\n', field),
+        ("sites", r'class SharedPolicy\(.*?"""\n', field),
+        ("applicability", r"\nFIELDS: .*?\n", rows),
+    ):
+        file = package / "resource" / f"{module}.py"
+        source, count = re.subn(place, rf"\g<0>{added}", file.read_text(), flags=re.DOTALL)
+        assert count == 1, place
+        file.write_text(source)
 
 
 def with_next_version(source: str) -> str:

@@ -232,7 +232,7 @@ class History:
                 loss = ("--lose-above", str(backups[0]["index"]))
                 before.here("recover", *loss, "--to", str(after.root))
                 manifest = after.root / "manifest.yaml"
-            after.spec = yaml.safe_load(manifest.read_text())["spec"]
+            after.spec = load_manifest(manifest).spec.manifest()
         if not keeps_keys:  # as at a new place, which has only the backup and the manifest
             spec = self._own.spec
             self._operators[0] = self._sites.new(self._own.name)
