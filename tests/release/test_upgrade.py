@@ -12,26 +12,28 @@ import subprocess
 import sys
 import urllib.request
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
+import yaml
 
 from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import OTHER_FORMAT
 from support import pinned_numbers
 from support.cli.local import QUICKSTART, Local, left_running, local_cluster
+from support.cli.sites import NAMES, Site, Sites, agree, local_sites, policy_of, with_documents
 from support.freeze import FROZEN
 from support.pages import Page
-from support.replica.next_version import with_new_setting, with_next_version
+from support.replica.next_version import add_resource_fields, with_new_setting, with_next_version
 from support.replica.ports import free_port
 from support.stored_data import KEYS, UNREADABLE, unpacked
 from tools.commands import ROOT, run
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 PREVIOUS_VERSION, PREVIOUS = max(FROZEN.items())
 NEW_VERSION = CLUSTER_VERSION + 1
@@ -39,20 +41,54 @@ FOLDERS = ("cli", "client", "gateway", "operator", "replica", "runtime")
 WORKING_TREE = ":".join(str(ROOT / name) for name in FOLDERS)
 WRITER = """
 import asyncio, json, sys, time
+from collections import Counter
 from dwcp import Client
-from steady import Steady
+from steady import PUT_MS_MAX, Steady
+
+async def follow(watch, versions):
+    async with watch:
+        async for response in watch:
+            for event in response.events:
+                assert event.kv.version == versions[event.kv.key] + 1, "lost or repeated"
+                versions[event.kv.key] += 1
+
+async def edit_until(ended, doc):
+    count = 0
+    while not ended.done():
+        await asyncio.wait([ended], timeout=1)
+        with doc.edit() as edit:
+            edit.increment("edits", 1)
+        await doc.safe(PUT_MS_MAX)
+        count += 1
+    return count
 
 async def main(directory, name):
     async with Client.from_directory(directory) as client:
-        await client.put(name, "connected")
-        load, start = Steady(client, 4, name, rest_s=0.05), time.monotonic()
+        first = await client.put(f"steady/{name}", "connected")
+        versions = Counter()
+        watch = client.watch(prefix=f"steady/{name}/", start_revision=first.revision)
+        following = asyncio.create_task(follow(watch, versions))
+        doc = client.doc(f"steady/{name}")
+        await doc.synced()
+        load = Steady(client, 4, name, rest_s=0.05)
+        start_s = time.monotonic()
         load.begin()
         print(flush=True)
-        await asyncio.to_thread(sys.stdin.read)
+        edits = await edit_until(asyncio.create_task(asyncio.to_thread(sys.stdin.read)), doc)
         await load.end()
-        pause_s = round(load.pause_s(start, time.monotonic()), 1)
-        problems = [*await load.lost_and_repeated(), load.errors, list(client.liars)]
-        print(json.dumps({"writes": load.operations, "pause_s": pause_s, "problems": problems}))
+        pause_s = round(load.pause_s(start_s, time.monotonic()), 1)
+        async with asyncio.timeout(30):
+            while versions.total() < load.operations and not following.done():
+                await asyncio.wait([following], timeout=0.1)
+        assert not following.done(), following.exception()
+        following.cancel()
+        print(json.dumps({
+            "writes": load.operations,
+            "events": versions.total(),
+            "edits": edits,
+            "pause_s": pause_s,
+            "problems": [*await load.lost_and_repeated(), load.errors, list(client.liars)],
+        }))
 
 asyncio.run(main(*sys.argv[1:]))
 """
@@ -86,19 +122,34 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.fixture(scope="module")
 def newer(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The PYTHONPATH of the working tree with a new setting and the next cluster version."""
+    """The PYTHONPATH of the working tree with new fields and the next cluster version."""
     folder = tmp_path_factory.mktemp("newer")
     records = shutil.copytree(ROOT / "client/dwcp", folder / "dwcp") / "wire/records.py"
     records.write_text(with_new_setting(records.read_text()))
     constants = records.with_name("constants.py")
     constants.write_text(with_next_version(constants.read_text()))
+    add_resource_fields(shutil.copytree(ROOT / "operator/dwcp_operator", folder / "dwcp_operator"))
     name_version(folder, "99.0.0")
     return str(folder)
 
 
+def with_long_trial(folder: Path) -> Path:
+    """A PYTHONPATH entry whose members wait for a day before they offer a higher version.
+
+    On a busy machine, the usual minute can end before a rollback has reached the first member.
+    """
+    package = shutil.copytree(ROOT / "replica/dwcp_replica", folder / "dwcp_replica")
+    module = package / "consensus/epochs/version.py"
+    source = module.read_text()
+    place = "TRIAL_MS: Final = "
+    assert source.count(place) == 1, place
+    module.write_text(source.replace(place, f"{place}86_400_000 + "))
+    return folder
+
+
 @contextmanager
 def writing(root: Path, name: str, python_path: str) -> Iterator[dict[str, Any]]:
-    """Write from another process. The result is complete after the block."""
+    """Write, watch and edit from another process. The result is complete after the block."""
     command = ["env", f"PYTHONPATH={python_path}", sys.executable, "-c", WRITER, root, name]
     result: dict[str, Any] = {}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -108,33 +159,115 @@ def writing(root: Path, name: str, python_path: str) -> Iterator[dict[str, Any]]
         result.update(json.loads(writer.communicate()[0]))
     assert result["writes"] > 0
     assert result["problems"] == [0, 0, {}, []], "lost, repeated, errors, liars"
+    assert result["events"] == result["writes"]
+    assert json.loads(Local(root).ok("doc get", f"steady/{name}")) == {"edits": result["edits"]}
 
 
-def python_paths(local: Local) -> list[str | None]:
-    """Which code the members, the supervisor and the gateway run."""
+def install(local: Local, python_path: str) -> None:
+    """Run the next commands with this code."""
+    local.command = ["env", f"PYTHONPATH={python_path}", *Local(local.root).command]
+
+
+def python_paths(local: Local) -> set[str | None]:
+    """Which code the directory's members, supervisor and gateway run."""
     files = (local.root / name for name in ("supervisor.json", "gateway.json"))
-    pids = [*local.pids().values(), *(json.loads(file.read_text())["pid"] for file in files)]
-    return [psutil.Process(pid).environ().get("PYTHONPATH") for pid in pids]
+    pids = [json.loads(file.read_text())["pid"] for file in files]
+    running = local.pids()
+    pids += [running[volume.name] for volume in local.root.glob("members/*")]
+    return {psutil.Process(pid).environ().get("PYTHONPATH") for pid in pids}
 
 
-def restart_with(root: Path, python_path: str) -> None:
-    """Update a cluster to this code, one member at a time."""
-    local = Local(root)
-    local.command = ["env", f"PYTHONPATH={python_path}", *local.command]
-    local.ok("restart")
-    assert python_paths(local) == [python_path] * 6
+def restart_with(parts: Sequence[Local], python_path: str) -> None:
+    """Update a cluster, or each of its sites in turn, to this code."""
+    for part in parts:
+        install(part, python_path)
+        part.ok("status")
+        part.ok("restart")
+        assert python_paths(part) == {python_path}
+        # This reads the last applied manifest of the other code, and stores its own.
+        applied = part.dwcp("up", "-f", str(part.root.with_suffix(".yaml")))
+        assert applied.returncode == 0, applied.stderr
+        assert "Change:" not in applied.stdout + applied.stderr
 
 
-def cluster_versions(local: Local) -> set[int]:
+def cluster_versions(parts: Sequence[Local]) -> set[int]:
     """The cluster versions that the members have noted on their volumes."""
-    markers = (local.root.glob(f"*/{name}/cluster-version-*[0-9]") for name in local.pids())
+    volumes = (volume for part in parts for volume in part.root.glob("members/*"))
+    markers = (volume.glob("cluster-version-*[0-9]") for volume in volumes)
     return {max(int(path.name.rpartition("-")[2]) for path in paths) for paths in markers}
+
+
+def wait_for_version(parts: Sequence[Local], version: int) -> None:
+    parts[0].wait(f"cluster version {version}", lambda: cluster_versions(parts) == {version}, 180)
+
+
+def upgrade_under_load(parts: Sequence[Local], previous: str, newer: str) -> list[str]:
+    """Update, roll back, update again and let the version rise. Returns a line for each client."""
+    old = Local(parts[0].root)
+    install(old, previous)
+    old.ok("put", "shared/colour", "blue")
+    old.ok("doc edit", "shared/notes", "--append", "body=Hello")
+    # No manifest has this client, and none may revoke it.
+    old.ok("admin client add", "app", "--read=", "--write=steady/", "--write=documents/")
+    exported = old.root.with_name("app")
+    old.ok("admin client export", "app", str(exported))
+    members = old.names()
+    long_trial = with_long_trial(old.root.with_name("long-trial"))
+    assert python_paths(old) == {previous}
+    wait_for_version(parts, PREVIOUS_VERSION)  # sites start with the oldest version
+
+    with writing(exported, "old", previous) as before, writing(old.root, "new", newer) as after:
+        for update in (WORKING_TREE, newer):
+            restart_with(parts, f"{long_trial}:{update}")
+            restart_with(parts, previous)
+        assert cluster_versions(parts) == {PREVIOUS_VERSION}
+        restart_with(parts, WORKING_TREE)
+        wait_for_version(parts, CLUSTER_VERSION)
+        old.ok("put", "shared/older-client", "works")
+
+        restart_with(parts, f"{long_trial}:{newer}")
+        restart_with(parts, WORKING_TREE)  # the next release can be rolled back too
+        assert cluster_versions(parts) == {CLUSTER_VERSION}
+        restart_with(parts, newer)
+        wait_for_version(parts, NEW_VERSION)
+        old.ok("put", "shared/older-client", "still works")
+    assert f"the cluster version is {NEW_VERSION}" in old.dwcp("restart").stderr
+    assert python_paths(old) == {newer}
+
+    assert old.names() == members, "no member was replaced"
+    old.wait("all are healthy", lambda: old.condition("Degraded")["status"] == "False")
+    parts[0].ok("admin client export", "app", str(exported.with_name("app-later")))
+    old_client = Local(exported.with_name("app-later"))
+    install(old_client, previous)
+    assert old_client.ok("get", "steady/old") == "steady/old\nconnected\n"
+    for part in (old, *parts):
+        assert part.condition("ByzantineFault")["status"] == "False"
+        assert "Hello" in part.ok("doc get", "shared/notes")
+        assert part.ok("get", "shared/colour") == "shared/colour\nblue\n"
+    return [
+        f"{name} client: {load['writes']} writes and events, {load['edits']} edits, "
+        f"longest pause {load['pause_s']} s"
+        for name, load in (("old", before), ("new", after))
+    ]
+
+
+def add_site(sites: Sites, name: str, python_path: str) -> Site:
+    """Like `Sites.add`, but with this code from the first command on."""
+    site = sites.new(name)
+    install(site, python_path)
+    printed = json.loads(site.ok("up", "-f", site.manifest(), "-o", "json"))
+    (site.line,) = yaml.safe_load(printed["line"])
+    return site
 
 
 def test_nothing_that_was_frozen_has_been_recorded_again() -> None:
     for commit in FROZEN.values():
         changes = ("diff", "--exit-code", "--stat", "--no-renames", "--diff-filter=MD", commit)
         run("git", *changes, "--", "tests/release/logs", "tests/release/fixtures")
+        # The diff misses fixtures that were added to a release after its commit.
+        edits = ("log", "--oneline", "--no-renames", "--diff-filter=MD", f"{commit}..")
+        released = run("git", "ls-tree", "--name-only", commit, "tests/release/fixtures/")
+        assert not run("git", *edits, "--", *released.split())
 
 
 def test_no_frozen_number_has_been_edited() -> None:
@@ -222,39 +355,50 @@ def test_a_rolling_upgrade_loses_nothing(
     previous: str,
     newer: str,
     mode: str,
-    tmp_path: Path,
     tell: Callable[[str], None],
 ) -> None:
-    old, port, manifest = Local(cluster.root), free_port(), tmp_path / "cluster.yaml"
-    old.command = ["env", f"PYTHONPATH={previous}", *old.command]
-    cluster.command = ["env", f"PYTHONPATH={newer}", *cluster.command]
-    # At each checkpoint, members of both versions must agree on the digest of the state.
-    manifest.write_text(f"{QUICKSTART.read_text()}  mode: {mode}\n")
-    old.ok("up", "-f", str(manifest), "--detach", "--gateway", str(port))
-    old.ok("put", "colour", "blue")
-    old.ok("doc edit", "notes", "--append", "body=Hello")
-    members = old.pids().keys()
-
-    assert python_paths(cluster) == [previous] * 6
+    port = free_port()
+    manifest = cluster.root.with_suffix(".yaml")
+    manifest.write_text(QUICKSTART.read_text())
+    install(cluster, previous)
+    cluster.ok("up", "-f", str(manifest), "--detach", "--gateway", str(port))
+    cluster.ok("mode", mode)  # applying the manifest again must not undo this
+    install(cluster, newer)
     assert "dwcp restart" in cluster.dwcp("up", "-f", str(manifest)).stderr
-    with writing(old.root, "old", previous) as before, writing(old.root, "new", newer) as after:
-        restart_with(cluster.root, WORKING_TREE)
-        restart_with(cluster.root, newer)
-        restart_with(cluster.root, previous)  # both updates can be rolled back
-        assert cluster_versions(cluster) == {PREVIOUS_VERSION}
-        restart_with(cluster.root, newer)
-        cluster.wait("the version rises", lambda: cluster_versions(cluster) == {NEW_VERSION}, 180)
-        old.ok("put", "older-client", "works")
-    assert f"the cluster version is {NEW_VERSION}" in old.dwcp("restart").stderr
-    assert python_paths(cluster) == [newer] * 6
 
-    assert cluster.pids().keys() == members, "no member was replaced"
+    # At each checkpoint, members of both versions must agree on the digest of the state.
+    for line in upgrade_under_load([cluster], previous, newer):
+        tell(f"{mode}, {line}")
     assert cluster.status()["mode"] == mode
-    cluster.wait("all are healthy", lambda: cluster.condition("Degraded")["status"] == "False")
-    assert cluster.condition("ByzantineFault")["status"] == "False"
-    assert "Hello" in cluster.ok("doc get", "notes")
-    assert cluster.ok("get", "colour") == "colour\nblue\n"
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/health", timeout=30) as response:
         assert json.load(response)["health"] == "true"
-    for name, load in (("old", before), ("new", after)):
-        tell(f"{mode}, {name} client: {load['writes']} writes, longest pause {load['pause_s']} s")
+
+
+def test_a_rolling_upgrade_of_sites_loses_nothing(
+    previous: str, newer: str, tmp_path: Path, tell: Callable[[str], None]
+) -> None:
+    with local_sites(tmp_path) as sites:
+        for name in NAMES:
+            add_site(sites, name, previous).gateway = str(free_port())
+        agree(sites.all, with_documents(policy_of(sites.all)))
+        for line in upgrade_under_load(sites.all, previous, newer):
+            tell(f"sites, {line}")
+        agree(sites.all, with_documents(policy_of(sites.all, 2)))
+
+
+def test_sites_of_different_releases_found_and_join_a_cluster(
+    previous: str, newer: str, tmp_path: Path
+) -> None:
+    with local_sites(tmp_path) as sites:
+        for name, code in zip(NAMES, (previous, WORKING_TREE, previous, newer), strict=True):
+            add_site(sites, name, code)
+        agree(sites.all, policy_of(sites.all))
+        sites.all[0].ok("put", "shared/colour", "blue")
+        for version, name, code in ((2, "lima", WORKING_TREE), (3, "oslo", previous)):
+            add_site(sites, name, code)
+            agree(sites.all, policy_of(sites.all, version))
+        for site in sites.all:
+            site.settle()
+            assert site.ok("get", "shared/colour") == "shared/colour\nblue\n"
+            site.ok("put", f"{site.name}/colour", "green")
+        assert max(cluster_versions(sites.all)) <= PREVIOUS_VERSION
