@@ -19,6 +19,7 @@ from dwcp.wire.constants import CLUSTER_VERSION
 from support import pinned_numbers, shapes, stored_data
 from support.logs import images, log
 from support.logs.scenarios import SCENARIOS, random_log
+from tools.commands import ROOT
 
 FROZEN: Final[dict[int, str]] = {1: "20f3ee3d36c59a3f137807315e36c4ac81328716"}
 """The frozen cluster versions, each with the commit that last recorded it for a release."""
@@ -61,6 +62,10 @@ def record_shapes() -> None:
 
 def record_data() -> None:
     folder = stored_data.FOLDER / version("dwcp")
+    is_released = f"\n## {version('dwcp')}\n" in (ROOT / "CHANGELOG.md").read_text()
+    if not is_released:
+        click.echo("data is recorded only for a release, which has its section in CHANGELOG.md")
+        return
     # It is named after a release, and stays frozen while the next cluster version is developed.
     if not _may_write(folder, is_frozen=bool(FROZEN)):
         return
