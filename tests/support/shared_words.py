@@ -15,11 +15,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
+from dwcp_replica import api
 from support.messages import SHIPPED
 
 _RELEASE: Final = version("dwcp")
 _PATTERNS: Final = {
-    "domain": r'(?:signing_bytes|unscoped|digest|_mac)\(\s*(?:token, )?b?"([\w-]+)"',
+    "domain": r'(?:(?:signing_bytes|unscoped|digest)\(\s*b?|return b(?="\w+" \+))"([\w-]+)"',
     "path": r'"(/dwcp/v1/[\w/-]+)',
     "header": r'"(DWCP-[\w-]+)"',
     "label": r'"([a-z.-]*dwcp\.dev/[\w-]*)',
@@ -28,10 +29,13 @@ _PATTERNS: Final = {
 
 
 def in_sources() -> Iterator[str]:
-    """Signing domains, HTTP paths and headers, labels and annotations, and file names."""
+    """Signing domains, HTTP paths, parameters and headers, labels, annotations and file names."""
     source = "".join(path.read_text() for package in SHIPPED for path in package.rglob("*.py"))
     for kind, pattern in _PATTERNS.items():
         yield from (f"{kind} {word}" for word in re.findall(pattern, source))
+    for path in Path(api.__file__).parent.glob("*.py"):
+        names = re.findall(r'query\.get\("(\w+)"', path.read_text())
+        yield from (f"parameter {name}" for name in names)
 
 
 def in_constants(module: ModuleType) -> Iterator[str]:

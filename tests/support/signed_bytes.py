@@ -15,7 +15,9 @@ from typing import Any, Final, get_type_hints
 
 from msgspec import inspect
 
-_NAMES: Final = re.compile(r"(.*_)?(signing_bytes|witness_bytes|hash|digest|claim)|part_of")
+_NAMES: Final = re.compile(
+    r"(.*_)?(signing_bytes|witness_bytes|hash|digest|claim)|part_of|hashed_events"
+)
 
 
 def _invented(kind: inspect.Type, numbers: Iterator[int]) -> Any:

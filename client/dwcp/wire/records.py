@@ -11,6 +11,7 @@ created, and it never changes (epochs.md, Bootstrapping).
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 from collections.abc import Callable
 from contextlib import suppress
@@ -503,6 +504,16 @@ def version_problem(version: int, supported: int = CLUSTER_VERSION) -> str | Non
 def genesis_signing_bytes(record: EpochRecord) -> bytes:
     """The bytes that the admin and every member sign to create a cluster."""
     return unscoped("genesis", record.hash())
+
+
+def genesis_claim(record: EpochRecord) -> bytes:
+    """The bytes that the MAC covers when an operator offers a genesis to a new replica."""
+    return b"genesis" + record.hash()
+
+
+def invitation_claim(invitation: bytes) -> bytes:
+    """The bytes that the MAC covers when an operator sends an encoded `Invitation`."""
+    return b"join" + hashlib.sha256(invitation).digest()
 
 
 def scope_of(genesis: EpochRecord, record: EpochRecord) -> Scope:

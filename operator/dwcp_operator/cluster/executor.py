@@ -20,7 +20,7 @@ import msgspec
 
 from dwcp.net.member_client import MemberError
 from dwcp.wire.epoch_chain import Invitation, PackedRecords, RecordChain
-from dwcp.wire.records import Member
+from dwcp.wire.records import Member, invitation_claim
 from dwcp_operator.cluster.admin_key import AdminKey
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.cluster.genesis import Genesis, member_of
@@ -282,7 +282,7 @@ class MemberChanges:
         body = msgspec.msgpack.encode(invitation)
         # A new replica knows no admin key yet. Without the MAC, anybody who reaches its port could
         # invite it into another cluster.
-        mac = hmac.digest(token, b"join" + hashlib.sha256(body).digest(), hashlib.sha256)
+        mac = hmac.digest(token, invitation_claim(body), hashlib.sha256)
         await probe.request("PUT", "/dwcp/v1/join", body, headers={"DWCP-Token-MAC": mac.hex()})
 
     async def send_order(self, names: tuple[str, ...], *, is_learning: bool = False) -> None:

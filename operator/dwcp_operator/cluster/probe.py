@@ -39,6 +39,7 @@ from dwcp.wire.records import (
     Identity,
     Member,
     SignedGenesis,
+    genesis_claim,
     scope_of,
 )
 from dwcp.wire.signing import Signer
@@ -112,7 +113,7 @@ class Probe(MemberClient):
         """
         # A new member does not know any trusted keys yet, only its token. So we add a MAC made with
         # that token, to prove that this genesis comes from the operator.
-        mac = hmac.digest(token or b"", b"genesis" + signed.record.hash(), hashlib.sha256)
+        mac = hmac.digest(token or b"", genesis_claim(signed.record), hashlib.sha256)
         body = msgspec.msgpack.encode(signed)
         headers = {"DWCP-Token-MAC": mac.hex()}
         bytes_max = len(body) + BRIEF_BYTES_MAX

@@ -33,7 +33,9 @@ from dwcp.wire.records import (
     Identity,
     SignedGenesis,
     check_genesis,
+    genesis_claim,
     genesis_signing_bytes,
+    invitation_claim,
     is_complete,
     version_problem,
 )
@@ -72,7 +74,7 @@ class MemberGenesis:
         """
         # Anyone can create a validly signed genesis by putting their own admin key in it. Without
         # the token check, the first caller to reach a new replica could take it over.
-        self._check_mac(b"genesis" + offer.record.hash(), mac)
+        self._check_mac(genesis_claim(offer.record), mac)
         stored = self._directory.genesis
         # Signing a second genesis would let two clusters claim this member.
         if stored is not None and stored.record != offer.record:
@@ -97,7 +99,7 @@ class MemberGenesis:
 
         Raises RequestError.
         """
-        self._check_mac(b"join" + hashlib.sha256(encoded).digest(), mac)
+        self._check_mac(invitation_claim(encoded), mac)
         try:
             invitation = _decode_invitation(encoded)
         except msgspec.DecodeError as error:
