@@ -1,0 +1,33 @@
+"""What a member's volume holds after a restore."""
+
+from contextlib import closing
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from dwcp.identity import Ed25519Verifier
+from dwcp.trusted_history import TrustedHistory
+from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.records import SignedGenesis
+from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_replica.node.config import NodeConfig
+from dwcp_replica.node.restore_backup import restore
+from dwcp_replica.store.backup.state import Importer
+from dwcp_sim.world.memory_records import MemoryRecords
+from support.backups.ledger import Ledger, save
+
+
+async def test_a_volume_keeps_the_cluster_version_of_its_backup(tmp_path: Path) -> None:
+    old = Ledger()
+    parts = old.log()
+    importer = Importer(MemoryRecords(), Ed25519Verifier(), TrustedHistory(old.hash), lambda _: 100)
+    for part in parts:
+        importer.take(part)
+    genesis = SignedGenesis(replace(old.record, version=1), bytes(64), (), importer.origin)
+    address = ("127.0.0.1", 0)
+    config = NodeConfig(tmp_path / "member", "demo-0", "demo", "default", address, address)
+    config.data.mkdir()
+    directory = DataDirectory.open(config.data, name=config.name, cluster=config.cluster)
+    with closing(directory):
+        await restore(directory, genesis, str(save(tmp_path / "backup", parts)), config)
+    assert (config.data / f"cluster-version-{CLUSTER_VERSION}").exists()
