@@ -318,7 +318,7 @@ class DocumentsHandler:
         except DocumentsBusyError:
             raise RequestError(503, "documents-busy", BUSY) from None
         except CelUnavailableError as error:
-            text = f"on this member, {error}. Then restart the member"
+            text = f"on this member, {error}"
             raise RequestError(503, "cel-unavailable", text) from None
         if body is None:
             raise RequestError(404, "no-document", f"there is no document {name!r} here")

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from dwcp_cli.group import dwcp
 from dwcp_operator.local.layout import prepare
 from dwcp_operator.resource.manifest import load_manifest
-from support.cli.local import QUICKSTART
+from support.cli.local import QUICKSTART, local_cluster
 
 ADVICE = "pip install cel-python"
 
@@ -46,3 +46,14 @@ def test_a_cluster_keeps_its_expression_but_gets_no_other(expression: str, exit_
     result = CliRunner().invoke(dwcp, f"up --dry-run -f {write_manifest(expression)}")
     assert result.exit_code == exit_code
     assert ADVICE in result.stderr
+
+
+@pytest.mark.slow
+def test_commands_warn_after_an_upgrade_that_lacks_the_library(tmp_path: Path) -> None:
+    (tmp_path / "celpy.py").write_text("raise ImportError")
+    with local_cluster(tmp_path / "cluster") as cluster:
+        cluster.ok("up", "-f", str(tmp_path / write_manifest("values[0]")), "--detach")
+        cluster.ok("doc edit", "prices", "--set", "limit=1")
+        cluster.command = ["env", f"PYTHONPATH={tmp_path}", *cluster.command]
+        assert ADVICE in cluster.dwcp("doc get", "prices").stderr
+        assert ADVICE in cluster.dwcp("restart").stderr

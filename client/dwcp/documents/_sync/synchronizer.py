@@ -100,6 +100,7 @@ FOLLOW_S: Final = 60.0
 """How often we fetch the cluster's *conflict strategies*, its rules for concurrent edits."""
 
 _log = logging.getLogger("dwcp")
+_strategies_log = logging.getLogger("dwcp.strategies")
 
 
 class Synchronizer:
@@ -829,6 +830,9 @@ class StrategyFollower:
             self._clients = record.clients
             chosen = choose(rules, record)
             for problem in chosen.problems:
-                _log.warning("a conflict strategy cannot be used here: %s", problem)
+                _strategies_log.warning(
+                    "a conflict strategy cannot be used here, so values may differ: %s",
+                    problem,
+                )
             self._resolutions.follow(chosen.strategies)
         return True
