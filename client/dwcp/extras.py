@@ -13,7 +13,8 @@ from typing import Final
 SERVER_EXTRA_MISSING: Final = (
     "only DWCP's client is installed. The command line and the servers need the extra `server`, "
     "on Linux or macOS. Run `pip install '.[server]'` in a clone, or add `[server]` to the path "
-    "of the wheel. With pipx, run `pipx install --force '.[server]'`"
+    "of the wheel. With pipx, run `pipx install --force '.[server]'`. If you have done that, "
+    "this environment's `dwcp` hides that of pipx: run `deactivate`, or see `which -a dwcp`"
 )
 
 
