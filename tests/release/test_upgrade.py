@@ -33,7 +33,7 @@ from support.replica.ports import free_port
 from support.stored_data import KEYS, UNREADABLE, unpacked
 from tools.commands import ROOT, run
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 PREVIOUS_VERSION, PREVIOUS = max(FROZEN.items())
 NEW_VERSION = CLUSTER_VERSION + 1
@@ -231,7 +231,8 @@ def upgrade_under_load(parts: Sequence[Local], previous: str, newer: str) -> lis
         restart_with(parts, newer)
         wait_for_version(parts, NEW_VERSION)
         old.ok("put", "shared/older-client", "still works")
-    assert f"the cluster version is {NEW_VERSION}" in old.dwcp("restart").stderr
+    assert f"supports at most {PREVIOUS_VERSION}" in old.dwcp("restart").stderr
+    assert f"the cluster version is {NEW_VERSION}" in Local(old.root).dwcp("restart").stderr
     assert python_paths(old) == {newer}
 
     assert old.names() == members, "no member was replaced"

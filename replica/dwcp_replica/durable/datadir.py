@@ -269,10 +269,10 @@ def check_version(path: Path) -> None:
     genesis = path / _GENESIS
     if genesis.exists() and has_other_format(genesis.read_bytes()):
         raise ForeignDirectory(f"{path}: {OTHER_FORMAT}")
-    for marker in path.glob(f"{_VERSION}*"):
-        number = marker.name.removeprefix(_VERSION)
-        if number.isdecimal() and (problem := version_problem(int(number))):
-            raise ForeignDirectory(f"{path}: {problem}")
+    numbers = (marker.name.removeprefix(_VERSION) for marker in path.glob(f"{_VERSION}*"))
+    version = max((int(number) for number in numbers if number.isdecimal()), default=1)
+    if problem := version_problem(version):
+        raise ForeignDirectory(f"{path}: {problem}")
 
 
 def _check_ours(path: Path) -> None:
