@@ -135,7 +135,9 @@ async def test_without_cel_a_client_keeps_both_writes_and_names_the_extra(
         (kept,) = mine.conflicts()
         assert sorted(candidate.value for candidate in kept.candidates) == [1, 2]
         assert mine.view() == {"size": kept.candidates[-1].value}
-    warnings = [record.getMessage() for record in caplog.records if record.name == "dwcp"]
+    warnings = [
+        record.getMessage() for record in caplog.records if record.name == "dwcp.strategies"
+    ]
     assert any("pip install cel-python" in warning for warning in warnings)
 
 
