@@ -54,6 +54,7 @@ jobs:
           - test-slow gateway
           - test-slow guides
           - test-slow release
+          - test-slow upgrade
           - test-slow other
           - test-kube main
           - test-kube install

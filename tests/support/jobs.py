@@ -56,6 +56,7 @@ JOBS = {
         "gateway": ["gateway/"],
         "guides": ["docs/", "examples/"],
         "release": ["release/"],
+        "upgrade": ["release/test_upgrade.py"],
         "other": [""],
     },
     "kube": {
