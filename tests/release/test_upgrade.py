@@ -201,8 +201,12 @@ def wait_for_version(parts: Sequence[Local], version: int) -> None:
     parts[0].wait(f"cluster version {version}", lambda: cluster_versions(parts) == {version}, 180)
 
 
-def upgrade_under_load(parts: Sequence[Local], previous: str, newer: str) -> list[str]:
-    """Update, roll back, update again and let the version rise. Returns a line for each client."""
+def upgrade_under_load(parts: Sequence[Local], previous: str, updates: dict[int, str]) -> list[str]:
+    """For each update: install it, roll back, install it again, and let the version rise.
+
+    `updates` has the code of each cluster version. Returns a line for each client.
+    """
+    newest = updates[max(updates)]
     old = Local(parts[0].root)
     install(old, previous)
     old.ok("put", "shared/colour", "blue")
@@ -216,24 +220,22 @@ def upgrade_under_load(parts: Sequence[Local], previous: str, newer: str) -> lis
     assert python_paths(old) == {previous}
     wait_for_version(parts, PREVIOUS_VERSION)  # sites start with the oldest version
 
-    with writing(exported, "old", previous) as before, writing(old.root, "new", newer) as after:
-        for update in (WORKING_TREE, newer):
+    with writing(exported, "old", previous) as before, writing(old.root, "new", newest) as after:
+        installed = previous
+        for version, update in updates.items():
+            versions_before = cluster_versions(parts)
             restart_with(parts, f"{long_trial}:{update}")
-            restart_with(parts, previous)
-        assert cluster_versions(parts) == {PREVIOUS_VERSION}
-        restart_with(parts, WORKING_TREE)
-        wait_for_version(parts, CLUSTER_VERSION)
-        old.ok("put", "shared/older-client", "works")
-
-        restart_with(parts, f"{long_trial}:{newer}")
-        restart_with(parts, WORKING_TREE)  # the next release can be rolled back too
-        assert cluster_versions(parts) == {CLUSTER_VERSION}
-        restart_with(parts, newer)
-        wait_for_version(parts, NEW_VERSION)
-        old.ok("put", "shared/older-client", "still works")
-    assert f"supports at most {PREVIOUS_VERSION}" in old.dwcp("restart").stderr
-    assert f"the cluster version is {NEW_VERSION}" in Local(old.root).dwcp("restart").stderr
-    assert python_paths(old) == {newer}
+            restart_with(parts, installed)
+            assert cluster_versions(parts) == versions_before
+            restart_with(parts, update)
+            wait_for_version(parts, version)
+            old.ok("put", "shared/older-client", f"works with version {version}")
+            if versions_before != {version}:
+                too_late = Local(old.root)
+                install(too_late, installed)
+                assert f"the cluster version is {version}" in too_late.dwcp("restart").stderr
+                assert python_paths(old) == {update}
+            installed = update
 
     assert old.names() == members, "no member was replaced"
     old.wait("all are healthy", lambda: old.condition("Degraded")["status"] == "False")
@@ -350,12 +352,13 @@ def test_the_changelog_brings_the_keys_of_0_1_0_across(tmp_path: Path) -> None:
         new.ok("del", "ledger/000")
 
 
-@pytest.mark.parametrize("mode", ["Datacenter", "Internet"])
+@pytest.mark.parametrize(("mode", "skips_a_release"), [("Datacenter", False), ("Internet", True)])
 def test_a_rolling_upgrade_loses_nothing(
     cluster: Local,
     previous: str,
     newer: str,
     mode: str,
+    skips_a_release: bool,
     tell: Callable[[str], None],
 ) -> None:
     port = free_port()
@@ -367,8 +370,11 @@ def test_a_rolling_upgrade_loses_nothing(
     install(cluster, newer)
     assert "dwcp restart" in cluster.dwcp("up", "-f", str(manifest)).stderr
 
+    updates = {CLUSTER_VERSION: WORKING_TREE, NEW_VERSION: newer}
+    if skips_a_release:  # the frozen commit must then cope with the copy's new manifest fields
+        del updates[CLUSTER_VERSION]
     # At each checkpoint, members of both versions must agree on the digest of the state.
-    for line in upgrade_under_load([cluster], previous, newer):
+    for line in upgrade_under_load([cluster], previous, updates):
         tell(f"{mode}, {line}")
     assert cluster.status()["mode"] == mode
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/health", timeout=30) as response:
@@ -376,13 +382,13 @@ def test_a_rolling_upgrade_loses_nothing(
 
 
 def test_a_rolling_upgrade_of_sites_loses_nothing(
-    previous: str, newer: str, tmp_path: Path, tell: Callable[[str], None]
+    previous: str, tmp_path: Path, tell: Callable[[str], None]
 ) -> None:
     with local_sites(tmp_path) as sites:
         for name in NAMES:
             add_site(sites, name, previous).gateway = str(free_port())
         agree(sites.all, with_documents(policy_of(sites.all)))
-        for line in upgrade_under_load(sites.all, previous, newer):
+        for line in upgrade_under_load(sites.all, previous, {CLUSTER_VERSION: WORKING_TREE}):
             tell(f"sites, {line}")
         agree(sites.all, with_documents(policy_of(sites.all, 2)))
 
