@@ -287,7 +287,7 @@ class Doc:
         return await self._owner.conflict_report(self.name)
 
     async def synced(self, timeout_ms: int = 15_000) -> None:
-        """Wait until a quorum of members has reported the same version as this client.
+        """Wait until a quorum of members has reported no edit that this client lacks.
 
         The local copy then normally has every edit that was safe before this client opened the
         document. Such an edit can be missing in only two cases:
@@ -295,7 +295,8 @@ class Doc:
         - A lying member confirmed the edit, but does not pass it on.
         - The client's `via` option lets it talk to fewer members than a quorum.
 
-        Missing edits and later edits arrive in the background.
+        Missing edits and later edits arrive in the background. The call also waits until this
+        client's own edits are safe, unless the client may no longer write the document.
 
         Args:
             timeout_ms: How long to wait, in milliseconds.
@@ -401,7 +402,8 @@ class Doc:
         # A member counts if it has matched our version at any time during this wait. While other
         # clients keep editing, a whole quorum rarely has our version at the same moment.
         seen.update(self._owner.members_in_sync(self.name))
-        return len(seen) >= self._owner.sync_quorum
+        is_sending = self.status == "local" and self._owner.may_write(self.name)
+        return len(seen) >= self._owner.sync_quorum and not is_sending
 
     async def _until(self, holds: Callable[[], bool], timeout_ms: int, goal: str) -> None:
         """Wait until `holds` returns True. `goal` describes that condition in the error message."""

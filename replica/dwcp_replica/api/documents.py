@@ -44,6 +44,7 @@ from dwcp.wire.documents.gossip import (
     ImageRequest,
     Open,
     Processed,
+    Subscribe,
     decode_client_gossip,
     encode_gossip,
     read_token,
@@ -187,7 +188,7 @@ class DocumentsHandler:
         message: ClientGossip,
     ) -> ClientGossip | None:
         """The part of a message that this client may send. The rest is refused and counted."""
-        if isinstance(message, Processed):
+        if isinstance(message, Processed | Subscribe):
             return message
         name = message.document
         if not documents.allows(client, name, write=False):

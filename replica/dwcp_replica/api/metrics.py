@@ -417,14 +417,16 @@ class ReplicaMetrics:
 
     def _make_documents(self) -> None:
         self.sync_mode = self._gauge("sync_mode", "1 for the document sync mode in use.", ("mode",))
-        self.sync_count = self._counter("sync_count", "Completed document syncs with a peer.")
+        self.sync_count = self._counter(
+            "sync_count", "Document syncs: merged pushes, edits from the log, and repairs."
+        )
         self.last_sync_time = self._gauge("last_sync_time", "Unix time of the last document sync.")
         self.avg_sync_latency = self._gauge(
             "avg_sync_latency", "Mean duration of a document sync, in seconds."
         )
         self.sync_latency_seconds = self._histogram(
             "sync_latency_seconds",
-            "Time to sync a document with a peer, measured from when a difference was noticed.",
+            "Time to merge a push or an edit from the log, or to repair a difference.",
         )
         self.conflict_count = self._gauge(
             "conflict_count", "Distinct document conflicts that this replica has shown to readers."

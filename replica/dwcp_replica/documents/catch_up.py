@@ -43,6 +43,7 @@ class DocumentCatchUp:
     def __init__(self, gossip: Gossip) -> None:
         self._gossip = gossip
         self._peers: dict[Link, _Peer] = {}
+        self._now_ms = 0
         self._ask_at_ms = 0
         self.done: frozenset[Link] = frozenset()
 
@@ -57,14 +58,14 @@ class DocumentCatchUp:
                     if ours == theirs[part]:
                         peer.open.pop(part, None)
             case Versions():
-                self._compare(peer, message)
+                self._compare(link, peer, message)
             case SyncMessage(name, summary) if summary and name in self._gossip.store:
                 peer.heads.setdefault(name, summary.heads)
         if not peer.open:
             del self._peers[link]
             self.done |= {link}
 
-    def _compare(self, peer: _Peer, message: Versions) -> None:
+    def _compare(self, link: Link, peer: _Peer, message: Versions) -> None:
         first = peer.open.get(message.part)
         if first is None or message.low > first:
             return
@@ -79,6 +80,8 @@ class DocumentCatchUp:
             graph = self._gossip.store.find(name).graph
             if not heads or not all(head in graph for head in heads):
                 behind.append(name)
+                # We need the peer's heads, and `Gossip` starts no exchange for a busy document.
+                self._gossip.exchanges.begin(link, name, self._now_ms)
         has_more_names = bool(message.high)
         if behind or has_more_names:
             peer.open[message.part] = max(first, min(behind, default=message.high))
@@ -87,6 +90,7 @@ class DocumentCatchUp:
 
     def tick(self, now_ms: int) -> None:
         """Ask the peers for their document versions in all unfinished parts."""
+        self._now_ms = now_ms
         if now_ms < self._ask_at_ms:
             return
         self._ask_at_ms = now_ms + ASK_MS

@@ -1,8 +1,14 @@
 """Spreads the edits of shared documents to other members and to clients, without consensus.
 
-A signed edit is called an *operation*. A member immediately forwards each new operation to FANOUT
-random members, which forward it in turn (rumor mongering: Demers and others 1987). Some members may
-be missed. Each member therefore starts a *round* of comparisons every ROUND_MS (anti-entropy):
+An author sends a new operation to all members, directly or through the log. So a member passes an
+operation on only if its author could not do that. Each client gets the operation from one member,
+its *source*. A little later, all members announce their heads (recent_changes.py), and a replica
+that lacks one asks for it.
+
+In cluster version 1, a member instead forwards each new operation to FANOUT random members, which
+forward it in turn (Demers and others 1987), and to all its clients.
+
+Messages can be lost, so each member also starts a *round* of comparisons every ROUND_MS:
 
 1. Member A sends a single digest of all its documents to FANOUT peers.
 2. If peer B has a different digest, B replies with one digest per *part* (a group of documents).
@@ -20,7 +26,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, TypeVar
 
 from dwcp.crdt import DocumentStore, Operation, document_of
 from dwcp.crdt.replication.exchanges import DocumentUpdate, Exchanges, Link
@@ -28,13 +34,17 @@ from dwcp.crdt.replication.image_transfer import Images
 from dwcp.wire.documents.gossip import (
     Claim,
     Denied,
+    DocumentHeads,
+    Heads,
     ImagePart,
     ImageRequest,
     Processed,
+    Push,
     encode_gossip,
 )
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp_replica.documents.parts import Parts
+from dwcp_replica.documents.recent_changes import RecentChanges, messages_of
 from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, RootDigest, Versions, part_of
 
 ROUND_MS: Final = 5_000
@@ -43,8 +53,17 @@ CLIENTS: Final = 1 << 20
 """Links with this number or a higher one are clients."""
 CONTROL_MAX: Final = 256
 """The maximum number of `Control` messages that are queued for one link."""
+REPAIRS_MAX: Final = 8
+"""How many repairs one `Heads` can start. The next round finds the other documents.
 
-Control = RootDigest | Digests | Versions | ImageRequest | ImagePart | Claim | Receipts | Denied
+An overloaded member lacks many operations that wait in its own queue. Fetching them all again
+would add to the overload.
+"""
+
+Control = (
+    RootDigest | Digests | Versions | ImageRequest | ImagePart | Claim | Receipts | Denied | Heads
+)
+_Candidate = TypeVar("_Candidate", Link, str)
 
 
 class Gossip:
@@ -67,6 +86,9 @@ class Gossip:
         self._control: dict[Link, deque[Control]] = {}
         self._open: dict[str, OrderedDict[Link, None]] = {}
         self._next_round_ms = 0
+        self._uses_pushes = False
+        self._is_source_for: set[Link] = set()
+        self._recent = RecentChanges(store)
         for document in store:
             self.parts.note(document)
 
@@ -76,11 +98,27 @@ class Gossip:
 
     # links
 
+    def use_pushes(self) -> None:
+        """Note that the cluster version has risen, so that all members know `Push` and `Heads`."""
+        self._uses_pushes = True
+        for link in self.sources():
+            self.exchanges.use_pushes(link)
+
+    def subscribe(self, link: Link, *, is_source: bool) -> None:
+        """Send a client `Heads` from now on. If we are its source, also push to it."""
+        self.exchanges.use_pushes(link)
+        if is_source:
+            self._is_source_for.add(link)
+        else:
+            self._is_source_for.discard(link)
+
     def connect(self, link: Link) -> None:
         """Add a link that has connected. If it leads to a member, compare all documents."""
         self.exchanges.add(link)
         self._control[link] = deque(maxlen=CONTROL_MAX)
         if link < CLIENTS:
+            if self._uses_pushes:
+                self.exchanges.use_pushes(link)
             self.send_control(link, Digests(self.parts.digests()))
 
     def disconnect(self, link: Link) -> None:
@@ -90,6 +128,7 @@ class Gossip:
         else:
             self.exchanges.forget(link)
         self._control.pop(link, None)
+        self._is_source_for.discard(link)
         for name in [name for name, links in self._open.items() if link in links]:
             self.close(link, name)
 
@@ -128,8 +167,11 @@ class Gossip:
         match message:
             case SyncMessage():
                 update = self.exchanges.receive(link, message, size_bytes, now_ms)
-                self._changed(update, link)
+                self._changed(update, link, pass_on=self._must_pass_on(link, message, update))
                 return update
+            case Heads():
+                for name in self._choose(self.exchanges.behind(message), REPAIRS_MAX):
+                    self.exchanges.begin(link, name, now_ms)
             case RootDigest(root) if root != self.parts.root():
                 self.send_control(link, Digests(self.parts.digests()))
             case Digests():
@@ -144,7 +186,16 @@ class Gossip:
                 self._on_image(link, message)
         return DocumentUpdate("")
 
-    def deliver(self, operation: Operation) -> DocumentUpdate:
+    def _must_pass_on(self, link: Link, message: SyncMessage, update: DocumentUpdate) -> bool:
+        if link >= CLIENTS:
+            # A client without pushes cannot tell us whether it reaches the other members.
+            is_asked = isinstance(message, Push) and message.pass_on
+            return is_asked or not self.exchanges.uses_pushes(link)
+        # The message may have released operations that waited here, and that only we have.
+        received = {operation.hash() for operation in message.operations}
+        return not received.issuperset(update.applied)
+
+    def deliver(self, operation: Operation, *, is_from_log: bool = False) -> DocumentUpdate:
         """Apply an operation that arrived through the consensus log or in an HTTP request."""
         name = document_of(operation)
         if name is None:
@@ -152,7 +203,7 @@ class Gossip:
         received = self.store.receive(operation)
         refused = (received.reason,) if received.reason else ()
         update = DocumentUpdate(name, received.applied, refused)
-        self._changed(update, None)
+        self._changed(update, None, pass_on=not is_from_log)
         return update
 
     def epoch_known(self, epoch: int) -> list[DocumentUpdate]:
@@ -163,7 +214,7 @@ class Gossip:
         updates = []
         for document in self.store:
             update = DocumentUpdate(document.name, document.epoch_known(epoch))
-            self._changed(update, None)
+            self._changed(update, None, pass_on=False)
             if update.applied:
                 updates.append(update)
         return updates
@@ -171,12 +222,14 @@ class Gossip:
     # sending
 
     def tick(self, now_ms: int) -> None:
-        """Start a round if it is due, and repeat lost messages."""
+        """Announce heads and start a round if they are due, and repeat lost messages."""
         self.exchanges.tick(now_ms)
+        if due := self._recent.take_due(now_ms):
+            self._announce_heads(due)
         if now_ms >= self._next_round_ms:
             self._next_round_ms = now_ms + ROUND_MS
             root = RootDigest(self.parts.root())
-            for link in self._choose(self.members()):
+            for link in self._choose(self.members(), FANOUT):
                 self.send_control(link, root)
 
     def next_frame(self, link: Link, now_ms: int) -> bytes | None:
@@ -201,20 +254,40 @@ class Gossip:
             self.parts.note(document)
         self.exchanges.announce(name, self.opened(name))
 
-    def _changed(self, update: DocumentUpdate, source: Link | None) -> None:
+    def _changed(self, update: DocumentUpdate, sender: Link | None, *, pass_on: bool) -> None:
         if not update.applied:
             return
-        self.parts.note(self.store.document(update.document))
-        members = [link for link in self.members() if link != source]
+        name = update.document
+        self.parts.note(self.store.document(name))
+        self._recent.add(name)
         # Members that are not connected now learn of the change when they compare documents.
-        self.exchanges.announce(update.document, self._choose(members))
-        clients = (link for link in self.opened(update.document) if link != source)
-        self.exchanges.announce(update.document, clients)
+        if not self._uses_pushes:
+            receivers = self._choose(set(self.members()) - {sender}, FANOUT)
+        elif pass_on:
+            receivers = self.members()
+        else:
+            receivers = []
+        for link in self.opened(name):
+            wants_all = link in self._is_source_for or not self.exchanges.uses_pushes(link)
+            if wants_all and link != sender:
+                receivers.append(link)
+        for link in receivers:
+            self.exchanges.push(link, name, update.applied)
 
-    def _choose(self, links: Iterable[Link]) -> list[Link]:
-        """Choose up to FANOUT links at random."""
-        pool = sorted(links)
-        while len(pool) > FANOUT:
+    def _announce_heads(self, due: list[DocumentHeads]) -> None:
+        by_link = dict.fromkeys(self.members(), due)
+        for heads in due:
+            for link in self.opened(heads.document):
+                by_link.setdefault(link, []).append(heads)
+        for link, documents in by_link.items():
+            if self.exchanges.uses_pushes(link):
+                for message in messages_of(documents):
+                    self.send_control(link, message)
+
+    def _choose(self, candidates: Iterable[_Candidate], count: int) -> list[_Candidate]:
+        """Choose up to `count` candidates at random."""
+        pool = sorted(candidates)
+        while len(pool) > count:
             pool.pop(self._draw(len(pool)))
         return pool
 
@@ -246,5 +319,7 @@ class Gossip:
         names = dict.fromkeys(self.parts.names(message.part, message.low, message.high))
         names |= dict.fromkeys(name for name in theirs if part_of(name) == message.part)
         for name in names:
-            if self.parts.state(name) != theirs.get(name):
+            # A busy document differs all the time. Announced heads show if it needs a repair.
+            is_busy = self._uses_pushes and name in self._recent
+            if not is_busy and self.parts.state(name) != theirs.get(name):
                 self.exchanges.begin(link, name, now_ms)

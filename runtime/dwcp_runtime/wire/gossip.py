@@ -26,9 +26,11 @@ from dwcp.wire.documents.gossip import (
     CLAIMS_MAX,
     AnyName,
     Claim,
+    Heads,
     ImagePart,
     ImageRequest,
     Processed,
+    Push,
 )
 from dwcp.wire.documents.operations import DocumentName, Receipt, SyncMessage
 from dwcp.wire.signing import Hash, digest
@@ -85,6 +87,8 @@ GossipMessage = (
     | ImagePart
     | Claim
     | Receipts
+    | Push
+    | Heads
 )
 """All messages about documents that members send each other."""
 PeerFrame = Frame | GossipMessage | StateSamples

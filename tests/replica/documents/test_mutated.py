@@ -13,7 +13,7 @@ from dwcp.crdt.replication.image_transfer import ImageDownload
 from dwcp.wire.documents.frontiers import image_digest
 from dwcp.wire.documents.gossip import encode_gossip
 from dwcp.wire.documents.operations import decode_sync_message
-from dwcp_replica.documents import Gossip
+from dwcp_replica.documents import ROUND_MS, Gossip
 from dwcp_runtime.wire.gossip import GossipMessage, decode_frame
 from support.crdt.people import document, rules, signers
 from support.factor import scaled
@@ -44,6 +44,7 @@ def genuine_frames() -> dict[str, list[bytes]]:
         world.submit(0, edit.operation)
     world.join_all()
     world.run(world.converged)
+    world.pass_ms(ROUND_MS)
     image, latest = _image(world), world.members[1]
     fetching = ImageDownload("notes", image_digest(image))
     for _ in range(3):
@@ -65,7 +66,16 @@ def _image(world: World) -> bytes:
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     "kind",
-    ["RootDigest", "Digests", "Versions", "Processed", "SyncMessage", "ImageRequest", "ImagePart"],
+    [
+        "RootDigest",
+        "Digests",
+        "Versions",
+        "Processed",
+        "SyncMessage",
+        "ImageRequest",
+        "ImagePart",
+        "Heads",
+    ],
 )
 def test_mutated_messages_change_no_document(
     genuine_frames: dict[str, list[bytes]], kind: str

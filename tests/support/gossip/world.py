@@ -6,6 +6,7 @@ Packet loss behaves as in TCP: the packet and all data behind it arrive RESEND_M
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import permutations
@@ -34,6 +35,9 @@ class World:
     one_way_ms: int = 5
     loss: float = 0.0
     rate: float = 12_500.0
+    uses_pushes: bool = True
+    """False in cluster version 1."""
+    heard: Counter[type] = field(default_factory=Counter)
     now_ms: int = 0
     sent_bytes: int = 0
     lost: int = 0
@@ -54,6 +58,8 @@ class World:
     def add(self, number: int, store: DocumentStore) -> None:
         wake = lambda link, me=number: self.at(0, lambda: self.pump((me, link)))  # noqa: E731
         member = Gossip(store, self.random.randrange, wake)
+        if self.uses_pushes:
+            member.use_pushes()
         if number < len(self.members):
             self.members[number] = member
         else:
@@ -143,6 +149,7 @@ class World:
             return  # a liar's frame
         if not isinstance(message, GossipMessage):
             return
+        self.heard[type(message)] += 1
         self.members[wire[1]].receive(wire[0], message, len(frame), self.now_ms)
 
     def tick(self, number: int, member: Gossip) -> None:

@@ -4,6 +4,9 @@ An *exchange* synchronizes the operations (signed edits) of one document with on
 `sync` implements a single exchange. This module runs the exchanges of all documents over all
 *links* (connections). It does no I/O, and is used by both clients and cluster members.
 
+From cluster version 2 on, a new operation is *pushed*: it is sent once, without a summary and
+without an answer. Exchanges then only repair what a push has missed.
+
 The documents on a link take turns. Messages are not queued: the caller calls `next_frame` whenever
 a link is ready to send. Each frame is therefore up to date, and a slow link delays no other link.
 
@@ -22,7 +25,7 @@ processed, or until they would have arrived even over the slowest supported link
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -31,8 +34,8 @@ from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.sync import SyncState
 from dwcp.crdt.store import DocumentStore
 from dwcp.limits import Backoff, transfer_ms
-from dwcp.wire.documents.gossip import Processed, encode_gossip
-from dwcp.wire.documents.operations import SyncMessage
+from dwcp.wire.documents.gossip import Heads, Processed, Push, encode_gossip
+from dwcp.wire.documents.operations import Operation, SyncMessage
 from dwcp.wire.signing import ZERO_HASH
 
 Link = int
@@ -62,6 +65,7 @@ class Exchange:
     - `arrival_ms`: the time by which that batch must have arrived, even on a slow link.
     - `their_incarnation`: the peer's incarnation number for the document. This number changes when
       a document is deleted and created again.
+    - `pushes`: the hashes of the operations to push, and `pass_on` the flag for that `Push`.
     """
 
     state: SyncState = field(default_factory=SyncState)
@@ -72,6 +76,8 @@ class Exchange:
     sent_bytes: int = 0
     arrival_ms: int = 0
     their_incarnation: int = 0
+    pushes: list[bytes] = field(default_factory=list)
+    pass_on: bool = False
 
 
 @dataclass(slots=True)
@@ -83,6 +89,7 @@ class _Outflow:
     retrying: dict[str, None] = field(default_factory=dict)
     sent_bytes: int = 0
     confirmed_bytes: int = 0
+    uses_pushes: bool = False
 
 
 @dataclass(slots=True)
@@ -126,6 +133,20 @@ class Exchanges:
         """Start to send over a link. Messages sent over an earlier connection are forgotten."""
         self._links[link] = _Outflow()
 
+    def use_pushes(self, link: Link) -> None:
+        """Use summaries only to repair, until the connection ends. The peer must know `Push`."""
+        outflow = self._links.get(link)
+        if outflow is not None and not outflow.uses_pushes:
+            outflow.uses_pushes = True
+            for name, exchange in list(outflow.exchanges.items()):
+                exchange.state.only_repairs = True
+                if name in outflow.ready:  # its new operations would no longer be sent
+                    self.announce(name, [link])
+
+    def uses_pushes(self, link: Link) -> bool:
+        """True if `use_pushes` was called for the link's current connection."""
+        return link in self._links and self._links[link].uses_pushes
+
     def reset_inflow(self, link: Link) -> None:
         """Count received bytes from 0, because the other side has a new connection to us."""
         self._inflow[link] = _Inflow()
@@ -160,13 +181,16 @@ class Exchanges:
     def begin(self, link: Link, name: str, now_ms: int) -> None:
         """Start an exchange, because the other side may have another version.
 
-        Does nothing if the peer has sent a message about the document in the last RETRY_MS.
+        Does nothing if an exchange about the document is under way.
         """
         outflow = self._links.get(link)
         if outflow is None:
             return
         exchange = self._exchange(outflow, name)
-        is_active = exchange.received_ms != 0 and now_ms - exchange.received_ms < RETRY_MS
+        if outflow.uses_pushes:
+            is_active = exchange.state.awaits_summary and exchange.due_ms is not None
+        else:
+            is_active = exchange.received_ms != 0 and now_ms - exchange.received_ms < RETRY_MS
         if is_active:
             return
         exchange.state.again()
@@ -179,12 +203,39 @@ class Exchanges:
             outflow.exchanges.pop(name, None)
 
     def announce(self, name: str, links: Iterable[Link]) -> None:
-        """Send the changes of a document over these links."""
+        """Tell these peers our version of a document, so that they get what they lack."""
         for link in links:
             outflow = self._links.get(link)
             if outflow is not None:
-                self._exchange(outflow, name)
+                exchange = self._exchange(outflow, name)
+                if outflow.uses_pushes:
+                    exchange.state.announced = None
                 self._schedule(link, outflow, name)
+
+    def push(
+        self, link: Link, name: str, hashes: Sequence[bytes], *, pass_on: bool = False
+    ) -> None:
+        """Send new operations. If too many wait, or the link uses no pushes, `announce` instead."""
+        outflow = self._links.get(link)
+        if outflow is None:
+            return
+        exchange = self._exchange(outflow, name)
+        if outflow.uses_pushes and len(exchange.pushes) + len(hashes) <= sync.PUSH_MAX:
+            exchange.pushes += hashes
+            exchange.pass_on = pass_on
+            self._schedule(link, outflow, name)
+        else:
+            self.announce(name, [link])
+
+    def behind(self, message: Heads) -> list[str]:
+        """The names of our documents that lack one of the announced operations."""
+        names = []
+        for announced in message.documents:
+            if announced.document in self.store:
+                graph = self.store.find(announced.document).graph
+                if not all(head in graph for head in announced.heads):
+                    names.append(announced.document)
+        return names
 
     def receive(
         self, link: Link, message: SyncMessage, size_bytes: int, now_ms: int
@@ -201,18 +252,22 @@ class Exchanges:
             # One side has not learned yet that the document was created or deleted.
             exchange.state.their_state = ZERO_HASH
             return DocumentUpdate(message.document)
-        exchange.received_ms = now_ms
-        exchange.tries = 0
-        is_unconfirmed = exchange.sent_bytes - outflow.confirmed_bytes >= REPORT_BYTES
-        is_under_way = is_unconfirmed and now_ms < exchange.arrival_ms
-        result = sync.receive(document, exchange.state, message, is_under_way=is_under_way)
+        if isinstance(message, Push):
+            result = sync.merge(document, message.operations)
+        else:
+            exchange.received_ms = now_ms
+            exchange.tries = 0
+            is_unconfirmed = exchange.sent_bytes - outflow.confirmed_bytes >= REPORT_BYTES
+            is_under_way = is_unconfirmed and now_ms < exchange.arrival_ms
+            result = sync.receive(document, exchange.state, message, is_under_way=is_under_way)
         refused = result.refused
         if not self.store.keep(document) and result.applied:
             self.counts["store-full"] += 1
             return DocumentUpdate(message.document, (), (*refused, "store-full"))
         self.counts.update(refused)
-        self._update_timers(outflow, message.document, document, exchange, now_ms)
-        self._schedule(link, outflow, message.document)
+        if not isinstance(message, Push):
+            self._update_timers(outflow, message.document, document, exchange, now_ms)
+            self._schedule(link, outflow, message.document)
         return DocumentUpdate(message.document, result.applied, refused)
 
     def dropped(self, link: Link, size_bytes: int) -> None:
@@ -250,9 +305,7 @@ class Exchanges:
             exchange = outflow.exchanges.get(name)
             if exchange is None:
                 continue
-            document = self.store.find(name)
-            message = sync.generate(document, exchange.state, may_read=self.may_read(link))
-            self._update_timers(outflow, name, document, exchange, now_ms)
+            message = self._next_message(link, name, exchange, now_ms)
             if message is None:
                 continue
             outflow.ready[name] = None
@@ -264,6 +317,21 @@ class Exchanges:
                 exchange.arrival_ms = now_ms + transfer_ms(in_flight_bytes)
             return frame
         return None
+
+    def _next_message(
+        self, link: Link, name: str, exchange: Exchange, now_ms: int
+    ) -> SyncMessage | None:
+        document = self.store.find(name)
+        may_read = self.may_read(link)
+        if not may_read:
+            exchange.pushes.clear()
+        if operations := _take_pushes(document, exchange.pushes):
+            return Push(name, None, operations, document.incarnation, exchange.pass_on)
+        message = sync.generate(document, exchange.state, may_read=may_read)
+        # A stream of pushes must not keep postponing the retry of a repair.
+        if message is not None or not exchange.state.only_repairs:
+            self._update_timers(self._links[link], name, document, exchange, now_ms)
+        return message
 
     def tick(self, now_ms: int) -> None:
         """Restart the exchanges whose messages were lost."""
@@ -288,7 +356,9 @@ class Exchanges:
     def _exchange(self, outflow: _Outflow, name: str) -> Exchange:
         exchange = outflow.exchanges.get(name)
         if exchange is None:
-            exchange = outflow.exchanges[name] = Exchange()
+            exchange = outflow.exchanges[name] = Exchange(
+                SyncState(only_repairs=outflow.uses_pushes)
+            )
             if len(outflow.exchanges) > EXCHANGES_MAX:
                 oldest, _ = outflow.exchanges.popitem(last=False)
                 outflow.ready.pop(oldest, None)
@@ -303,8 +373,8 @@ class Exchanges:
     def _update_timers(
         self, outflow: _Outflow, name: str, document: Document, exchange: Exchange, now_ms: int
     ) -> None:
-        """Stop the retry timer if both sides have the same version. Otherwise restart it."""
-        if sync.is_equal(document, exchange.state):
+        """Stop the retry timer if the exchange is finished. Otherwise restart it."""
+        if sync.is_finished(document, exchange.state):
             exchange.due_ms = None
             outflow.retrying.pop(name, None)
             if exchange.since_ms is not None:
@@ -315,3 +385,18 @@ class Exchanges:
             exchange.since_ms = now_ms
         exchange.due_ms = now_ms + RETRY.wait_ms(exchange.tries)
         outflow.retrying[name] = None
+
+
+def _take_pushes(document: Document, hashes: list[bytes]) -> tuple[Operation, ...]:
+    """Remove the hashes for one message, and return their operations unless they are compacted."""
+    operations: list[Operation] = []
+    size_bytes = 0
+    while hashes:
+        operation = document.operation(hashes[0])
+        if operation is not None:
+            size_bytes += len(operation.body) + sync.OPERATION_OVERHEAD_BYTES
+            if operations and size_bytes > sync.MESSAGE_BYTES:
+                break
+            operations.append(operation)
+        del hashes[0]
+    return tuple(operations)

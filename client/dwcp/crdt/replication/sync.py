@@ -17,6 +17,11 @@ We send a summary whenever our version has changed, and when we finish sending o
 acknowledges our summary in the field `seen` of its own summary. Until then, we regard the sent
 operations as *in flight*, and do not resend them.
 
+That costs several messages for each operation. From cluster version 2 on, new operations are
+therefore pushed outside this protocol (exchanges.py), which only *repairs*. A change of our version
+then sends nothing. We answer only a *request*: a peer's first summary, one with `retry`, or one
+that needs other operations than the last. So a repair ends even if the document keeps changing.
+
 `SyncState.again` makes the next `generate` send a summary even if nothing has changed. Call it
 periodically, and when a message was lost. A `SyncState` lasts for one connection.
 
@@ -31,6 +36,7 @@ A forged filter can only delay an operation: we still get the operation from an 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -96,11 +102,21 @@ class SyncState:
     """If true, our next summary asks the peer to treat all in-flight operations as lost."""
     generation: int = 0
     """The last known `Document.generation`. It changes when the operations are renumbered."""
+    only_repairs: bool = False
+    """True if new operations are pushed, so that summaries only repair."""
+    awaits_summary: bool = False
+    """We have made a request, and no summary has arrived since."""
+    our_need: tuple[bytes, ...] = ()
+    their_need: tuple[bytes, ...] = ()
+    """The operations that each side asked for in its last summary."""
+    has_unlisted_heads: bool = False
+    """The peer's version differed from ours, and its heads did not all fit into its summary."""
 
     def again(self) -> None:
         """Make the next `generate` send a summary even if nothing has changed."""
         self.announced = None
         self.retry = True
+        self.awaits_summary = self.only_repairs
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +130,20 @@ class SyncResult:
 def is_equal(document: Document, state: SyncState) -> bool:
     """True if the peer's last summary showed the same version as ours."""
     return state.their_state == document.graph.state()
+
+
+def has_all_of_peer(document: Document, state: SyncState) -> bool:
+    """True if the peer has answered, and we have all operations that its summary showed."""
+    if state.their_state == ZERO_HASH or state.awaits_summary:
+        return False
+    if state.has_unlisted_heads:
+        return is_equal(document, state)
+    return all(name in document.graph for name in state.their_unknown)
+
+
+def is_finished(document: Document, state: SyncState) -> bool:
+    """True if we expect no further message from the peer."""
+    return has_all_of_peer(document, state) if state.only_repairs else is_equal(document, state)
 
 
 def generate(document: Document, state: SyncState, *, may_read: bool = True) -> SyncMessage | None:
@@ -140,22 +170,28 @@ def receive(
     Set `is_under_way` if the connection is still delivering operations that we sent earlier. They
     then count as in flight and are not resent, whatever the peer's summary says.
     """
-    applied: list[bytes] = []
-    refused: list[str] = []
     if message.document != document.name:
         document.refused["document"] += 1
         return SyncResult((), ("document",))
-    for operation in message.operations:
-        received: Received = document.receive(operation)
-        applied += received.applied
-        if received.outcome == "refused":
-            refused.append(received.reason)
-    state.from_them.update(document.graph.numbers[name] for name in applied)
+    result = merge(document, message.operations)
+    state.from_them.update(document.graph.numbers[name] for name in result.applied)
     state.expecting = message.summary is None
     if message.summary is not None:
         if not is_under_way:
             _drop_flights(state, message.summary)
         _take_summary(document, state, message.summary)
+    return result
+
+
+def merge(document: Document, operations: Iterable[Operation]) -> SyncResult:
+    """Validate and apply a peer's operations."""
+    applied: list[bytes] = []
+    refused: list[str] = []
+    for operation in operations:
+        received: Received = document.receive(operation)
+        applied += received.applied
+        if received.outcome == "refused":
+            refused.append(received.reason)
     return SyncResult(tuple(applied), tuple(refused))
 
 
@@ -167,7 +203,7 @@ def _queue_new_operations(document: Document, state: SyncState) -> None:
     if state.generation != document.generation:  # the document has renumbered its operations
         _forget_numbers(document, state)
     count = len(document.graph)
-    if state.their_state != ZERO_HASH:
+    if state.their_state != ZERO_HASH and not state.only_repairs:
         new = [
             number for number in range(state.queued_count, count) if number not in state.from_them
         ]
@@ -206,11 +242,20 @@ def _needs_summary(document: Document, state: SyncState) -> bool:
         return True
     if state.expecting:
         return False
+    if state.only_repairs:
+        return not state.awaits_summary and _need(document, state) not in ((), state.our_need)
     ours = document.graph.state()
     if state.announced != ours:
         return True
     unknown = any(name not in document.graph for name in state.their_unknown)
     return unknown and state.their_seen == ours and state.asked != (ours, state.their_state)
+
+
+def _need(document: Document, state: SyncState) -> tuple[bytes, ...]:
+    """The hashes of the operations that we know to be missing."""
+    names = dict.fromkeys((*state.their_unknown, *document.held.missing()))
+    missing = [name for name in names if name not in document.graph and name not in document.held]
+    return tuple(missing[:MAX_NEEDED])
 
 
 def _summary(document: Document, state: SyncState) -> Summary:
@@ -222,13 +267,15 @@ def _summary(document: Document, state: SyncState) -> Summary:
     # If we have all of the peer's operations, the peer has nothing to send. Leave the filter empty.
     peer_is_known = state.their_state != ZERO_HASH and not state.their_unknown
     filtered: list[int] = []
-    if not peer_is_known:
+    if state.awaits_summary or not peer_is_known:
         filtered = graph.beyond([graph.numbers[name] for name in since if name in graph])
     if len(filtered) > ENTRIES_MAX:
         filtered = filtered[-ENTRIES_MAX:]
         since = [*since, *graph.prefix_heads(filtered[0])]
-    need = dict.fromkeys((*state.their_unknown, *document.held.missing()))
-    wanted = [name for name in need if name not in document.held]
+    need = _need(document, state)
+    if state.only_repairs and need not in ((), state.our_need):
+        state.awaits_summary = True
+    state.our_need = need
     retry = state.retry
     state.retry = False
     state.announced = ours
@@ -241,7 +288,7 @@ def _summary(document: Document, state: SyncState) -> Summary:
         tuple(document.heads[:MAX_HEADS]),
         tuple(since[:MAX_HEADS]),
         filter_of((graph.hashes[number] for number in filtered), salt),
-        tuple(wanted[:MAX_NEEDED]),
+        need,
         state.their_state,
         retry,
         graph.compactions,
@@ -257,9 +304,18 @@ def _take_summary(document: Document, state: SyncState, summary: Summary) -> Non
     state.their_compactions = summary.compactions
     state.their_unknown = [name for name in summary.heads if name not in graph]
     known = [name for name in summary.heads if name in graph]
-    if summary.state == graph.state():
+    is_same_version = summary.state == graph.state()
+    state.has_unlisted_heads = len(summary.heads) >= MAX_HEADS and not is_same_version
+    has_new_need = summary.need not in ((), state.their_need)
+    is_request = summary.retry or summary.seen == ZERO_HASH or has_new_need
+    state.their_need = summary.need
+    if not state.retry:  # otherwise our request is not even sent yet
+        state.awaits_summary = False
+    if state.only_repairs and is_request:
+        state.announced = None
+    if is_same_version:
         state.queue.clear()
-    else:
+    elif is_request or not state.only_repairs:
         in_flight = set(state.sending).union(*(flight.numbers for flight in state.flights))
         lacking = _lacking(document, state, summary, known)
         state.queue = deque(number for number in lacking if number not in in_flight)

@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-from dwcp.crdt import Outbox
+from dwcp.crdt import Operation, Outbox
 
 REASONS_MAX: Final = 32
 
@@ -39,6 +39,14 @@ class TrackedDocument:
     """The members that have denied this client read access to the document."""
     sends_to_log: int = 0
     """How many tasks are sending edits of this document through the log."""
+    _oldest: Operation | None = None
+    _checks: int = 0
+
+    def count_check(self, oldest: Operation) -> int:
+        """Count how many checks in a row have found this operation at the front of the outbox."""
+        self._checks = self._checks + 1 if oldest is self._oldest else 1
+        self._oldest = oldest
+        return self._checks
 
 
 class EditsInProgress:

@@ -8,7 +8,7 @@ The operation goes through the cluster's consensus log, or directly to the membe
 member that stores it returns a signed *receipt*. Let d be the number of members that may lie or be
 down. With d+1 receipts, the operation is *safe*. Until then, we resend it from the *outbox*.
 
-The members also send us the operations of other clients. Signatures prevent forgery. `Doc.synced`
+One member also sends us the operations of other clients. Signatures prevent forgery. `Doc.synced`
 waits until we are in sync with a quorum. That is enough to learn of the safe operations: each is
 stored on d+1 members, and every quorum includes at least one of those members.
 
@@ -45,6 +45,7 @@ from dwcp.crdt.resign import resign
 from dwcp.documents._sync.client_file import ClientFile
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.log_route import LogRoute
+from dwcp.documents._sync.push_source import PushSource
 from dwcp.documents._sync.state import Denials, EditsInProgress, TrackedDocument
 from dwcp.documents.errors import DocumentFileFull, log_failure
 from dwcp.documents.fetch_image import ImageFetcher
@@ -60,10 +61,12 @@ from dwcp.wire.documents.frontiers import (
 from dwcp.wire.documents.gossip import (
     CLAIMS_MAX,
     OPENED_MAX,
+    PUSH_VERSION,
     READ_DENIED,
     Claim,
     Close,
     Denied,
+    Heads,
     ImagePart,
     Open,
     Processed,
@@ -87,6 +90,11 @@ from dwcp.wire.records import ClientIdentity, Member, scope_of
 PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
 CLAIM_AGAIN_TICKS: Final = 10
+BUSY_CHECKS: Final = 5
+"""While other edits get their receipts, a waiting edit is repeated only at every fifth check.
+
+The members are then probably just busy, and repeating all edits would slow them down further.
+"""
 CLAIMED_AGAIN_MAX: Final = 64
 """When receipts are missing, we ask again for at most this many operations, oldest first.
 
@@ -133,6 +141,8 @@ class Synchronizer:
         loaded = None if self._file is None else self._file.load(rules)
         self.store = DocumentStore(rules) if loaded is None else loaded.store
         self.exchanges = Exchanges(self.store, self._send_pending)
+        self.source = PushSource(self._send)
+        self._has_new_receipts = False
         self._via = via
         self._connections: dict[int, Connection[ReplicaGossip]] = {}
         self._connecting: dict[int, asyncio.Task[None]] = {}
@@ -195,6 +205,20 @@ class Synchronizer:
                 self._connections[member].url = peer.client
             elif chosen:
                 self._connections[member] = self._connection(member, peer)
+        for member in self.connected_members():
+            self._subscribe(member)
+
+    def _subscribe(self, member: int) -> None:
+        """Use pushes on a member's connection, if the cluster version has them."""
+        checker = self._hooks.checker
+        if checker.records.current.version < PUSH_VERSION or member in self.source:
+            return
+        # Only a member of our own site can send us the edits of all sites (see `_vouched`).
+        site = self._authors.site_of(checker.peers[member].identity)
+        signer, _ = self.author()
+        is_ours = site is not None and site == self._authors.site_of(signer.public_key)
+        self.source.add(member, is_preferred=is_ours)
+        self.exchanges.use_pushes(member)
 
     def reconnect(self) -> None:
         """Reconnect after the client's signing key has changed.
@@ -277,16 +301,16 @@ class Synchronizer:
         return max(self.faulty_max + 1, min(checker.quorum, chosen))
 
     def members_in_sync(self, name: str) -> Iterator[int]:
-        """The members whose copy of the document matches ours.
+        """The members that have nothing of the document that we lack.
 
-        A member must have the same operations as we do. A member with a newer image does not match,
+        We must have all operations that a member reported. One with a newer image does not count,
         because that image may change the document's content. We skip the image check while the log
         is unavailable, because we need the log to verify a newer image.
         """
         document = self.store.find(name)
         for member in self.connected_members():
             exchange = self.exchanges.find(member, name)
-            if exchange is not None and sync.is_equal(document, exchange.state):
+            if exchange is not None and sync.has_all_of_peer(document, exchange.state):
                 has_image = exchange.state.their_compactions <= document.compactions
                 if has_image or self._track(name).is_without_log:
                     yield member
@@ -298,14 +322,22 @@ class Synchronizer:
         return len(refusing) >= checker.quorum
 
     def ask_again(self, name: str) -> None:
-        """Retry the members that denied us read access, because our rights may have changed."""
+        """Ask the members for their versions, also those that have denied us read access."""
         tracked = self._find_open(name)
         if tracked is None:
             return
         refusing = tracked.refusing.intersection(self.connected_members())
         tracked.refusing.clear()
-        for member in refusing:
-            self._begin_sync(member, name)
+        for member in self.connected_members():
+            if member in refusing:
+                self._begin_sync(member, name)
+            elif member in self.source and not tracked.is_foreign:
+                self.exchanges.begin(member, name, self.now_ms())
+
+    def may_write(self, name: str) -> bool:
+        """True if this client may edit the document in the newest known epoch."""
+        signer, epoch = self.author()
+        return bool(self._authors.may_write(name, signer.public_key, epoch))
 
     def is_unread(self, name: str) -> bool:
         """True if the local copy started out empty, and no `Doc.synced` has completed yet."""
@@ -531,7 +563,7 @@ class Synchronizer:
                 self._begin_sync(member, name)
             self._route(name, outbox.unsafe())
         else:
-            self._gossip(name, outbox.unsafe())
+            self._repair(name, outbox.unsafe())
 
     def _sign_again(self, draft: Document, document: Document) -> None:
         """Repeat a draft's unconfirmed edits in the document that replaces the draft."""
@@ -616,6 +648,8 @@ class Synchronizer:
             tracked.sends_to_log -= 1
 
     async def _log_each(self, name: str, operations: list[Operation]) -> None:
+        # Members keep a claim until they have the operation, so it need not wait for the log.
+        self._request_receipts(name, operations)
         for operation in operations:  # send each separately: one operation can fill a request
             request = DocumentRequest(name, (encode_document(operation),))
             began_ms = self.now_ms()
@@ -628,11 +662,29 @@ class Synchronizer:
                 self._gossip(name, operations)
                 return
             self.log_route.confirmed(self.now_ms() - began_ms)
-        self._request_receipts(name, operations)
+        if self._needs_relay:  # but they don't keep a claim that another member has forwarded
+            self._request_receipts(name, operations)
 
     def _gossip(self, name: str, operations: Sequence[Operation]) -> None:
+        """Push our new operations to the members, and ask for receipts."""
+        if name not in self._tracked or self._is_draft(name):
+            return
+        hashes = [operation.hash() for operation in operations]
+        members = self.connected_members()
+        reaches_all = len(members) == len(self._hooks.checker.current)
+        for member in members:
+            pass_on = member == self.source.member and not reaches_all
+            self.exchanges.push(member, name, hashes, pass_on=pass_on)
+        self._request_receipts(name, operations)
+
+    def _repair(self, name: str, operations: Sequence[Operation]) -> None:
+        """Let the members fetch what they lack, and ask for these operations' receipts again."""
         if name in self._tracked and not self._is_draft(name):
-            self.exchanges.announce(name, self._connections)
+            for member in self.connected_members():
+                if member in self.source:
+                    self.exchanges.begin(member, name, self.now_ms())
+                else:
+                    self.exchanges.announce(name, [member])
             self._request_receipts(name, operations)
 
     @property
@@ -654,9 +706,11 @@ class Synchronizer:
     def _on_change(self, member: int, up: bool) -> None:
         if not up:
             self.exchanges.remove(member)
+            self.source.remove(member)
             return
         self.exchanges.add(member)
         self.exchanges.reset_inflow(member)
+        self._subscribe(member)
         names = sorted(self._open_names())
         if names:  # an image download may have failed because no member was connected
             self._wakeup.set()
@@ -678,6 +732,8 @@ class Synchronizer:
         match message:
             case SyncMessage():
                 self._on_sync_message(member, message)
+            case Heads():
+                self._on_heads(member, message)
             case Processed():
                 self.exchanges.processed(member, message)
             case Receipt():
@@ -690,6 +746,12 @@ class Synchronizer:
                     tracked.refusing.add(member)
                     self._changed(name)
                 self.denials.add(reason, text)
+
+    def _on_heads(self, member: int, message: Heads) -> None:
+        for name in self.exchanges.behind(message):
+            if self._find_open(name) is not None and not self._is_draft(name):
+                self.source.note_ahead(member)
+                self.exchanges.begin(member, name, self.now_ms())
 
     def _on_sync_message(self, member: int, message: SyncMessage) -> None:
         name = message.document
@@ -713,6 +775,8 @@ class Synchronizer:
         if self._authors.policy is not None:
             message = msgspec.structs.replace(message, operations=self._vouched(member, message))
         heard = self.exchanges.receive(member, message, size_bytes, self.now_ms())
+        if heard.applied:
+            self.source.note_delivery(member)
         self._store_received(name, heard.applied)
         self._changed(name)
         if message.summary is not None and message.summary.compactions > document.compactions:
@@ -765,6 +829,7 @@ class Synchronizer:
         if receipt.epoch > outbox.voters.epoch:
             self._hooks.heard_of(receipt.epoch)
         elif outbox.receive(receipt):
+            self._has_new_receipts = True
             if self._file is not None:
                 self._file.safe([receipt.operation])
             self._changed(receipt.document)
@@ -789,16 +854,20 @@ class Synchronizer:
 
     def _repeat_requests(self) -> None:
         count = CLAIMS_MAX if self._needs_relay else CLAIMED_AGAIN_MAX
+        period = BUSY_CHECKS if self._has_new_receipts else 1
+        self._has_new_receipts = False
         for name, tracked in self._tracked.items():
             if tracked.is_behind:
                 self._wakeup.set()
             oldest = tracked.outbox.unsafe()[:count]
             if not oldest:
                 continue
-            if tracked.sends_to_log:  # don't gossip yet: `_log_each` does so if the log fails
+            checks = tracked.count_check(oldest[0])
+            is_overdue = checks > 1 and checks % period == 0
+            if is_overdue and not tracked.sends_to_log:  # `_log_each` pushes if the log fails
+                self._repair(name, oldest)
+            elif is_overdue or self._needs_relay:
                 self._request_receipts(name, oldest)
-            else:
-                self._gossip(name, oldest)
 
 
 def _unix_ms() -> int:

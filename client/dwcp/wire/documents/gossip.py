@@ -18,7 +18,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.constants import IMAGE_BYTES_MAX
+from dwcp.wire.constants import IMAGE_BYTES_MAX, MAX_HEADS
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import DocumentName, Receipt, SyncMessage
 from dwcp.wire.signing import (
@@ -32,6 +32,10 @@ from dwcp.wire.signing import (
     Signer,
 )
 
+PUSH_VERSION: Final = 2
+"""The cluster version that added `Subscribe`, `Push` and `Heads`."""
+ANNOUNCED_MAX: Final = 256
+"""The maximum number of documents in one `Heads`."""
 OPENED_MAX: Final = 4096
 """The maximum number of documents that one connection may open."""
 CLAIMS_MAX: Final = 1024
@@ -63,6 +67,38 @@ class Close(Struct, frozen=True, array_like=True, tag="doc-close"):
     """A client ends its subscription to a document."""
 
     document: DocumentName
+
+
+class Subscribe(Struct, frozen=True, array_like=True, tag="doc-subscribe"):
+    """A client wants `Heads` for its open documents, instead of a summary after each change.
+
+    If `is_source` is true, it also wants a `Push` of each new operation.
+    """
+
+    is_source: bool
+
+
+class Push(SyncMessage, frozen=True, array_like=True, tag="doc-push"):
+    """New operations, which need no summary and get no answer.
+
+    A client that cannot reach all members sets `pass_on` for one of them. That member then pushes
+    the operations to the others.
+    """
+
+    pass_on: bool = False
+
+
+class DocumentHeads(Struct, frozen=True, array_like=True):
+    """The hashes of a document's newest operations."""
+
+    document: DocumentName
+    heads: Annotated[tuple[Hash, ...], Meta(max_length=MAX_HEADS)]
+
+
+class Heads(Struct, frozen=True, array_like=True, tag="doc-heads"):
+    """A member announces recent changes. A receiver that lacks one answers with a summary."""
+
+    documents: Annotated[tuple[DocumentHeads, ...], Meta(max_length=ANNOUNCED_MAX)]
 
 
 class Claim(Struct, frozen=True, array_like=True, tag="doc-claim"):
@@ -110,9 +146,9 @@ class Denied(Struct, frozen=True, array_like=True, tag="doc-denied"):
     message: Annotated[str, Meta(max_length=1024)]
 
 
-ClientGossip = Open | Close | SyncMessage | Processed | Claim | ImageRequest
+ClientGossip = Open | Close | SyncMessage | Processed | Claim | ImageRequest | Subscribe | Push
 """Sent by a client to a replica."""
-ReplicaGossip = SyncMessage | Processed | Receipt | Denied | ImagePart
+ReplicaGossip = SyncMessage | Processed | Receipt | Denied | ImagePart | Push | Heads
 """Sent by a replica to a client."""
 
 _TOKEN: Final = re.compile(r"DWCP ([0-9a-f]{64}) ([0-9]{1,16}) ([0-9a-f]{128})")

@@ -44,7 +44,18 @@ from dwcp.documents.file import DocumentFile, Marks
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits import Allowance
 from dwcp.wire.documents.frontiers import Frontier
-from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim, ClientGossip, Close, Denied, Open
+from dwcp.wire.documents.gossip import (
+    CLAIMS_MAX,
+    PUSH_VERSION,
+    Claim,
+    ClientGossip,
+    Close,
+    Denied,
+    Heads,
+    Open,
+    Push,
+    Subscribe,
+)
 from dwcp.wire.documents.operations import Receipt, SyncMessage, decode_operation
 from dwcp.wire.operations import DocumentRequest
 from dwcp.wire.quorum import faulty_max
@@ -175,6 +186,8 @@ class MemberDocuments:
         self._voters = Voters(record.epoch, scope_of(self.genesis, record), keys)
         self._me = me
         self.signer = signer
+        if record.version >= PUSH_VERSION:
+            self.gossip.use_pushes()
         for update in self.gossip.epoch_known(record.epoch):
             self._schedule_save(update)
 
@@ -273,9 +286,11 @@ class MemberDocuments:
                 self.gossip.open(link, document, monotonic_ms())
             case Close(document):
                 self.gossip.close(link, document)
+            case Subscribe(is_source):
+                self.gossip.subscribe(link, is_source=is_source)
             case Claim() if link >= CLIENTS:
                 self._receipt_waiters.claim(link, message)
-            case Claim() | RootDigest() | Digests() | Versions():
+            case Claim() | RootDigest() | Digests() | Versions() | Heads():
                 self._answer(link, message, size_bytes)
             case Receipts(receipts):
                 self._receipt_waiters.relay(link, receipts)
@@ -339,7 +354,8 @@ class MemberDocuments:
             elif not self.quotas.within([operation]):
                 self._metrics.document_refused.labels("quota").inc()
             elif self._fitting(request.document, [operation]):
-                self._merge(request.document, partial(self.gossip.deliver, operation))
+                deliver = partial(self.gossip.deliver, operation, is_from_log=True)
+                self._merge_as_sync(request.document, deliver)
 
     async def hand_over(self) -> None:
         """After our removal from the cluster, offer the documents until d+1 members have them."""
@@ -372,7 +388,10 @@ class MemberDocuments:
     # --- work -----------------------------------------------------------------------------------
 
     def _answer(
-        self, member: Link, message: Claim | RootDigest | Digests | Versions, size_bytes: int
+        self,
+        member: Link,
+        message: Claim | RootDigest | Digests | Versions | Heads,
+        size_bytes: int,
     ) -> None:
         """Answer a member's request, or drop it if the member has used up its processor time.
 
@@ -408,7 +427,8 @@ class MemberDocuments:
                     link, Denied(message.document, "full", self.quotas.refusal)
                 )
         receive = partial(self.gossip.receive, link, message, size_bytes, monotonic_ms())
-        update = self._merge(message.document, receive)
+        merge = self._merge_as_sync if isinstance(message, Push) else self._merge
+        update = merge(message.document, receive)
         if link < CLIENTS and len(update.applied) < len(message.operations):
             document = self.store.find(message.document)
             count = sum(not document.has(operation) for operation in message.operations)
@@ -438,6 +458,14 @@ class MemberDocuments:
         for document in crowded:
             document.drop_held()
             self.quotas.measure(document)
+
+    def _merge_as_sync(self, document: str, work: Callable[[], DocumentUpdate]) -> DocumentUpdate:
+        """Like `_merge`, and count a sync. Use it if operations arrive without an exchange."""
+        began_s = time.monotonic()
+        update = self._merge(document, work)
+        if update.applied:
+            self._metrics.synced(time.monotonic() - began_s)
+        return update
 
     def _merge(self, document: str, work: Callable[[], DocumentUpdate]) -> DocumentUpdate:
         """Call `work`, which applies operations to the document. Then schedule them for saving."""

@@ -28,10 +28,13 @@ from dwcp.wire.documents.gossip import (
     CLAIMS_MAX,
     Claim,
     Denied,
+    DocumentHeads,
+    Heads,
     ImagePart,
     ImageRequest,
     Open,
     Processed,
+    Push,
     decode_client_gossip,
     decode_replica_gossip,
     encode_gossip,
@@ -77,13 +80,16 @@ FROM_CLIENTS = {
     "Claim": Claim("notes", HASHES, others=True),
     "Processed": Processed(70_000),
     "SyncMessage": FULL,
+    "Push": Push("notes", None, FULL.operations, 1, pass_on=True),
     "ImageRequest": ImageRequest("notes", HASHES[0], 0),
 }
 VOTERS = Voters(0, MEMBERS.scope, [key.public_key for key in MEMBERS.signers])
 FROM_REPLICAS = {
     "SyncMessage": FULL,
+    "Push": Push("notes", None, FULL.operations, 1, pass_on=True),
     "Processed": Processed(70_000),
     "Receipt": make_receipt("notes", HASHES[0], 1, VOTERS, MEMBERS.signers[1]),
+    "Heads": Heads((DocumentHeads("notes", HASHES),)),
     "Denied": Denied("notes", "permission", "no"),
     "ImagePart": ImagePart("notes", HASHES[0], 0, 5, b"image"),
 }
