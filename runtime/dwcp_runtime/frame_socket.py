@@ -108,8 +108,11 @@ class FrameSocket(asyncio.Protocol):
 
     def send(self, *frames: bytes) -> int:
         """Send frames immediately, unless the connection is closing. Returns `unsent_bytes`."""
-        for frame in frames:
-            self._send(self._encoder.send_binary, frame)
+        if self.is_open:
+            for frame in frames:
+                self._encoder.send_binary(frame)
+            # With a single write, small frames share a TLS record and a packet.
+            self.transport.write(b"".join(self._encoder.data_to_send()))
         return self.unsent_bytes
 
     def _send(self, encode: Callable[[*_Arguments], None], *arguments: *_Arguments) -> None:

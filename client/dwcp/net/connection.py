@@ -116,9 +116,9 @@ class Connection(Generic[MessageT]):
         is_between_parts = time.monotonic() * 1000 < self._assembler.busy_until_ms
         return self._socket is not None and (is_between_parts or self._socket.held_bytes > 0)
 
-    def send(self, frame: bytes) -> None:
-        """Send a frame, if connected. The frame can be dropped, so the caller must retry."""
-        if self._socket is not None and not self._socket.send(frame):
+    def send(self, *frames: bytes) -> None:
+        """Send frames, if connected. They can be dropped, so the caller must retry."""
+        if self._socket is not None and not self._socket.send(*frames):
             self.faults["queue-full"] += 1
 
     async def run(self) -> None:

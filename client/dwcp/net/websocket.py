@@ -132,10 +132,11 @@ class WebSocket(asyncio.Protocol):
         )
         self._flush()  # send the answers to any pings
 
-    def send(self, frame: bytes) -> bool:
-        """Send a frame, unless the connection is closing. False if the send buffer is full."""
+    def send(self, *frames: bytes) -> bool:
+        """Send frames, unless the connection is closing. False if the send buffer is full."""
         if self._core.state is State.OPEN:
-            self._core.send_binary(frame)
+            for frame in frames:
+                self._core.send_binary(frame)
         return self._flush()
 
     def _flush(self) -> bool:

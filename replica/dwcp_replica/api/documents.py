@@ -68,6 +68,7 @@ from dwcp_runtime.frame_socket import FrameSocket
 from dwcp_runtime.http_server import exempt, take_turn, trust
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
+WRITE_BYTES: Final = 65_536
 OPERATIONS_MAX: Final = 256
 _CHECK_S: Final = 0.0001
 """The estimated time to check a signature. It is used to throttle POSTs, which need no login."""
@@ -97,13 +98,18 @@ class _FrameSource:
         self._link = link
         self._rights = documents.rights(client)
 
-    def __call__(self) -> bytes | None:
-        """The next frame, if any. Raises _PermissionsChangedError."""
+    def __call__(self) -> list[bytes]:
+        """The frames that are ready, up to about WRITE_BYTES. Raises _PermissionsChangedError."""
         # While this replica copies the store from other members, it does not know the permissions.
         # We close the connection then too, because the client may have lost its permissions.
         if self._documents.rights(self._client) != self._rights:
             raise _PermissionsChangedError
-        return self._documents.next_frame(self._link)
+        frames = []
+        room_bytes = WRITE_BYTES
+        while room_bytes > 0 and (frame := self._documents.next_frame(self._link)) is not None:
+            frames.append(frame)
+            room_bytes -= len(frame)
+        return frames
 
 
 class DocumentsHandler:
@@ -370,11 +376,11 @@ class DocumentsHandler:
 async def _write(socket: FrameSocket, has_more: asyncio.Event, frames: _FrameSource) -> None:
     try:
         while True:
-            while (frame := frames()) is None:
+            while not (ready := frames()):
                 has_more.clear()
                 await has_more.wait()
-            socket.send(frame)
-            del frame  # free its memory before waiting for a slow client
+            socket.send(*ready)
+            del ready  # free their memory before waiting for a slow client
             await socket.drain()
     except _PermissionsChangedError:
         await socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED)

@@ -145,6 +145,7 @@ class Synchronizer:
         self._has_new_receipts = False
         self._via = via
         self._connections: dict[int, Connection[ReplicaGossip]] = {}
+        self._frames: dict[int, list[bytes]] = {}
         self._connecting: dict[int, asyncio.Task[None]] = {}
         self._tracked: dict[str, TrackedDocument] = {}
         # Listeners are kept outside `_tracked`. A deleted document is removed from `_tracked`, but
@@ -704,6 +705,7 @@ class Synchronizer:
                 self._send(member, frame)
 
     def _on_change(self, member: int, up: bool) -> None:
+        self._frames.pop(member, None)  # they were meant for the previous connection
         if not up:
             self.exchanges.remove(member)
             self.source.remove(member)
@@ -719,12 +721,21 @@ class Synchronizer:
             self._request_receipts(name, self.outbox(name).unsafe(), member)
 
     def _send(self, member: int, frame: bytes) -> None:
+        """Send a frame in the loop's next turn, together with those of other documents."""
         if member in self._connections:
-            self._connections[member].send(frame)
+            if not self._frames:
+                asyncio.get_running_loop().call_soon(self._write_frames)
+            self._frames.setdefault(member, []).append(frame)
+
+    def _write_frames(self) -> None:
+        for member, frames in self._frames.items():
+            if member in self._connections:
+                self._connections[member].send(*frames)
+        self._frames.clear()
 
     def _begin_sync(self, member: int, name: str) -> None:
         if not self._track(name).is_foreign:
-            self._connections[member].send(encode_gossip(Open(name)))
+            self._send(member, encode_gossip(Open(name)))
             self.exchanges.begin(member, name, self.now_ms())
 
     def on_message(self, member: int, message: ReplicaGossip) -> None:
