@@ -236,7 +236,7 @@ def settle(transaction: Transaction, conflict: Conflict, value: Value) -> None:
 
 
 def _objects(path: Path, place: MapObject) -> Iterator[tuple[Path, Object]]:
-    for key in sorted(place.children):
+    for key in sorted(place.used_keys()):
         for child in place.ordered(key):
             if isinstance(child, MapObject):
                 yield from _objects((*path, key), child)

@@ -36,6 +36,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, Literal, Protocol
 
 import msgspec
@@ -169,17 +170,31 @@ class _Unseen:
 
     def __init__(self, graph: Graph, number: int, body: OperationHeader) -> None:
         self._graph = graph
-        self._concurrent = frozenset(graph.beyond((number,)))
+        self._number = number
+        self._newest_parents = {
+            session_of(graph.dot(parent)): parent for parent in sorted(graph.parents[number])
+        }
         self._stamps = {session_of(dot): stamp_of(dot) for dot in sorted(dots_in(body))}
 
+    @cached_property
+    def _concurrent(self) -> frozenset[int]:
+        return frozenset(self._graph.beyond((self._number,)))
+
     def __contains__(self, number: object) -> bool:
-        if not isinstance(number, int) or number >= self._graph.floor:
+        if not isinstance(number, int):
+            return False
+        dot = self._graph.dot(number)
+        session = session_of(dot)
+        if number >= self._graph.floor:
+            # `_concurrent` searches all operations since the author went offline. We rarely need
+            # it, because a removal names the newest change of each session that it removes.
+            if number <= self._newest_parents.get(session, -1) and self._graph.is_chain(session):
+                return False
             return number in self._concurrent
         # The operation that we are asked about is in the image, which has no links to predecessors.
         # So compare timestamps instead. For each session, `_stamps` has the newest timestamp that
         # the author claims to have seen. Anything newer is unseen.
-        dot = self._graph.dot(number)
-        return stamp_of(dot) > self._stamps.get(session_of(dot), -1)
+        return stamp_of(dot) > self._stamps.get(session, -1)
 
 
 class OperationRefused(NotExecuted):

@@ -177,6 +177,7 @@ class Graph:
         self._image_lamports = Column()
         self._image_stamps = Column()
         self._newest_in: dict[bytes, int] = {}  # by session
+        self._forked_sessions: set[bytes] = set()
         self._highest_stamps: dict[bytes, int] = {}  # by author
         self._version = _Version(-1, [], b"")
 
@@ -258,6 +259,13 @@ class Graph:
         """The newest operation in this dot's session, or None. The image's rows are ignored."""
         return self._newest_in.get(session_of(dot))
 
+    def is_chain(self, session: bytes) -> bool:
+        """True if each operation of the session builds on the one that was added before it.
+
+        A lying author can break this rule. The image's rows are ignored.
+        """
+        return session not in self._forked_sessions
+
     def last_stamp(self, dot: bytes) -> int:
         """The stamp that the next operation of this dot's session must exceed, or -1.
 
@@ -317,6 +325,8 @@ class Graph:
         before = self._newest_in.get(session)
         if before is None or self._stamp[before] < stamp:
             self._newest_in[session] = number
+        if before is not None and (before not in parents or stamp <= self._stamp[before]):
+            self._forked_sessions.add(session)
         self.numbers[name] = number
         self.parents.append(tuple(parents))
         for parent in parents:

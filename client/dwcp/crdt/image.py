@@ -380,3 +380,5 @@ def _fill(target: Object, image: ObjectImage) -> None:
             for key, kinds in image.children:
                 for child in kinds:
                     _fill(target.child(key, child.kind), child)
+                # An image also has the keys that were removed since the previous image.
+                target.skip_if_empty(key)

@@ -454,6 +454,16 @@ class MapObject(Object):
             child = kinds[kind] = make_object(kind, self._orders)
         return child
 
+    def used_keys(self) -> Collection[str]:
+        """The keys that may have content, in any order."""
+        return self._used.keys()
+
+    def skip_if_empty(self, key: str) -> None:
+        """Make loops skip a key if no operation contributes to it."""
+        contributors = chain.from_iterable(child.contributors() for child in self.ordered(key))
+        if next(contributors, None) is None:
+            self._used.pop(key, None)
+
     def kinds(self, key: str) -> list[Object]:
         """The existing objects under a key, in the order of LAYERS."""
         return [child for child in self.ordered(key) if child.present]

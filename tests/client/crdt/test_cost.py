@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from itertools import product
 from random import Random
 from typing import Any
@@ -16,6 +18,7 @@ from dwcp.crdt import (
     BadEdit,
     Custom,
     Document,
+    Operation,
     Received,
     Resolutions,
     Strategies,
@@ -28,6 +31,7 @@ from dwcp.crdt import (
 )
 from dwcp.crdt.history import KNOWN_MAX
 from dwcp.crdt.objects import SequenceObject
+from dwcp.identity import Ed25519Verifier
 from dwcp.wire.constants import SPAN_ELEMENTS_MAX
 from dwcp.wire.documents.operations import Assign, DeleteElements, Make, Remove
 from support.crdt.costly import (
@@ -40,7 +44,7 @@ from support.crdt.costly import (
     operations,
     signed,
 )
-from support.crdt.people import document, signers
+from support.crdt.people import document, rules, signers
 from support.seeds import seeds
 
 SIZE = 120
@@ -275,3 +279,59 @@ def test_removing_first_gives_the_same_state_as_editing_in_order(seed: int) -> N
             assert replica.receive(other).outcome == "applied"
         assert everything(pair[0]) == everything(pair[1])
         assert list(conflicts(pair[0])) == list(conflicts(pair[1]))
+
+
+def report(host: Document, number: int) -> Operation:
+    """A host's status: it starts a machine, updates the one before, and removes an old one."""
+    with host.edit(signers(2)[0], epoch=0) as edit:
+        edit.set(("host", "seen"), number)
+        edit.increment(("host", "beats"))
+        edit.set(("host", "vms", f"vm{number + 3}"), "starting")
+        edit.set(("host", "vms", f"vm{number + 2}"), "running")
+        edit.remove(("host", "vms", f"vm{number}"))
+    assert edit.operation is not None
+    return edit.operation
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("situation", ["connected", "compacted", "offline"])
+def test_a_report_costs_the_same_after_a_longer_history(situation: str) -> None:
+    def costs(count: int) -> dict[str, int]:
+        host = document()
+        member = Document("notes", replace(rules(), verifier=Ed25519Verifier(remembered_max=0)))
+        if situation == "offline":
+            with member.edit(signers(2)[1], epoch=0) as edit:
+                edit.set("wanted", "the host never sees this")
+        for number in range(count):
+            member.receive(report(host, number))
+        if situation == "compacted":
+            member.collect(member.heads)
+            host.adopt(member.image)
+        # The first edit after a compaction unpacks parts of the image.
+        member.receive(report(host, count))
+        author_lines = lines(lambda: report(host, count + 1))
+        *_, last = host.operations()
+        return {
+            "author": author_lines,
+            "receiver": lines(lambda: member.receive(last)),
+            "reader": lines(lambda: show(member, Resolutions(), 0)),
+            "bytes": len(last.body),
+        }
+
+    costs(1)  # creates the decoders
+    assert costs(40) == costs(10)
+
+
+def test_a_removal_keeps_an_unseen_write_of_a_session_that_has_forked() -> None:
+    """A liar's later operation need not follow the earlier ones of its session."""
+    liar, remover = signers(2)
+    member = document()
+    for now_ms, key in enumerate(("unseen", "seen")):
+        fork = Document("notes", replace(rules(), now_ms=partial(int, now_ms)))
+        with fork.edit(liar, epoch=0) as edit:
+            edit.set(("map", key), 1)
+        member.receive(edit.operation)
+    with fork.edit(remover, epoch=0) as edit:
+        edit.remove("map")
+    member.receive(edit.operation)
+    assert member.view() == {"map": {"unseen": 1}}
