@@ -28,6 +28,7 @@ class EpochAuthors:
 
     def __init__(self, records: Iterable[EpochRecord]) -> None:
         self._newest = -1
+        self._cluster_version = 1
         self._epochs: list[int] = []
         """The epochs in which the clients or their rights changed."""
         self._clients: list[dict[bytes, tuple[str, ...]]] = []
@@ -57,6 +58,11 @@ class EpochAuthors:
             self._clients.append(clients)
             self._epochs.append(record.epoch)
         self._newest = record.epoch
+        self._cluster_version = record.version
+
+    def cluster_version(self) -> int:
+        """The cluster version of the newest record."""
+        return self._cluster_version
 
     def may_write(self, document: str, author: bytes, epoch: int) -> bool | None:
         """Whether the author may write the document in this epoch; None if the epoch is unknown."""

@@ -88,6 +88,10 @@ class Authors(Protocol):
         """The name of the client that most recently had this public key, or "" if it is unknown."""
         ...
 
+    def cluster_version(self) -> int:
+        """The cluster version of the newest known epoch. It decides how conflicts are ordered."""
+        ...
+
 
 @dataclass(frozen=True, slots=True)
 class Rules:
@@ -225,7 +229,7 @@ class Document:
         self.failed: dict[bytes, None] = {}
         """The latest operations that were left out because of an internal error."""
         self.rules = rules
-        self._state = DocumentState(Orders(self.graph.order, self.graph.rank))
+        self._state = self._empty_state()
         self._operations: list[Operation] = []
         self._image: bytes | None = None
         self._editing = False
@@ -233,6 +237,10 @@ class Document:
         """Rises whenever the graph is rebuilt, which gives the operations new numbers."""
         self.image_bytes = self.operations_bytes = 0
         """The approximate memory use of the image, and of the operations on top of it."""
+
+    def _empty_state(self) -> DocumentState:
+        orders = Orders(self.graph.order, self.graph.rank, self.rules.authors.cluster_version)
+        return DocumentState(orders)
 
     # reading
 
@@ -508,8 +516,8 @@ class Document:
             if own.author != author:
                 raise OperationRefused("links", "`previous` refers to another author's operation")
             counter = own.counter + 1
-        # We compute the Lamport time ourselves, because an author could state a huge time to win
-        # every conflict. If the stated time differs from ours, there are two cases:
+        # We compute the Lamport time ourselves, because an author could state a huge time to come
+        # last in the order. If the stated time differs from ours, there are two cases:
         # - The document was never compacted. The author has lied, so we refuse the operation.
         # - The document has an image. The author may have counted a predecessor that we have
         #   deleted. So we accept the operation, but use our own Lamport time.
@@ -741,9 +749,11 @@ class Document:
         self.operations_bytes = 0
         if self._image is None:
             self.graph = Graph()
-            self._state = DocumentState(Orders(self.graph.order, self.graph.rank))
+            self._state = self._empty_state()
         else:
-            self.graph, self._state, self.image_bytes = decode_image(self._image)
+            self.graph, self._state, self.image_bytes = decode_image(
+                self._image, self.rules.authors.cluster_version
+            )
         queue = deque(operations.items())
         while queue:
             name, operation = queue.popleft()

@@ -237,7 +237,7 @@ class Graph:
         return {self.dot(number): number for number in numbers}
 
     def order(self, number: int) -> Order:
-        """The operation's position in the total order. The last writer has the highest one."""
+        """The operation's position in the total order."""
         author = self._authors.keys[self._author[number]]
         return self._lamport[number], author, self.dot(number), self.hashes[number]
 

@@ -98,11 +98,11 @@ class Resolutions:
     history: deque[Resolution] = field(default_factory=lambda: deque(maxlen=HISTORY_MAX))
     effects: dict[str, StrategyStats] = field(default_factory=dict)
     queue: dict[tuple[str, Path], Conflict] = field(default_factory=dict)
-    _known: dict[tuple[str, Path], tuple[frozenset[bytes], StrategyResult]] = field(
+    _known: dict[tuple[str, Path], tuple[tuple[bytes, ...], StrategyResult]] = field(
         default_factory=dict
     )
     _first_seen_ms: dict[tuple[str, Path], int] = field(default_factory=OrderedDict)
-    _counted: dict[tuple[str, Path], frozenset[bytes]] = field(default_factory=OrderedDict)
+    _counted: dict[tuple[str, Path], tuple[bytes, ...]] = field(default_factory=OrderedDict)
 
     @property
     def conflict_count(self) -> int:
@@ -232,9 +232,9 @@ def answer_of(strategy: Strategy, conflict: Conflict) -> StrategyResult:
         return StrategyResult(LastWriteWins().resolve(conflict), "failed")
 
 
-def _values(conflict: Conflict) -> frozenset[bytes]:
-    """Identify a conflict's values by the hashes of the operations that wrote them."""
-    return frozenset(candidate.operation for candidate in conflict.candidates)
+def _values(conflict: Conflict) -> tuple[bytes, ...]:
+    """Identify a conflict's values, in order, by the hashes of the operations that wrote them."""
+    return tuple(candidate.operation for candidate in conflict.candidates)
 
 
 def show(document: Document, resolutions: Resolutions, now_ms: int) -> Value:

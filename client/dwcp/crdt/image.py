@@ -113,22 +113,24 @@ def encode_image(
     return compress_image(msgspec.msgpack.encode(image))
 
 
-def decode_image(data: bytes) -> tuple[Graph, DocumentState, int]:
+def decode_image(
+    data: bytes, cluster_version: Callable[[], int]
+) -> tuple[Graph, DocumentState, int]:
     """Decode an image, and estimate its memory use in bytes. Raises msgspec.DecodeError."""
     try:
-        return _load(decompress_image(data))
+        return _load(decompress_image(data), cluster_version)
     except (ValueError, IndexError, OverflowError, RecursionError) as error:
         raise msgspec.DecodeError(f"the image is not valid: {error}") from None
 
 
-def _load(encoded: bytes) -> tuple[Graph, DocumentState, int]:
+def _load(encoded: bytes, cluster_version: Callable[[], int]) -> tuple[Graph, DocumentState, int]:
     image = _decode(encoded)
     size_bytes = 2 * len(encoded) + _size_bytes(image.root, MAX_DEPTH)
     size_bytes += _ROW_BYTES * len(image.table.stamp) + _ENTRY_BYTES * len(image.table.hashes)
     if size_bytes > MEMORY_BYTES_MAX:
         raise ValueError(f"it would take more than {MEMORY_BYTES_MAX} bytes of memory")
     graph = Graph.of(image.table, image.frontier)
-    state = DocumentState(Orders(graph.order, graph.rank), graph.floor)
+    state = DocumentState(Orders(graph.order, graph.rank, cluster_version), graph.floor)
     _fill(state.root, image.root)
     return graph, state, size_bytes
 

@@ -369,7 +369,7 @@ class Doc:
             {'body': 'Hello'}
         """
         event = self._owner.listen(self.name)
-        seen: tuple[tuple[bytes, ...], int] | None = None
+        seen: tuple[tuple[bytes, ...], int, int] | None = None
         try:
             while not self._owner.is_stopped:
                 await self._owner.edits.until_none()
@@ -378,7 +378,9 @@ class Doc:
                 # A compaction replaces old edits with a snapshot, and keeps the same heads. It can
                 # still change the content: text that arrived very late may end up at a different
                 # position. So a compaction also counts as a new version.
-                version = (heads, self.document.compactions)
+                # So does a new cluster version, which can change the winner of a conflict.
+                cluster_version = self.document.rules.authors.cluster_version()
+                version = (heads, self.document.compactions, cluster_version)
                 if version != seen:
                     seen = version
                     yield Change(heads, self.view())

@@ -84,9 +84,7 @@ class Oracle:
         if not writes:
             return None
         last = [w for w in writes if not any(self.before(w, other) for other in everything)]
-        last.sort(key=lambda w: (w.order[3], w.order))  # an author's own writes, by their stamps
-        orders = [w.order for w in last]
-        last.sort(key=lambda w: max(order for order in orders if order[1] == w.order[1]))
+        last.sort(key=lambda w: (w.order[3], w.order))  # by their stamps
         return [w.edit.value for w in last]  # type: ignore[union-attr]
 
     def members(self, path: Path, kind: str) -> list[Any] | None:

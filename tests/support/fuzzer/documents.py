@@ -187,7 +187,8 @@ class _Round:
         with self.report.measure("compacting a document", None, exempt=always):
             before, waiting = document.view(), len(document.held)
             document.collect(document.heads)
-            assert decode_image(document.image)[1].view() == before, "an image keeps the content"
+            _, state, _ = decode_image(document.image, self.rules.authors.cluster_version)
+            assert state.view() == before, "an image keeps the content"
             # Waiting operations are applied if the image covers the predecessor that they lack.
             assert document.view() == before or len(document.held) < waiting
 

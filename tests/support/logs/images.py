@@ -9,10 +9,11 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.documents.frontiers import image_digest
 from dwcp.wire.documents.operations import Operation
 from support.crdt.histories import random_edit
-from support.crdt.people import document
+from support.crdt.people import Members, document
 
 FILE_NAME: Final = "images.msgpack"
 
@@ -24,8 +25,8 @@ class Edits(Struct, frozen=True):
     expected: list[tuple[bytes, bytes]]
 
 
-def replay(rounds: Iterable[list[Operation]]) -> Iterator[tuple[bytes, bytes]]:
-    member = document()
+def replay(rounds: Iterable[list[Operation]], version: int) -> Iterator[tuple[bytes, bytes]]:
+    member = document(members=Members(version=version))
     for number, operations in enumerate(rounds, 1):
         for operation in operations:
             assert member.receive(operation).outcome == "applied"
@@ -44,4 +45,4 @@ def record(path: Path) -> None:
         for replica in replicas:
             for operation in rounds[-1]:
                 replica.receive(operation)
-    path.write_bytes(msgpack.encode(Edits(rounds, list(replay(rounds)))))
+    path.write_bytes(msgpack.encode(Edits(rounds, list(replay(rounds, CLUSTER_VERSION)))))
