@@ -20,7 +20,7 @@ from typing import Final, Literal, Protocol
 from dwcp.crdt.document import Document
 from dwcp.crdt.merge3 import merge3
 from dwcp.crdt.meter import Meter
-from dwcp.crdt.objects import MapObject, Object, Register
+from dwcp.crdt.objects import Register
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import Value, checked_copy, plain
 from dwcp.wire.constants import MERGE_STEPS_MAX
@@ -212,9 +212,10 @@ class Strategies:
 
 def conflicts(document: Document) -> Iterator[Conflict]:
     """Find all registers with concurrent values, sorted by path."""
-    for path, child in _objects((), document.state.root):
-        if isinstance(child, Register) and len(child.writes) > 1:
-            yield _conflict(document, path, child)
+    root = document.state.root
+    for key in sorted(root.used_keys()):
+        for path, register in root.conflicting((key,)):
+            yield _conflict(document, path, register)
 
 
 def conflict_at(document: Document, path: Path) -> Conflict | None:
@@ -233,15 +234,6 @@ def settle(transaction: Transaction, conflict: Conflict, value: Value) -> None:
     This is an ordinary signed edit.
     """
     transaction.set(conflict.path, value, conflict.kind)
-
-
-def _objects(path: Path, place: MapObject) -> Iterator[tuple[Path, Object]]:
-    for key in sorted(place.used_keys()):
-        for child in place.ordered(key):
-            if isinstance(child, MapObject):
-                yield from _objects((*path, key), child)
-            elif child.present:
-                yield (*path, key), child
 
 
 def _conflict(document: Document, path: Path, register: Register) -> Conflict:

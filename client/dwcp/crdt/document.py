@@ -44,7 +44,7 @@ from msgspec import Struct
 
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.coverage import author_of, dot_of, dots_in, session_of, stamp_of
-from dwcp.crdt.document_state import BadEdit, DocumentState
+from dwcp.crdt.document_state import BadEdit, Contested, DocumentState
 from dwcp.crdt.graph import FORGOTTEN, NO_HASH, Graph, Links
 from dwcp.crdt.image import content_bytes, decode_image, encode_image
 from dwcp.crdt.meter import OverBudget, decode_metered
@@ -98,6 +98,8 @@ class Rules:
     """What a document needs to validate operations.
 
     After an internal error, `on_failure` gets the document name, operation hash and error.
+    `on_conflict` is called after a received operation has begun, changed or ended conflicts. It is
+    not called when operations are merged again, after a restart or a compaction.
 
     New operations belong to `session`, a number below 2**48. Their timestamps come from `now_ms`.
     If two replicas sign edits with the same key, they must use different sessions (see `coverage`).
@@ -109,6 +111,7 @@ class Rules:
     on_failure: Callable[[str, bytes, Exception], None] = lambda _name, _hash, _error: None
     session: int = 0
     now_ms: Callable[[], int] = lambda: 0
+    on_conflict: Callable[[str, Contested], None] = lambda _name, _contested: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -468,11 +471,15 @@ class Document:
         count = len(self._operations)
         if name not in self.failed:
             try:
-                return self._merge(name, operation, body)
+                contested = self._merge(name, operation, body)
             except OperationRefused:
                 raise
             except Exception as error:  # noqa: BLE001 - raising would crash every replica
                 self._fail(name, error)
+            else:
+                if contested:
+                    self.rules.on_conflict(self.name, contested)
+                return
             self._rebuild(self._operations[:count])
         raise OperationRefused("internal", "merging the operation failed")
 
@@ -483,7 +490,7 @@ class Document:
         if len(self.failed) > FAILED_MAX:
             del self.failed[next(iter(self.failed))]
 
-    def _merge(self, name: bytes, operation: Operation, body: OperationBody) -> None:
+    def _merge(self, name: bytes, operation: Operation, body: OperationBody) -> Contested:
         """Validate and apply an operation. All predecessors must be here."""
         by_hash = self._predecessors(body)
         numbers = self._with_dots(body, by_hash)
@@ -494,7 +501,9 @@ class Document:
         except (BadEdit, BadValue) as error:
             raise OperationRefused("edit", str(error)) from None
         number = self._record(name, operation, body, by_hash, links)
-        self._state.apply(body.edits, [number, *numbers], lambda: _Unseen(self.graph, number, body))
+        return self._state.apply(
+            body.edits, [number, *numbers], lambda: _Unseen(self.graph, number, body)
+        )
 
     def _check_links(
         self, author: bytes, body: OperationBody, numbers: Sequence[int], with_dots: Sequence[int]

@@ -52,6 +52,8 @@ from dwcp.wire.documents.operations import (
 
 Concurrent = Callable[[], Container[int]]
 """Returns the concurrent operations: those that the current operation's author had not seen."""
+Contested = dict[Register, tuple[str, ...]]
+"""The registers whose conflicts an operation has begun, changed or ended, with their paths."""
 
 
 class BadEdit(NotExecuted, ValueError):  # noqa: N818 - the name says what happened
@@ -190,7 +192,9 @@ class DocumentState:
 
     # applying
 
-    def apply(self, edits: Sequence[Edit], names: Sequence[int], concurrent: Concurrent) -> None:
+    def apply(
+        self, edits: Sequence[Edit], names: Sequence[int], concurrent: Concurrent
+    ) -> Contested:
         """Apply edits that have passed `check`. The result is the same as applying them in order.
 
         Removing a key is expensive, because it visits all objects nested under that key. A hostile
@@ -198,23 +202,28 @@ class DocumentState:
         Then we apply the other edits, but skip those that a removal would have undone. For example,
         [set x=1, remove x, set x=2] is applied as [remove x, set x=2].
         """
+        contested: Contested = {}
         removals = _Removals()
         undone = [removals.undo(edit) for edit in reversed(edits)]
         if paths := removals.outermost():
             kept = concurrent()
             for path in paths:
-                self._map_at(path[:-1]).remove(path[-1], kept)
+                place = self._map_at(path[:-1])
+                for inner_path, register in place.conflicting(path):
+                    contested[register] = inner_path
+                place.remove(path[-1], kept)
         for edit, is_undone in zip(edits, reversed(undone), strict=True):
             if not is_undone:
-                self._apply_one(edit, names)
+                self._apply_one(edit, names, contested)
             elif isinstance(edit, Insert):
                 # Later edits may refer to these elements, so insert them and mark them as deleted.
                 elements = cast("SequenceObject", self.object_at(edit.path, edit.kind)).elements
                 parent, right = _place(elements, edit, names)
                 first = elements.insert(names[0], parent, edit.content, right=right)
                 elements.delete(first, len(edit.content))
+        return contested
 
-    def _apply_one(self, edit: Edit, names: Sequence[int]) -> None:
+    def _apply_one(self, edit: Edit, names: Sequence[int], contested: Contested) -> None:
         assert not isinstance(edit, Remove), "removals are applied first"
         target = self.object_at(edit.path, edit.kind)
         if not isinstance(edit, (Discard, DeleteElements)):  # these never bring back a removed key
@@ -226,7 +235,10 @@ class DocumentState:
             case DeleteElements(), SequenceObject(elements=elements):
                 self._delete(elements, edit, names)
             case Assign(), Register():
+                had_conflict = len(target.writes) > 1
                 target.assign(names[0], edit.value, [names[k] for k in edit.over])
+                if had_conflict or len(target.writes) > 1:
+                    contested[target] = edit.path
             case Increment(), Counter():
                 target.increment(names[0], edit.amount)
             case Add(), SetObject():

@@ -3,6 +3,10 @@
 A conflict arises when several authors write to the same path concurrently. `show` asks a strategy
 for the value to display. `Resolutions` keeps a limited history, statistics, and a queue of the
 conflicts that a person must decide. This module reads no clock: the current time is an argument.
+
+A conflict lasts from the merge that gives a path a second value, until an edit overwrites or
+removes the values. Members report both moments with `merged`, because nobody may read the document
+in between. `show` records what that misses, such as the conflicts from before a restart.
 """
 
 from __future__ import annotations
@@ -17,17 +21,22 @@ from dwcp.crdt.conflicts import (
     Conflict,
     Custom,
     LastWriteWins,
+    Manual,
+    MultiValue,
     Path,
+    Priority,
     Strategies,
     Strategy,
     Unresolved,
     conflicts,
 )
 from dwcp.crdt.document import Document
+from dwcp.crdt.document_state import Contested
 from dwcp.crdt.values import BadValue, Value
 
 HISTORY_MAX: Final = 1000
 QUEUE_MAX: Final = 1000
+OPEN_MAX: Final = 10_000
 KNOWN_MAX: Final = 256
 """A limit for custom strategies, which run user code and may be slow. It has two uses:
 
@@ -36,12 +45,13 @@ KNOWN_MAX: Final = 256
   beyond this limit, `show` displays the last write and records the outcome "failed".
 """
 
-Outcome = Literal["resolved", "failed", "waiting"]
+Outcome = Literal["resolved", "failed", "waiting", "pending", "settled"]
+"""A conflict is "pending" until its strategy has run, and "settled" when an edit has ended it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resolution:
-    """How one conflict was shown.
+    """A step in the life of a conflict.
 
     `latency_ms` is the time since this replica first saw the conflict.
     """
@@ -64,17 +74,17 @@ class StrategyResult:
 
 @dataclass(slots=True)
 class StrategyStats:
-    """How many conflicts a strategy resolved, failed to resolve, or passed on to a person."""
+    """How many of a strategy's conflicts have had each outcome.
 
+    `settled` counts only the conflicts that the strategy had not resolved.
+    """
+
+    seen: int = 0
     resolved: int = 0
     failed: int = 0
     waiting: int = 0
+    settled: int = 0
     latency_ms_total: int = 0
-
-    @property
-    def seen(self) -> int:
-        """The number of conflicts that this strategy was asked about."""
-        return self.resolved + self.failed + self.waiting
 
     @property
     def effectiveness(self) -> float:
@@ -83,15 +93,33 @@ class StrategyStats:
 
     @property
     def latency_ms_mean(self) -> float:
-        """The mean time until a conflict was resolved, in milliseconds."""
-        return self.latency_ms_total / self.resolved if self.resolved else 0.0
+        """The mean time until the strategy or an edit decided a conflict, in milliseconds."""
+        decided = self.resolved + self.settled
+        return self.latency_ms_total / decided if decided else 0.0
+
+    def add(self, outcome: Outcome, latency_ms: int) -> None:
+        """Count an outcome."""
+        if outcome != "pending":
+            setattr(self, outcome, getattr(self, outcome) + 1)
+        if outcome in ("resolved", "settled"):
+            self.latency_ms_total += latency_ms
+
+
+@dataclass(slots=True)
+class _OpenConflict:
+    """A conflict that no edit has ended yet. `outcomes` were recorded under `strategy`."""
+
+    first_seen_ms: int
+    values: int = 0
+    strategy: str = ""
+    outcomes: tuple[Outcome, ...] = ()
 
 
 @dataclass(slots=True)
 class Resolutions:
     """Resolves conflicts with the chosen strategies and keeps a limited history.
 
-    A conflict is counted once, however often it is shown. It is counted again if its values change.
+    A conflict is counted once, however often it is shown or its values change.
     """
 
     strategies: Strategies = field(default_factory=Strategies)
@@ -101,13 +129,21 @@ class Resolutions:
     _known: dict[tuple[str, Path], tuple[tuple[bytes, ...], StrategyResult]] = field(
         default_factory=dict
     )
-    _first_seen_ms: dict[tuple[str, Path], int] = field(default_factory=OrderedDict)
-    _counted: dict[tuple[str, Path], tuple[bytes, ...]] = field(default_factory=OrderedDict)
+    _open: dict[tuple[str, Path], _OpenConflict] = field(default_factory=OrderedDict)
+    conflict_count: int = 0
+    """The number of conflicts counted so far."""
 
-    @property
-    def conflict_count(self) -> int:
-        """The number of conflicts counted so far."""
-        return sum(stats.seen for stats in self.effects.values())
+    def merged(self, document: str, contested: Contested, now_ms: int) -> None:
+        """Record the conflicts that an operation has begun or ended. This runs no strategy."""
+        for register, path in contested.items():
+            if register.kind == "mv" and not self.strategies.has_choice(document, path):
+                continue
+            values = len(register.writes)
+            if values > 1:
+                strategy = self.strategies.of(document, path)
+                self._record((document, path), values, strategy.name, _foreseen(strategy), now_ms)
+            else:
+                self.settled(document, path, now_ms)
 
     def resolve(self, conflict: Conflict, now_ms: int) -> Value:
         """Return the value to show for a conflict. `now_ms` is the caller's clock, in milliseconds.
@@ -164,26 +200,25 @@ class Resolutions:
         self.strategies = strategies
         self.queue.clear()
         self._known.clear()
-        self._counted.clear()
 
-    def settled(self, document: str, path: Path) -> None:
-        """Forget a conflict that no longer exists."""
+    def settled(self, document: str, path: Path, now_ms: int) -> None:
+        """Record that an edit has ended a conflict."""
         key = (document, path)
-        self.queue.pop(key, None)
-        self._known.pop(key, None)
-        self._first_seen_ms.pop(key, None)
-        self._counted.pop(key, None)
+        ended = self._open.get(key)
+        if ended is not None:
+            self._record(key, ended.values, ended.strategy, "settled", now_ms)
+        self._drop(key)
 
-    def keep(self, document: str, paths: Collection[Path]) -> None:
-        """Forget all conflicts of this document except those at `paths`."""
-        counted_paths = [path for name, path in self._counted if name == document]
-        for path in counted_paths:
+    def keep(self, document: str, paths: Collection[Path], now_ms: int) -> None:
+        """Record that all conflicts of this document have ended, except those at `paths`."""
+        for path in self._open_paths(document):
             if path not in paths:
-                self.settled(document, path)
+                self.settled(document, path, now_ms)
 
     def forget(self, document: str) -> None:
         """Forget the conflicts and the history of a deleted document."""
-        self.keep(document, ())
+        for path in self._open_paths(document):
+            self._drop((document, path))
         others = (resolution for resolution in self.history if resolution.document != document)
         self.history = deque(others, HISTORY_MAX)
 
@@ -193,33 +228,57 @@ class Resolutions:
 
     def _count(self, conflict: Conflict, strategy: str, outcome: Outcome, now_ms: int) -> None:
         key = (conflict.document, conflict.path)
-        first_ms = self._first_seen_ms.setdefault(key, now_ms)
         if outcome == "waiting":
             self._enqueue(key, conflict)
-        values = _values(conflict)
-        if self._counted.get(key) == values:
-            return
-        self._counted[key] = values
-        self._trim()
-        latency_ms = max(0, now_ms - first_ms)
+        self._record(key, len(conflict.candidates), strategy, outcome, now_ms)
+
+    def _record(
+        self, key: tuple[str, Path], values: int, strategy: str, outcome: Outcome, now_ms: int
+    ) -> None:
+        """Add an outcome to the history and the statistics, unless the conflict has had it."""
+        conflict = self._open.get(key) or self._begin(key, now_ms)
+        conflict.values = values
         stats = self.effects.setdefault(strategy, StrategyStats())
-        setattr(stats, outcome, getattr(stats, outcome) + 1)
-        if outcome == "resolved":
-            stats.latency_ms_total += latency_ms
-        self.history.append(
-            Resolution(conflict.document, conflict.path, strategy, outcome, len(values), latency_ms)
-        )
+        if conflict.strategy != strategy:
+            conflict.strategy = strategy
+            conflict.outcomes = ()
+            stats.seen += 1
+        elif outcome == "pending" or outcome in conflict.outcomes:
+            return
+        latency_ms = max(0, now_ms - conflict.first_seen_ms)
+        if outcome != "settled" or "resolved" not in conflict.outcomes:
+            stats.add(outcome, latency_ms)
+        conflict.outcomes += (outcome,)
+        document, path = key
+        self.history.append(Resolution(document, path, strategy, outcome, values, latency_ms))
+
+    def _begin(self, key: tuple[str, Path], now_ms: int) -> _OpenConflict:
+        if len(self._open) >= OPEN_MAX:
+            # If the oldest conflict comes up again, it is counted as new.
+            self._drop(next(iter(self._open)))
+        self.conflict_count += 1
+        self._open[key] = _OpenConflict(now_ms)
+        return self._open[key]
 
     def _enqueue(self, key: tuple[str, Path], conflict: Conflict) -> None:
         if key not in self.queue and len(self.queue) >= QUEUE_MAX:
             return
         self.queue[key] = conflict
 
-    def _trim(self) -> None:
-        """Forget the oldest conflicts. If one of them is shown later, it is counted as new."""
-        for notes in (self._first_seen_ms, self._counted):
-            while len(notes) > 10 * HISTORY_MAX:
-                del notes[next(iter(notes))]
+    def _open_paths(self, document: str) -> list[Path]:
+        return [path for name, path in self._open if name == document]
+
+    def _drop(self, key: tuple[str, Path]) -> None:
+        self.queue.pop(key, None)
+        self._known.pop(key, None)
+        self._open.pop(key, None)
+
+
+def _foreseen(strategy: Strategy) -> Outcome:
+    """The outcome of a strategy, as far as we know it without running the strategy."""
+    if isinstance(strategy, LastWriteWins | MultiValue | Priority):
+        return "resolved"
+    return "waiting" if isinstance(strategy, Manual) else "pending"
 
 
 def answer_of(strategy: Strategy, conflict: Conflict) -> StrategyResult:
@@ -258,7 +317,7 @@ def show(document: Document, resolutions: Resolutions, now_ms: int) -> Value:
             resolved[register] = resolutions.give_up(conflict, now_ms)
         else:
             resolved[register] = resolutions.resolve(conflict, now_ms)
-    resolutions.keep(document.name, paths)
+    resolutions.keep(document.name, paths, now_ms)
     return document.state.root.view(resolved=resolved)
 
 
@@ -304,6 +363,7 @@ def describe(resolutions: Resolutions, readable: Callable[[str], bool]) -> dict[
                 "resolved": stats.resolved,
                 "failed": stats.failed,
                 "waiting": stats.waiting,
+                "settled": stats.settled,
                 "effectiveness": stats.effectiveness,
                 "latencyMsMean": stats.latency_ms_mean,
             }

@@ -482,6 +482,18 @@ class MapObject(Object):
             return kinds.values()
         return [kinds[kind] for kind in LAYERS if kind in kinds]
 
+    def conflicting(self, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Register]]:
+        """Find the registers with concurrent writes at or below a key, sorted by their paths.
+
+        `path` is this map's own path, followed by the key.
+        """
+        for child in self.ordered(path[-1]):
+            if isinstance(child, MapObject):
+                for key in sorted(child.used_keys()):
+                    yield from child.conflicting((*path, key))
+            elif isinstance(child, Register) and len(child.writes) > 1:
+                yield path, child
+
     def along(self, path: tuple[str, ...]) -> Iterator[tuple[Collection[Object], list[Value]]]:
         """Walk down a path, and yield (objects, plain values) for each key on the path.
 

@@ -429,7 +429,7 @@ class ReplicaMetrics:
             "Time to merge a push or an edit from the log, or to repair a difference.",
         )
         self.conflict_count = self._gauge(
-            "conflict_count", "Distinct document conflicts that this replica has shown to readers."
+            "conflict_count", "Document conflicts that this replica has seen since it started."
         )
         self.documents = self._gauge("documents", "Documents held.")
         self.document_operations = self._counter(

@@ -206,7 +206,7 @@ class TestHistory:
         (waiting,) = resolutions.waiting()
         with replica.edit(signers(8)[0], epoch=0) as transaction:
             settle(transaction, waiting, "y")
-        resolutions.settled(replica.name, waiting.path)
+        resolutions.settled(replica.name, waiting.path, 0)
         assert resolutions.waiting() == []
 
     def test_history_and_queue_are_bounded(self) -> None:

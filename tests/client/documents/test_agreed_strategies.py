@@ -167,3 +167,19 @@ async def test_without_cel_a_member_refuses_only_the_views_that_need_it(
             refusal = await asked(here, path, "notes", status=503)
             assert "pip install cel-python" in str(refusal)
         await conflict(here, mine, other, "title")  # the members still store edits
+
+
+@pytest.mark.thorough
+async def test_members_record_a_conflict_that_nobody_has_read(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
+        rule = StrategyRule("notes", "Name", (), "Manual")
+        await ann.set_document_settings(DocumentSettings((rule,)))
+        member = here.documents()[1].member
+        await until(lambda: member.views._rules_in_use, what="it has the rule", timeout_s=30)  # noqa: SLF001
+        notes = ann.doc("notes")
+        await conflict(here, notes, bob.doc("notes"), "title")
+        notes.settle(("title",), "both")
+        await until(lambda: member.store.find("notes").heads == notes.heads, what="it is settled")
+        assert await here.tasks.http.metric(here.tasks.places[1], "dwcp_conflict_count") == 1
+        report = await asked(here, "conflicts/notes", "notes")
+        assert [entry["outcome"] for entry in report["history"]] == ["waiting", "settled"]

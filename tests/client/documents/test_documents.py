@@ -238,7 +238,6 @@ async def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_p
         await until(lambda: member.member.store.find("notes").heads == mine.heads, what="level")
         before = time.time()
         metric = here.tasks.http.metric
-        assert await metric(place, "dwcp_conflict_count") == 0
         shown = await member.view(ann.public_key, "notes")
         assert shown is not None
         for _ in range(2):  # a conflict counts once, however often it is shown

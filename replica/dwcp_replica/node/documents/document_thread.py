@@ -380,6 +380,8 @@ class DocumentThread:
         agreed = FrontierVotes.of(keys)
         newest = keys.frontiers.registry().incarnation
         _post(self._loop, self.member.follow_all, dict(agreed.frontiers), newest)
+        # Conflicts are recorded under their strategy, even if nobody reads the documents.
+        _post(self._loop, self.member.views.follow, self._rules())
         return agreed
 
     def _open_lane(self, link: Link, wake: Callable[[], None]) -> Job:

@@ -22,6 +22,7 @@ from dwcp.crdt import (
     Resolutions,
     show,
 )
+from dwcp.crdt.document_state import Contested
 from dwcp.crdt.history import answer_of, describe
 from dwcp.documents.resolvers import cel_problem
 from dwcp.documents.strategies import CEL_STRATEGY, choose
@@ -55,7 +56,7 @@ class DocumentViews:
     def enter(self, record: EpochRecord) -> None:
         """Switch to a new epoch record, which holds the cluster's configuration."""
         self._record = record
-        # Make `_choose` rebuild the strategies, because they can depend on the record's clients.
+        # Make `follow` rebuild the strategies, because they can depend on the record's clients.
         self._rules_in_use = None
 
     def announce(self, name: str) -> None:
@@ -63,6 +64,11 @@ class DocumentViews:
         event = self._changes.pop(name, None)
         if event is not None:
             event.set()
+
+    def merged(self, name: str, contested: Contested) -> None:
+        """Record the conflicts that an edit has begun or ended."""
+        self._resolutions.merged(name, contested, monotonic_ms())
+        self._metrics.conflict_count.set(self._resolutions.conflict_count)
 
     def forget(self, name: str) -> None:
         """Drop the conflicts of a deleted document, and wake its readers."""
@@ -88,11 +94,12 @@ class DocumentViews:
             if readable(document.name):
                 await self._resolve(document, rules)
                 show(document, self._resolutions, monotonic_ms())  # called to record the conflicts
+        self._metrics.conflict_count.set(self._resolutions.conflict_count)
         return msgspec.json.encode(describe(self._resolutions, readable))
 
     async def _resolve(self, document: Document, rules: Sequence[StrategyRule] | None) -> None:
         """Run user-defined strategies on another thread, because they may be slow."""
-        self._choose(rules)
+        self.follow(rules)
         for strategy, conflict in self._resolutions.due(document):
             # Showing the last write instead would contradict the members that have the library.
             if self._cel_problem and strategy.name == CEL_STRATEGY:
@@ -100,7 +107,7 @@ class DocumentViews:
             answer = await asyncio.to_thread(answer_of, strategy, conflict)
             self._resolutions.remember(strategy, conflict, answer)
 
-    def _choose(self, rules: Sequence[StrategyRule] | None) -> None:
+    def follow(self, rules: Sequence[StrategyRule] | None) -> None:
         """Use the strategies of the current rules."""
         if rules is None or rules == self._rules_in_use:
             return

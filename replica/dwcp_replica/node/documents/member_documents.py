@@ -38,6 +38,7 @@ from dwcp.crdt import (
     make_receipt,
 )
 from dwcp.crdt.authors import EpochAuthors
+from dwcp.crdt.document_state import Contested
 from dwcp.crdt.replication.exchanges import RETRY_MS, DocumentUpdate, Link
 from dwcp.documents.errors import DocumentFileError, log_failure
 from dwcp.documents.file import DocumentFile, Marks
@@ -121,7 +122,9 @@ class MemberDocuments:
         self._metrics = metrics
         # The verifier needs no cache, because each operation is checked only once.
         verifier = Ed25519Verifier(remembered_max=0)
-        self.rules = Rules(self.genesis.hash(), verifier, self.authors, self._failed)
+        self.rules = Rules(
+            self.genesis.hash(), verifier, self.authors, self._failed, on_conflict=self._contested
+        )
         try:
             file = DocumentFile(path)
         except DocumentFileError as error:
@@ -173,6 +176,9 @@ class MemberDocuments:
     def _failed(self, document: str, operation: bytes, error: Exception) -> None:
         log_failure(document, operation, error)
         self._metrics.internal_errors.inc()
+
+    def _contested(self, document: str, contested: Contested) -> None:
+        self.views.merged(document, contested)
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
         """Switch to a new cluster configuration, for signing receipts and checking authors."""
