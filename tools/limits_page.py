@@ -351,7 +351,7 @@ ROWS: Final = (
         f"{_size(quotas.SHARE_BYTES_MAX)}, and `clientEditsMib` for each client",
         "editors, as documents grow",
         "Edits stay local. `safe` times out, and says why",
-        "Remove content, or raise the quota",
+        "Edit less often, remove content, or raise the quota",
         "documents-full",
     ),
     Row(

@@ -40,7 +40,8 @@ The removal builds on these operations, so refusing them would block the removal
 FROM_MEMBERS: Final = 1.25
 REMOVALS: Final = 1.5
 FULL: Final = (
-    "the documents' share of the quota is full: remove content or documents, or raise spec.quota"
+    "the documents' share of the quota is full: wait for the members to compact old edits. "
+    "If it stays full, edit less often, remove content, or raise spec.quota"
 )
 
 

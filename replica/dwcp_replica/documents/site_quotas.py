@@ -64,7 +64,8 @@ class SiteQuotas(Quotas):
 
     refusal = (
         "the author's site has used up its share of the memory, or may no longer write this "
-        "document: remove content that the site wrote, or change the policy's prefixes"
+        "document: wait for the members to compact old edits, remove content that the site wrote, "
+        "or change the policy's prefixes"
     )
 
     def __init__(self, store: DocumentStore, authors: EpochAuthors) -> None:
