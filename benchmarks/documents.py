@@ -238,7 +238,7 @@ async def install(here: Cluster, session: Session) -> None:
     frontier = Frontier(heads, image_digest(image), incarnation=incarnation)
     members = [replica.running for replica in here.tasks.running.values() if replica.running]
     for member in members:
-        adopt = partial(member.documents.member.adopt, session.name, image)
+        adopt = partial(member.documents.member.adopt, {session.name: image})
         await member.documents._run_in_turn("benchmark", adopt)
         member.documents.frontier_voter.send_vote(session.name, frontier)
     await until(

@@ -191,18 +191,21 @@ class DocumentFile:
         If the document is empty and its incarnation is 0, it is removed from the file.
         """
         with self._transaction() as db:
-            db.execute("DELETE FROM operations WHERE name = ?", (dump.name,))
-            db.execute("DELETE FROM ages WHERE name = ?", (dump.name,))
-            db.execute("DELETE FROM clusters WHERE name = ?", (dump.name,))
+            _replace(db, dump)
             db.executemany("DELETE FROM waiting WHERE hash = ?", [(digest,) for digest in gone])
             db.executemany(
                 "INSERT OR IGNORE INTO waiting VALUES (?)", [(digest,) for digest in waiting]
             )
-            db.execute("DELETE FROM documents WHERE name = ?", (dump.name,))
-            if dump.image or dump.incarnation:
-                row = _head(dump.name, dump.image, dump.incarnation)
-                db.execute("INSERT INTO documents VALUES (?, ?, ?, ?)", row)
-            _insert(db, ((dump.name, operation) for operation in dump.operations))
+        self._shrink()
+
+    def replace_all(self, dumps: Iterable[Dump]) -> None:
+        """Replace all rows of several documents in one transaction."""
+        with self._transaction() as db:
+            for dump in dumps:
+                _replace(db, dump)
+        self._shrink()
+
+    def _shrink(self) -> None:
         # Run a WAL checkpoint to shrink the file. Errors such as a full disk can be ignored,
         # because a later checkpoint will shrink the file too.
         with self._write_lock, suppress(sqlite3.Error):
@@ -218,12 +221,13 @@ class DocumentFile:
                 if zlib.crc32(marks) == crc
             }
 
-    def keep_ages(self, name: str, marks: Marks) -> None:
-        """Save the arrival times of a document's operations. `replace` deletes them."""
-        data = msgspec.msgpack.encode(marks)
+    def keep_ages(self, ages: Mapping[str, Marks]) -> None:
+        """Save the arrival times of operations, by document. `replace` deletes them."""
         with self._transaction() as db:
-            row = (name, data, zlib.crc32(data))
-            db.execute("INSERT OR REPLACE INTO ages VALUES (?, ?, ?)", row)
+            for name, marks in ages.items():
+                data = msgspec.msgpack.encode(marks)
+                row = (name, data, zlib.crc32(data))
+                db.execute("INSERT OR REPLACE INTO ages VALUES (?, ?, ?)", row)
 
     def safe(self, hashes: Iterable[bytes]) -> None:
         """Remove operations from the outbox, because enough members have stored them."""
@@ -248,6 +252,17 @@ class DocumentFile:
                 if self._db.in_transaction:
                     self._db.execute("ROLLBACK")
                 raise
+
+
+def _replace(db: sqlite3.Connection, dump: Dump) -> None:
+    db.execute("DELETE FROM operations WHERE name = ?", (dump.name,))
+    db.execute("DELETE FROM ages WHERE name = ?", (dump.name,))
+    db.execute("DELETE FROM clusters WHERE name = ?", (dump.name,))
+    db.execute("DELETE FROM documents WHERE name = ?", (dump.name,))
+    if dump.image or dump.incarnation:
+        row = _head(dump.name, dump.image, dump.incarnation)
+        db.execute("INSERT INTO documents VALUES (?, ?, ?, ?)", row)
+    _insert(db, ((dump.name, operation) for operation in dump.operations))
 
 
 def _insert(db: sqlite3.Connection, operations: Iterable[tuple[str, Operation]]) -> None:

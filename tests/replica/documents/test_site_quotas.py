@@ -118,7 +118,7 @@ async def test_neither_new_keys_nor_compaction_nor_a_restart_free_a_share(
         member.enter(with_sites(GENESIS, epoch, client=f"c{epoch}"), 0, member.signer)
         send(member, PERTH, edits(unchecked(GENESIS), key("perth", f"c{epoch}"), 20, epoch))
         notes = member.store.find("all/notes")
-        await member.adopt(notes.name, notes.image_input(notes.heads).image())
+        await member.adopt({notes.name: notes.image_input(notes.heads).image()})
     assert isinstance(member.quotas, SiteQuotas)
     assert 1 < notes.size_bytes / member.quotas.site_bytes < 1.4
     assert shares(member, "ohio") < 0.1
@@ -136,7 +136,7 @@ async def test_a_full_site_frees_its_share_by_removing_content(member: MemberDoc
     assert send(member, CLIENTS, tuple(mine.operations())) == 15
     notes = member.store.find("all/notes")
     for _ in range(2):
-        await member.adopt(notes.name, notes.image_input(notes.heads).image())
+        await member.adopt({notes.name: notes.image_input(notes.heads).image()})
     assert shares(member, "ohio") < 0.02
 
 

@@ -275,7 +275,7 @@ def start_keys(root: Path, promises: Promises) -> None:
 def write_documents(root: Path, promises: Promises) -> None:
     with closing(DocumentFile(root / "documents.db")) as file:
         for count in range(1, 5):
-            file.keep_ages(f"document {count}", ((0.0, b"x" * 6000),))
+            file.keep_ages({f"document {count}": ((0.0, b"x" * 6000),)})
             promises["commits"] = count
             if count == 2:  # this also moves SQLite's log into its database
                 file.replace(Dump("other", b"y" * 9000, (), ()))

@@ -25,7 +25,7 @@ import logging
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine, Hashable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Hashable, Sequence
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -198,7 +198,7 @@ class DocumentThread:
         """Switch to a new cluster configuration, for signing receipts and checking authors."""
         # Sync with the key-value store first, so that we sign no receipts based on outdated
         # information about deletions and compactions.
-        self._read_agreed()
+        self._read_agreed(None)
         _post(self._loop, self.member.enter, record, me, signer)
 
     async def hand_over(self) -> bool:
@@ -366,22 +366,25 @@ class DocumentThread:
 
     # --- from the main loop to the documents' loop ----------------------------------------------
 
-    def _read_agreed(self) -> FrontierVotes | None:
+    def _read_agreed(self, names: Collection[str] | None) -> FrontierVotes | None:
         """Ask the key-value store which documents exist, and who has voted to compact them.
 
         This method also tells the documents' loop to create and delete documents to match the
         store. `deliver` alone is not enough, because it never sees the log entries that a state
         transfer skips. This method and `deliver` both run on the main loop, so creations and
         deletions reach the documents' loop in order.
+
+        If `names` is given, it only reads the votes and the frontiers of these documents.
         """
         keys = self._keys()
         if keys is None:
             return None
-        agreed = FrontierVotes.of(keys)
-        newest = keys.frontiers.registry().incarnation
-        _post(self._loop, self.member.follow_all, dict(agreed.frontiers), newest)
-        # Conflicts are recorded under their strategy, even if nobody reads the documents.
-        _post(self._loop, self.member.views.follow, self._rules())
+        agreed = FrontierVotes.of(keys, names)
+        if names is None:
+            newest = keys.frontiers.registry().incarnation
+            _post(self._loop, self.member.follow_all, dict(agreed.frontiers), newest)
+            # Conflicts are recorded under their strategy, even if nobody reads the documents.
+            _post(self._loop, self.member.views.follow, self._rules())
         return agreed
 
     def _open_lane(self, link: Link, wake: Callable[[], None]) -> Job:
@@ -465,11 +468,11 @@ class DocumentThread:
                 self.queue.charge(owner, time.thread_time() - began_s)
             await self._queued.wait()
 
-    async def _agreed(self) -> FrontierVotes | None:
+    async def _agreed(self, names: Collection[str] | None = None) -> FrontierVotes | None:
         """Call `_read_agreed` on the main loop, which owns the key-value store."""
 
         async def read() -> FrontierVotes | None:
-            return self._read_agreed()
+            return self._read_agreed(names)
 
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), self._main_loop))
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
@@ -89,24 +89,24 @@ class DocumentWriter:
             while self._queued or self._deleted:
                 # Delete first. Otherwise old rows would mix with a new document of the same name.
                 if self._deleted:
-                    await self.rewrite(self._deleted.pop())
+                    await self.rewrite([self._deleted.pop()])
                 else:
                     await self._save_batch()
 
-    async def rewrite(self, name: str) -> None:
-        """Replace a document's rows with its current state, and wait until that is on disk."""
+    async def rewrite(self, names: Collection[str]) -> None:
+        """Replace the documents' rows with their current state, and wait until that is on disk."""
 
         def write() -> asyncio.Future[None]:
-            # Read the document again for each retry. New operations may have been saved since the
+            # Read each document again for each retry. New operations may have been saved since the
             # last attempt, and writing an outdated copy of the document would erase them.
-            parts = self._store.find(name).parts()
-            return self._on_thread(partial(self.file.replace, parts))
+            dumps = [self._store.find(name).parts() for name in names]
+            return self._on_thread(partial(self.file.replace_all, dumps))
 
         await _retry_if_disk_full(write)
 
-    async def keep_ages(self, name: str, marks: Marks) -> None:
-        """Save the arrival times of a document's operations, and wait until they are on disk."""
-        keep = partial(self.file.keep_ages, name, marks)
+    async def keep_ages(self, ages: Mapping[str, Marks]) -> None:
+        """Save the arrival times of operations, by document, and wait until they are on disk."""
+        keep = partial(self.file.keep_ages, ages)
         await _retry_if_disk_full(partial(self._on_thread, keep))
 
     def close(self) -> None:

@@ -8,9 +8,14 @@ frontier with a snapshot, the *image*. A vote contains the digest of the image a
 Every few seconds, a member runs a *round*:
 
 1. It installs the image of each agreed frontier, fetching it from another member if necessary.
-2. It asks documents/compaction.py which documents are due for compaction.
-3. It computes images for those documents, and sends its votes through the replicated log.
-   `FrontierTable` in the store counts the votes.
+2. It asks documents/compaction.py which documents are due for compaction. They are the *backlog*.
+3. It computes images for the most urgent documents, and for those on which other members have
+   voted. It sends its votes through the replicated log. `FrontierTable` in the store counts them.
+
+Between rounds, the member works through the backlog in *steps*. A step installs the images that
+have won, and votes on the next documents. It looks only at these few documents. Rounds remain the
+clock for all limits: in one round, a member starts at most one compaction of a document, and
+follows at most one proposal of each member for it.
 
 A member votes for every proposed frontier that it finds acceptable, not just for one. So a liar
 cannot split the votes by proposing rival frontiers. The member makes its own proposal if no other
@@ -26,9 +31,10 @@ import asyncio
 import logging
 import random
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from itertools import chain, islice, zip_longest
 from typing import Final
 
 from dwcp.crdt import Document, OperationRefused
@@ -46,10 +52,22 @@ from dwcp_replica.store.member_operations import member_envelope
 
 MARKS_MAX: Final = 64
 SAVE_CLOCK_S: Final = 60.0
-VOTE_PAUSE_S: Final = 0.1
-"""The pause after each vote. It keeps a burst of votes from filling the member's request queue."""
+VOTES_IN_FLIGHT: Final = 8
+"""While this many of its votes wait for the log, a member votes on no further document.
+
+A log entry holds only one request of each member. More votes would not be faster, and would delay
+the member's other requests, such as its votes on expired leases.
+"""
 DOCUMENTS_AT_ONCE: Final = FRONTIER_VOTES_MAX // 4
-"""How many documents a member votes on in a round. It picks the most urgent ones."""
+"""How many documents a member chooses at a time. It joins the votes on as many others.
+
+That leaves room in the store for two votes per document.
+"""
+STEPS_PER_ROUND_MAX: Final = 50
+STEPS_PER_ROUND_MIN: Final = 5
+"""Without progress, the pause between steps doubles until only this many fit into a round."""
+INSTALLED_AT_ONCE_BYTES: Final = 4 * 1_048_576
+"""Documents are rebuilt and saved in groups of about this size. Edits wait during a rebuild."""
 _CLOCK: Final = ""
 """A fake document name. The member saves its running time under it, next to the documents' ages."""
 
@@ -65,25 +83,84 @@ class FrontierVotes:
     retention_s: int
 
     @classmethod
-    def of(cls, keys: KeyStore) -> FrontierVotes:
-        """Copy the frontiers and votes from the store."""
+    def of(cls, keys: KeyStore, names: Collection[str] | None) -> FrontierVotes:
+        """Copy all votes from the store, and the frontiers of `names`. None means all documents."""
+        table = keys.frontiers
+        if names is None:
+            frontiers = table.all()
+        else:
+            found = {name: table.agreed(name) for name in names}
+            frontiers = [(name, frontier) for name, frontier in found.items() if frontier]
         retention_s = keys.strategies.settings.retention_s or compaction.RETENTION_S
-        return cls(keys.frontiers.all(), keys.frontiers.votes(), retention_s)
+        return cls(frontiers, table.votes(), retention_s)
+
+
+_Heads = tuple[bytes, ...]
+_Proposals = dict[bytes, _Heads]
+"""The heads in each member's newest vote on a document, by the member's public key."""
 
 
 @dataclass(slots=True)
 class _Attempt:
     """The progress towards one document's next frontier."""
 
+    is_joined: bool = False
+    """True if we took up the document because of other members' votes."""
     rounds: int = 0
-    proposed: tuple[bytes, ...] | None = None
-    digests: dict[tuple[tuple[bytes, ...], bool], bytes] = field(default_factory=dict)
+    proposed: _Heads | None = None
+    considered: tuple[compaction.Due, _Proposals] | None = None
+    """What we knew when we last voted in this round."""
+    accepted: list[_Heads] = field(default_factory=list)
+    """The frontiers that we have accepted in this round."""
+    followed: set[bytes] = field(default_factory=set)
+    """The members that have proposed these frontiers."""
+    digests: dict[tuple[_Heads, bool], bytes] = field(default_factory=dict)
     """The digests of the images that we have computed, keyed by (heads, forgets).
 
     `forgets` says whether the image leaves out the bookkeeping about old editing sessions.
     """
     image: bytes = b""
     """The image that we computed last. If it wins the vote, we need not compute it again."""
+
+    def start_round(self) -> None:
+        """Count a round, and consider all proposals again."""
+        self.rounds += 1
+        self.digests = {
+            (heads, forgets): digest
+            for (heads, forgets), digest in self.digests.items()
+            if heads in self.accepted
+        }
+        self.considered = None
+        self.accepted.clear()
+        self.followed.clear()
+
+    def accept(
+        self, document: Document, due: compaction.Due, proposals: _Proposals
+    ) -> list[_Heads]:
+        """Choose the frontiers to vote for, apart from those already accepted in this round."""
+        if self.considered == (due, proposals):
+            return []
+        is_first = self.considered is None
+        self.considered = (due, proposals)
+        count_before = len(self.accepted)
+        for member, heads in proposals.items():
+            # Follow each member only once, so that a liar cannot make us compute many images.
+            if member in self.followed or heads in self.accepted:
+                continue
+            if compaction.is_acceptable(document, due, heads):
+                self.followed.add(member)
+                self.accepted.append(heads)
+        if is_first:
+            self._propose(document, due)
+        return list(dict.fromkeys(self.accepted[count_before:]))
+
+    def _propose(self, document: Document, due: compaction.Due) -> None:
+        if self.proposed is not None and compaction.is_acceptable(document, due, self.proposed):
+            self.accepted.append(self.proposed)
+        is_stalled = self.rounds > 0 and self.rounds % compaction.STALLED_ROUNDS == 0
+        if not self.accepted or is_stalled:
+            self.proposed = compaction.proposal(document, due)
+            self.accepted.append(self.proposed)
 
 
 class OperationAges:
@@ -158,12 +235,12 @@ def _time_s(mark: tuple[float, bytes]) -> float:
 
 
 class FrontierVoter:
-    """Runs the rounds of one member."""
+    """Runs the rounds and steps of one member."""
 
     def __init__(
         self,
         documents: MemberDocuments,
-        agreed: Callable[[], Awaitable[FrontierVotes | None]],
+        agreed: Callable[[Collection[str] | None], Awaitable[FrontierVotes | None]],
         submit: Callable[[Envelope], None],
         metrics: ReplicaMetrics,
     ) -> None:
@@ -175,7 +252,17 @@ class FrontierVoter:
         self.check_every_s = documents.limits.frontier_check_s
         self._ages = OperationAges(documents.ages)
         self._attempts: dict[Document, _Attempt] = {}
+        self._backlog: deque[Document] = deque()
+        self._proposals: dict[Document, _Proposals] = {}
+        self._closed: set[str] = set()
+        """The documents that must wait for the next round: just compacted, or without an image."""
+        self._retention_s = compaction.RETENTION_S
         self._counter = 0
+        self._own = Votes(0, ())
+        """Our votes in the store."""
+        self._in_flight: dict[int, tuple[str, Frontier]] = {}
+        """Our votes that wait for the log, by their stamp."""
+        self._stamp_at_round = 0
         self._fetcher = ImageFetcher(documents.gossip.send_control)
         documents.gossip.on_image(self._fetcher.take)
 
@@ -186,76 +273,170 @@ class FrontierVoter:
         began_s = time.monotonic() - saved_s
         while True:
             # The pause is random, so that the members don't all check at the same moment.
-            await asyncio.sleep(self.check_every_s * random.uniform(0.5, 1.5))  # noqa: S311
+            pause_s = self.check_every_s * random.uniform(0.5, 1.5)  # noqa: S311
+            await self._step_until(time.monotonic() + pause_s, began_s)
             now_s = time.monotonic() - began_s
             if now_s - saved_s >= SAVE_CLOCK_S and len(self._documents.store):
                 saved_s = now_s
                 ages[_CLOCK] = ((now_s, b""),)
-                await self._documents.writer.keep_ages(_CLOCK, ages[_CLOCK])
-            agreed = await self._agreed()
+                await self._documents.writer.keep_ages({_CLOCK: ages[_CLOCK]})
+            agreed = await self._agreed(None)
             if agreed is not None:
                 await self.round(agreed, now_s)
 
+    async def _step_until(self, round_at_s: float, began_s: float) -> None:
+        """Run steps while there is work. Returns when it is time for the next round."""
+        pause_s_min = self.check_every_s / STEPS_PER_ROUND_MAX
+        pause_s_max = self.check_every_s / STEPS_PER_ROUND_MIN
+        pause_s = pause_s_min
+        while self._attempts and time.monotonic() + pause_s < round_at_s:
+            await asyncio.sleep(pause_s)
+            agreed = await self._agreed(self.watched())
+            if agreed is not None and await self.step(agreed, time.monotonic() - began_s):
+                pause_s = pause_s_min
+            else:
+                pause_s = min(2 * pause_s, pause_s_max)
+        await asyncio.sleep(round_at_s - time.monotonic())
+
+    def watched(self) -> list[str]:
+        """The documents whose agreed frontiers the next step needs."""
+        upcoming = islice(self._backlog, DOCUMENTS_AT_ONCE)
+        names = {document.name for document in (*self._attempts, *self._proposals, *upcoming)}
+        return sorted(names - self._closed)
+
     async def round(self, agreed: FrontierVotes, now_s: float) -> None:
         """Apply the agreed frontiers, and then vote. `now_s` is this member's running time."""
-        documents = self._documents
-        retention_s = agreed.retention_s
-        behind = set()
-        for name, frontier in agreed.frontiers:
-            if not await self._follow(name, frontier):
-                behind.add(name)
-        documents.make_room()
-        self._ages.keep(documents.store.names())
-        dues: dict[Document, compaction.Due] = {}
-        for document in documents.store:
-            old = self._ages.count_old(document, now_s, retention_s)
-            durable = documents.writer.count_durable(document)
-            rounds = self._attempts.get(document, _Attempt()).rounds
-            idle_s = self._ages.idle_s(document, now_s)
-            used = documents.quotas.fullness(document.name)
-            due = compaction.due(document, old, durable, used, rounds, idle_s)
-            if due is not None and document.name not in behind:
-                dues[document] = due
-            marks = self._ages.mark(document, now_s, retention_s)
-            if marks is not None and document.name in documents.store:
-                await documents.writer.keep_ages(document.name, marks)
+        await self._install(agreed.frontiers)
+        self._closed = {name for name, frontier in agreed.frontiers if self._lacks(name, frontier)}
+        self._documents.make_room()
+        self._read_votes(agreed)
+        if self._own.stamp_ms == self._stamp_at_round:
+            self._in_flight.clear()  # no vote has arrived for a whole round, so they may be lost
+        self._stamp_at_round = self._own.stamp_ms
+        self._backlog = deque(await self._scan(now_s))
+        earlier = self._attempts
+        self._attempts = {}
+        self._choose(earlier, now_s)
+        self._join(earlier, now_s)
+        for attempt in self._attempts.values():
+            attempt.start_round()
+        await self._vote_on_attempts(now_s)
+
+    async def step(self, agreed: FrontierVotes, now_s: float) -> bool:
+        """Go on with the backlog. Returns True if a frontier has won, or we have sent a vote."""
+        won = {name for name, frontier in agreed.frontiers if self._lacks(name, frontier)}
+        await self._install(agreed.frontiers)
+        self._closed |= won
+        self._read_votes(agreed)
+        counter_before = self._counter
+        self._attempts = {
+            document: attempt
+            for document, attempt in self._attempts.items()
+            if self._due(document, now_s) is not None
+        }
+        self._join({}, now_s)
+        self._choose({}, now_s)
+        await self._vote_on_attempts(now_s)
+        return bool(won) or self._counter > counter_before
+
+    # --- choosing documents ---------------------------------------------------------------------
+
+    async def _scan(self, now_s: float) -> list[Document]:
+        """Record the ages of all documents. Returns those that are due, most urgent first."""
+        store = self._documents.store
+        self._ages.keep(store.names())
+        backlog = []
+        marked: dict[Document, Marks] = {}
+        for document in store:
+            if self._due(document, now_s) is not None:
+                backlog.append(document)
+            marks = self._ages.mark(document, now_s, self._retention_s)
+            if marks is not None:
+                marked[document] = marks
             await asyncio.sleep(0)
-        work = documents.quotas.by_urgency(list(dues))[:DOCUMENTS_AT_ONCE]
-        self._attempts = {document: self._attempts.get(document, _Attempt()) for document in work}
-        for document in work:
+        ages = {document.name: marked[document] for document in marked if self._exists(document)}
+        if ages:
+            await self._documents.writer.keep_ages(ages)
+        return self._documents.quotas.by_urgency(backlog)
+
+    def _exists(self, document: Document) -> bool:
+        return self._documents.store.find(document.name) is document
+
+    def _due(self, document: Document, now_s: float, rounds: int = 0) -> compaction.Due | None:
+        if not self._exists(document):
+            return None
+        old = self._ages.count_old(document, now_s, self._retention_s)
+        idle_s = self._ages.idle_s(document, now_s)
+        if document.name in self._closed:
+            return None
+        durable = self._documents.writer.count_durable(document)
+        used = self._documents.quotas.fullness(document.name)
+        return compaction.due(document, old, durable, used, rounds, idle_s)
+
+    def _choose(self, earlier: Mapping[Document, _Attempt], now_s: float) -> None:
+        """Take up the most urgent documents. No other member's votes can take their places."""
+        count = sum(not attempt.is_joined for attempt in self._attempts.values())
+        while self._backlog and count < DOCUMENTS_AT_ONCE:
+            document = self._backlog.popleft()
+            if document not in self._attempts and self._due(document, now_s) is not None:
+                self._attempts[document] = earlier.get(document, _Attempt())
+                self._attempts[document].is_joined = False
+                count += 1
+
+    def _join(self, earlier: Mapping[Document, _Attempt], now_s: float) -> None:
+        """Take up the due documents that are closest to a quorum.
+
+        Members sort their backlogs at different moments, so their own choices may not overlap.
+        """
+        count = sum(attempt.is_joined for attempt in self._attempts.values())
+        voters = Counter({document: len(votes) for document, votes in self._proposals.items()})
+        for document, _ in voters.most_common():
+            if count >= DOCUMENTS_AT_ONCE:
+                return
+            if document not in self._attempts and self._due(document, now_s) is not None:
+                self._attempts[document] = earlier.get(document, _Attempt())
+                self._attempts[document].is_joined = True
+                count += 1
+
+    # --- voting ---------------------------------------------------------------------------------
+
+    def _read_votes(self, agreed: FrontierVotes) -> None:
+        store = self._documents.store
+        self._retention_s = agreed.retention_s
+        self._own = agreed.votes.get(self._documents.signer.public_key, Votes(0, ()))
+        self._counter = max(self._counter, self._own.stamp_ms)
+        self._in_flight = {
+            stamp: vote for stamp, vote in self._in_flight.items() if stamp > self._own.stamp_ms
+        }
+        self._proposals = {}
+        for member, stored in agreed.votes.items():
+            for name, frontier in stored.votes:
+                if name in store and self._lacks(name, frontier):
+                    self._proposals.setdefault(store.find(name), {})[member] = frontier.heads
+
+    async def _vote_on_attempts(self, now_s: float) -> None:
+        # If the log is slow, only the first documents get a vote. Joining comes first, because it
+        # completes quorums. Our own choices get every second turn, or a liar could set the order.
+        attempts = self._attempts.items()
+        joined = [(document, attempt) for document, attempt in attempts if attempt.is_joined]
+        chosen = [(document, attempt) for document, attempt in attempts if not attempt.is_joined]
+        turns = filter(None, chain.from_iterable(zip_longest(joined, chosen)))
+        for document, attempt in turns:
+            if len(self._in_flight) >= VOTES_IN_FLIGHT:
+                return
+            rounds_passed = max(0, attempt.rounds - 1)
+            due = self._due(document, now_s, rounds_passed)
+            if due is None:
+                continue
             try:
-                await self._vote(agreed.votes, document, dues[document])
+                await self._vote(document, attempt, due)
             except OperationRefused as error:
                 _log.error(
                     "frontier-refused", extra={"document": document.name, "detail": str(error)}
                 )
 
-    # --- voting ---------------------------------------------------------------------------------
-
-    async def _vote(
-        self, votes: dict[bytes, Votes], document: Document, due: compaction.Due
-    ) -> None:
-        name = document.name
-        attempt = self._attempts[document]
-        own = votes.get(self._documents.signer.public_key, Votes(0, ()))
-        self._counter = max(self._counter, own.stamp_ms)
-        # Look only at each member's newest vote, so that a liar cannot make us compute many images.
-        newest = (dict(member_votes.votes).get(name) for member_votes in votes.values())
-        wanted = dict.fromkeys(frontier.heads for frontier in newest if frontier is not None)
-        if attempt.proposed is not None:
-            wanted[attempt.proposed] = None
-        acceptable = [heads for heads in wanted if compaction.is_acceptable(document, due, heads)]
-        attempt.rounds += 1
-        is_stalled = attempt.rounds % compaction.STALLED_ROUNDS == 0
-        if not acceptable or is_stalled:
-            attempt.proposed = compaction.proposal(document, due)
-            acceptable.append(attempt.proposed)
-        attempt.digests = {
-            (heads, forgets): digest
-            for (heads, forgets), digest in attempt.digests.items()
-            if heads in acceptable
-        }
-        for heads in dict.fromkeys(acceptable):
+    async def _vote(self, document: Document, attempt: _Attempt, due: compaction.Due) -> None:
+        for heads in attempt.accept(document, due, self._proposals.get(document, {})):
             # Always compute the image ourselves instead of trusting another member's digest. If a
             # liar's image won the vote, it would replace the document's content forever.
             forgets = compaction.may_forget(document, heads, attempt.rounds)
@@ -266,30 +447,57 @@ class FrontierVoter:
             image = attempt.digests[heads, forgets]
             number = document.compactions + 1
             frontier = Frontier(heads, image, number, document.incarnation, forgets)
-            if (name, frontier) not in own.votes:
-                self.send_vote(name, frontier)
-                await asyncio.sleep(VOTE_PAUSE_S)
+            vote = (document.name, frontier)
+            if vote not in self._own.votes and vote not in self._in_flight.values():
+                self.send_vote(document.name, frontier)
+                self._in_flight[self._counter] = vote
 
     def send_vote(self, document: str, frontier: Frontier) -> None:
-        """Send a vote to the log. If it gets lost, the next round repeats it."""
+        """Send a vote to the log. If it gets lost, a later round repeats it."""
         self._counter += 1
         vote = FrontierVote(self._counter, document, frontier)
         self._submit(member_envelope(self._genesis, self._documents.signer, vote))
 
     # --- installing agreed images ---------------------------------------------------------------
 
-    async def _follow(self, name: str, frontier: Frontier) -> bool:
-        """Install the image of an agreed frontier. Returns False if the image is unavailable."""
+    def _lacks(self, name: str, frontier: Frontier) -> bool:
+        """True if the frontier is newer than our image of the document."""
         document = self._documents.store.find(name)
-        if document.incarnation != frontier.incarnation or document.compactions >= frontier.number:
-            return True
-        image: bytes | None = self._attempts.pop(document, _Attempt()).image
-        if image_digest(image or b"") != frontier.image:
-            members = self._documents.gossip.sources()
-            image = await self._fetcher.obtain(members, document, frontier)
-        if image is None or self._documents.store.find(name) is not document:  # deleted meanwhile
-            return False
-        await self._documents.adopt(name, image)
-        self._metrics.document_collected.inc()
-        _log.debug("document-collected", extra={"document": name, "number": frontier.number})
-        return True
+        is_same_document = document.incarnation == frontier.incarnation
+        return is_same_document and document.compactions < frontier.number
+
+    async def _install(self, frontiers: list[tuple[str, Frontier]]) -> None:
+        """Install the images of agreed frontiers. Skips an image that is unavailable."""
+        group: dict[Document, bytes] = {}
+        size_bytes = 0
+        for name, frontier in frontiers:
+            if not self._lacks(name, frontier):
+                continue
+            document = self._documents.store.find(name)
+            image = await self._obtain(document, frontier)
+            if image is not None:
+                group[document] = image
+                size_bytes += document.size_bytes + len(image)
+            is_full = len(group) >= DOCUMENTS_AT_ONCE or size_bytes >= INSTALLED_AT_ONCE_BYTES
+            # A failed download takes seconds, and the next may fail too. Don't let the group wait.
+            if is_full or image is None:
+                await self._adopt(group)
+                group = {}
+                size_bytes = 0
+        await self._adopt(group)
+
+    async def _obtain(self, document: Document, frontier: Frontier) -> bytes | None:
+        image = self._attempts.pop(document, _Attempt()).image
+        if image_digest(image) == frontier.image:
+            return image
+        return await self._fetcher.obtain(self._documents.gossip.sources(), document, frontier)
+
+    async def _adopt(self, group: Mapping[Document, bytes]) -> None:
+        remaining = [document for document in group if self._exists(document)]
+        if not remaining:
+            return
+        await self._documents.adopt({document.name: group[document] for document in remaining})
+        self._metrics.document_collected.inc(len(remaining))
+        for document in remaining:
+            number = document.compactions
+            _log.debug("document-collected", extra={"document": document.name, "number": number})

@@ -507,8 +507,17 @@ class MemberDocuments:
         self.views.announce(update.document)
         self._metrics.document_operations.inc(len(update.applied))
 
-    async def adopt(self, name: str, image: bytes) -> None:
-        """Replace a document's old operations with an agreed image, and save the result."""
+    async def adopt(self, images: Mapping[str, bytes]) -> None:
+        """Replace the old operations of documents with agreed images, and save the result."""
+        # Don't yield before the write is queued. An operation that builds on an image must not
+        # reach the disk before that image.
+        try:
+            for name, image in images.items():
+                self._adopt(name, image)
+        finally:
+            await self.writer.rewrite(images.keys())
+
+    def _adopt(self, name: str, image: bytes) -> None:
         document = self.store.document(name)
         held = [operation.hash() for operation in document.held]
         document.adopt(image)
@@ -521,7 +530,6 @@ class MemberDocuments:
         self.gossip.renewed(name)
         self.quotas.renew(document)
         self.views.announce(name)
-        await self.writer.rewrite(name)
 
     async def _tick_forever(self) -> None:
         while True:

@@ -20,7 +20,7 @@ def look(ages: OperationAges, file: DocumentFile, notes: Document, now_s: float)
     old = ages.count_old(notes, now_s, KEPT_S)
     marks = ages.mark(notes, now_s, KEPT_S)
     if marks is not None:
-        file.keep_ages(notes.name, marks)
+        file.keep_ages({notes.name: marks})
     return old
 
 

@@ -1,0 +1,228 @@
+"""Members work through a backlog between rounds. The tests decide when each of them acts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+import pytest
+
+from dwcp.wire.documents.frontiers import Frontier, FrontierVote
+from dwcp.wire.envelope import Envelope, decode_body
+from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.documents.compaction import RETENTION_S, STALLED_ROUNDS
+from dwcp_replica.documents.quotas import share_bytes
+from dwcp_replica.limits import NodeLimits
+from dwcp_replica.node.documents.frontier_voter import (
+    DOCUMENTS_AT_ONCE,
+    VOTES_IN_FLIGHT,
+    FrontierVoter,
+    FrontierVotes,
+)
+from dwcp_replica.node.documents.member_documents import MemberDocuments
+from dwcp_replica.store.kv.frontiers import FrontierTable
+from dwcp_replica.store.undo import UndoRecords
+from dwcp_sim.world.memory_records import MemoryRecords
+from support.client.members import Members
+from support.crdt.sites import edits, unchecked
+from support.wait import until
+
+pytestmark = pytest.mark.thorough
+
+KEYS = Members()
+LIAR = KEYS.signers[3].public_key
+
+
+class Voters:
+    """Three members of four, whose shares are full, and the table that counts their votes."""
+
+    def __init__(self, folder: Path) -> None:
+        self.table = FrontierTable(UndoRecords(MemoryRecords()))
+        self.sent: list[FrontierVote] = []
+        self.is_log_running = True
+        self.members = [
+            MemberDocuments(
+                limits=NodeLimits(),
+                path=folder / f"{me}.db",
+                records=[KEYS.genesis],
+                me=me,
+                signer=KEYS.signers[me],
+                metrics=ReplicaMetrics(),
+            )
+            for me in range(3)
+        ]
+        self.voters = [
+            FrontierVoter(member, self.read, self.submit, ReplicaMetrics())
+            for member in self.members
+        ]
+
+    def add(self, name: str, counts: tuple[int, int, int] = (1, 1, 1)) -> list[bytes]:
+        """Create a document, and give each member a number of its edits. Returns their hashes."""
+        self.table.create(name, b"", 1000)
+        incarnation = self.table.registry().incarnation
+        document = unchecked(KEYS.genesis, name)
+        document.incarnation = incarnation
+        operations = edits(document, KEYS.client, max(counts), size=10)
+        for member, count in zip(self.members, counts, strict=True):
+            member.follow(name, self.table.agreed(name), incarnation)
+            for operation in operations[:count]:
+                member.store.find(name).receive(operation)
+            member.quotas.renew(member.store.find(name))
+            member.quotas.share_bytes = 1
+        return [operation.hash() for operation in operations]
+
+    async def read(self, names: Collection[str] | None) -> FrontierVotes:
+        frontiers = [
+            (name, frontier)
+            for name, frontier in self.table.all()
+            if names is None or name in names
+        ]
+        return FrontierVotes(frontiers, self.table.votes(), RETENTION_S)
+
+    def submit(self, envelope: Envelope) -> None:
+        (vote,) = decode_body(envelope.body).operations
+        assert isinstance(vote, FrontierVote)
+        self.sent.append(vote)
+        if self.is_log_running:
+            self.table.vote(envelope.client, vote, KEYS.genesis)
+
+    async def round(self) -> None:
+        """Run one round, and then steps until nobody reports progress."""
+        for voter in self.voters:
+            await voter.round(await self.read(None), 0)
+        for _ in range(200):
+            if not await self.step():
+                return
+        pytest.fail("the members never come to rest")
+
+    async def step(self) -> bool:
+        progress = [await voter.step(await self.read(voter.watched()), 0) for voter in self.voters]
+        return any(progress)
+
+
+@pytest.fixture
+def here(tmp_path: Path) -> Iterator[Voters]:
+    voters = Voters(tmp_path)
+    yield voters
+    for member in voters.members:
+        member.close()
+
+
+async def test_one_round_clears_the_backlog_with_one_vote_per_member_and_document(
+    here: Voters,
+) -> None:
+    for number in range(80):
+        here.add(f"host/{number}")
+    await here.round()
+    assert len(here.sent) == 3 * 80
+    for member in here.members:
+        saved = member.writer.file.load(member.rules).store
+        assert [document.compactions for document in saved] == [1] * 80
+
+
+async def test_members_agree_although_each_finds_other_documents_urgent(here: Voters) -> None:
+    for number in range(DOCUMENTS_AT_ONCE):
+        here.add(f"a/{number}", (2, 1, 1))
+        here.add(f"b/{number}", (1, 2, 1))
+        here.add(f"c/{number}", (1, 1, 2))
+    await here.round()
+    assert {frontier.number for _, frontier in here.table.all()} == {1}
+
+
+async def test_voting_ends_when_nothing_more_can_be_freed(here: Voters) -> None:
+    here.add("notes")
+    for _ in range(4):
+        await here.round()
+    assert [vote.frontier.number for vote in here.sent] == [1, 1, 1, 2, 2, 2]
+
+
+async def test_few_votes_wait_for_a_stopped_log_and_lost_ones_are_repeated(here: Voters) -> None:
+    for number in range(20):
+        here.add(f"host/{number}")
+    here.is_log_running = False
+    await here.round()
+    assert len(here.sent) == 3 * VOTES_IN_FLIGHT
+    here.is_log_running = True
+    await here.round()
+    assert {frontier.number for _, frontier in here.table.all()} == {1}
+
+
+async def test_only_rounds_count_towards_a_stall(here: Voters) -> None:
+    hashes = here.add("notes", (8, 8, 8))
+    del here.voters[1:]
+    for _ in range(2 * STALLED_ROUNDS - 1):
+        await here.round()
+        assert not await here.step()
+    assert len(here.sent) == 1
+    await here.round()
+    assert here.sent[-1].frontier.heads == (hashes[3],)
+
+
+async def test_a_liar_causes_one_image_per_round_and_document(here: Voters) -> None:
+    hashes = here.add("notes", (8, 8, 8))
+    del here.voters[1:]
+    await here.round()
+    for stamp, head in enumerate(hashes, 1):
+        lie = FrontierVote(stamp, "notes", Frontier((head,), bytes(32), 1, 1))
+        here.table.vote(LIAR, lie, KEYS.genesis)
+        await here.step()
+    assert [vote.frontier.heads for vote in here.sent] == [(hashes[7],), (hashes[3],)]
+
+
+async def test_a_liar_cannot_start_a_compaction(here: Voters) -> None:
+    heads = tuple(here.add("notes"))
+    for member in here.members:
+        member.quotas.share_bytes = 1_000_000
+    here.table.vote(LIAR, FrontierVote(1, "notes", Frontier(heads, bytes(32), 1, 1)), KEYS.genesis)
+    await here.round()
+    assert not here.sent
+
+
+async def test_running_voters_do_not_wait_for_the_next_round(here: Voters) -> None:
+    for number in range(40):
+        here.add(f"host/{number}")
+
+    async def read_for_steps(names: Collection[str] | None) -> FrontierVotes | None:
+        return None if names is None else await here.read(names)
+
+    def is_compacted() -> bool:
+        return all(frontier.number for _, frontier in here.table.all())
+
+    async with asyncio.TaskGroup() as group:
+        tasks = []
+        for member in here.members:
+            voter = FrontierVoter(member, read_for_steps, here.submit, ReplicaMetrics())
+            await voter.round(await here.read(None), 0)
+            tasks.append(group.create_task(voter.run()))
+        await until(is_compacted, what="all documents are compacted", timeout_s=30)
+        for task in tasks:
+            task.cancel()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+async def test_hosts_that_overwrite_their_status_do_not_fill_the_share(here: Voters) -> None:
+    """In every round, 100 hosts write 5 kB each. That is a tenth of the share."""
+    hosts = []
+    for number in range(100):
+        name = f"host/{number}"
+        here.add(name, (0, 0, 0))
+        host = unchecked(KEYS.genesis, name)
+        host.incarnation = here.table.registry().incarnation
+        hosts.append(host)
+    for member in here.members:
+        member.quotas.share_bytes = share_bytes(32 * 2**20)
+    for report in range(11):
+        for host in hosts:
+            with host.edit(KEYS.client, 0) as edit:
+                edit.set("status", f"{report:05}" * 1000)
+            assert edit.operation is not None
+            for member in here.members:
+                assert member.quotas.fitting([edit.operation], from_member=False)
+                document = member.store.find(host.name)
+                document.receive(edit.operation)
+                member.quotas.renew(document)
+        await here.round()
+    for member in here.members:
+        assert all(member.store.find(host.name).view() == host.view() for host in hosts)
