@@ -302,6 +302,7 @@ class Driver:
             authority=self._access.authority,
             answer=self._access.sign_hello,
             heard_of=self._follower.heard_of,
+            learn=self._learn,
             ask=self.ask,
             check_running=self.start,
             place=self.place,

@@ -353,6 +353,9 @@ class Doc:
     async def changes(self) -> AsyncIterator[Change]:
         """Watch the document: get its current version, and then each new version.
 
+        If new conflict strategies change what the document shows, you get the same `heads` again
+        with the new `view`.
+
         Returns:
             An endless asynchronous iterator of `Change`. It skips versions if you read slowly.
 
@@ -370,6 +373,8 @@ class Doc:
         """
         event = self._owner.listen(self.name)
         seen: tuple[tuple[bytes, ...], int, int] | None = None
+        strategies = self._owner.resolutions.strategies
+        shown: Value = None
         try:
             while not self._owner.is_stopped:
                 await self._owner.edits.until_none()
@@ -381,9 +386,12 @@ class Doc:
                 # So does a new cluster version, which can change the winner of a conflict.
                 cluster_version = self.document.rules.authors.cluster_version()
                 version = (heads, self.document.compactions, cluster_version)
-                if version != seen:
+                has_new_strategies = strategies is not self._owner.resolutions.strategies
+                strategies = self._owner.resolutions.strategies
+                if version != seen or (has_new_strategies and self.view() != shown):
                     seen = version
-                    yield Change(heads, self.view())
+                    shown = self.view()
+                    yield Change(heads, shown)
                 else:
                     await event.wait()
             self._owner.check_running()

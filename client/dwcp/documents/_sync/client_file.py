@@ -3,16 +3,29 @@
 The client's own operations are written at once, because nobody else has them yet. Operations that
 it receives from members can be fetched again after a crash. They are therefore collected in memory,
 and the `Synchronizer` saves them in batches on another thread.
+
+A client's file has one more table than a member's. `cluster_facts` holds what the client has
+learned from the cluster, and needs when it starts offline: the epoch records and the conflict
+strategies. Release 0.2.0 ignores this table.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import zlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+import msgspec
+
 from dwcp.crdt import Operation
+from dwcp.documents.errors import DocumentFileFull
 from dwcp.documents.file import DocumentFile
+from dwcp.wire.documents.strategies import StrategyRule
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, read_records, records_file
+
+_log = logging.getLogger("dwcp")
 
 
 class ClientFile(DocumentFile):
@@ -24,6 +37,58 @@ class ClientFile(DocumentFile):
         """Received operations, each with the name of its document."""
         self._saving: list[tuple[str, Operation]] = []
         """The batch that `save_queued` has handed to the other thread."""
+        self._saved_epoch = 0
+
+    def records(self, genesis: bytes) -> tuple[CertifiedRecord, ...]:
+        """The saved epoch records, if they belong to this cluster. The caller must verify them."""
+        data = self._read_fact("records")
+        if not data.startswith(genesis):
+            return ()
+        return read_records(data.removeprefix(genesis))
+
+    def save_records(self, chain: RecordChain) -> None:
+        """Save the epoch records, if there are new ones."""
+        if chain.current.epoch == self._saved_epoch:
+            return
+        if self._save_fact("records", chain.genesis.hash() + records_file(chain.shortest())):
+            self._saved_epoch = chain.current.epoch
+
+    def strategies(self) -> tuple[StrategyRule, ...]:
+        """The saved conflict strategies. Like the documents, they outlast a cluster's restore."""
+        data = self._read_fact("strategies")
+        return msgspec.msgpack.decode(data, type=tuple[StrategyRule, ...]) if data else ()
+
+    def save_strategies(self, rules: tuple[StrategyRule, ...]) -> None:
+        """Save the conflict strategies, if they have changed."""
+        self._save_fact("strategies", msgspec.msgpack.encode(rules))
+
+    def _read_fact(self, name: str) -> bytes:
+        """Return a saved value. It is empty if the row is missing or damaged."""
+        with self._transaction() as db:
+            if not db.execute("PRAGMA table_info(cluster_facts)").fetchall():
+                return b""
+            rows = db.execute("SELECT value, crc FROM cluster_facts WHERE name = ?", (name,))
+            for value, crc in rows.fetchall():
+                if zlib.crc32(value) == crc:
+                    return bytes(value)
+        return b""
+
+    def _save_fact(self, name: str, value: bytes) -> bool:
+        """Save a value. Returns False if the disk is full, which must not stop the client."""
+        try:
+            if self._read_fact(name) == value:
+                return True
+            with self._transaction() as db:
+                db.execute(
+                    "CREATE TABLE IF NOT EXISTS cluster_facts("
+                    "name TEXT PRIMARY KEY, value BLOB NOT NULL, crc INTEGER NOT NULL)"
+                )
+                row = (name, value, zlib.crc32(value))
+                db.execute("INSERT OR REPLACE INTO cluster_facts VALUES (?, ?, ?)", row)
+        except DocumentFileFull as error:
+            _log.warning("the cluster's %s are not saved for offline work yet: %s", name, error)
+            return False
+        return True
 
     def queue(self, name: str, operations: Iterable[Operation]) -> None:
         """Add received operations of a document to the next batch."""

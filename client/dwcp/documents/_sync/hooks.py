@@ -17,6 +17,7 @@ from dwcp._session.reply_checker import ReplyChecker
 from dwcp.net.place import Place
 from dwcp.net.tls import Trust
 from dwcp.results import Header
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.hello import ClientHello, ServerHello
 from dwcp.wire.operations import Operation
 from dwcp.wire.records import EpochRecord
@@ -56,6 +57,8 @@ class Hooks:
     """Signs the answer to a member's greeting on a new connection."""
     heard_of: Callable[[int], None]
     """Tells the client that a member has mentioned an epoch, which may be new."""
+    learn: Callable[[tuple[CertifiedRecord, ...]], None]
+    """Verifies epoch records, and makes the client use those that are valid."""
     ask: Ask
     check_running: Callable[[], None]
     """Raises an error if the client can no longer be used."""

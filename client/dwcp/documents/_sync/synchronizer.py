@@ -47,9 +47,9 @@ from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.log_route import LogRoute
 from dwcp.documents._sync.push_source import PushSource
 from dwcp.documents._sync.state import Denials, EditsInProgress, TrackedDocument
+from dwcp.documents._sync.strategy_follower import StrategyFollower
 from dwcp.documents.errors import DocumentFileFull, log_failure
 from dwcp.documents.fetch_image import ImageFetcher
-from dwcp.documents.strategies import choose
 from dwcp.net.connection import Connection
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.frontiers import (
@@ -82,10 +82,9 @@ from dwcp.wire.documents.operations import (
     decode_operation_header,
     encode_document,
 )
-from dwcp.wire.documents.strategies import StrategiesGetRequest, StrategiesResponse, StrategyRule
 from dwcp.wire.operations import DocumentRequest, DocumentResponse
 from dwcp.wire.quorum import agreed_values
-from dwcp.wire.records import ClientIdentity, Member, scope_of
+from dwcp.wire.records import Member, scope_of
 
 PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
@@ -108,7 +107,6 @@ FOLLOW_S: Final = 60.0
 """How often we fetch the cluster's *conflict strategies*, its rules for concurrent edits."""
 
 _log = logging.getLogger("dwcp")
-_strategies_log = logging.getLogger("dwcp.strategies")
 
 
 class Synchronizer:
@@ -123,7 +121,11 @@ class Synchronizer:
         self.place = hooks.place
         self.check_running = hooks.check_running
         self.resolutions = Resolutions()
-        self.strategies = StrategyFollower(self.resolutions, hooks)
+        self._file = None if path is None else ClientFile(path)
+        if self._file is not None:
+            # The client's directory may be read-only, and then has only the records of its export.
+            hooks.learn(self._file.records(hooks.genesis.hash()))
+        self.strategies = StrategyFollower(self.resolutions, hooks, self._file, self._all_changed)
         self._fetcher = ImageFetcher(lambda member, ask: self._send(member, encode_gossip(ask)))
         self._fetching = asyncio.Lock()  # a member sends one image at a time
         self._wakeup = asyncio.Event()
@@ -137,7 +139,6 @@ class Synchronizer:
         rules = Rules(
             hooks.genesis.hash(), hooks.verifier, self._authors, log_failure, session, _unix_ms
         )
-        self._file = None if path is None else ClientFile(path)
         loaded = None if self._file is None else self._file.load(rules)
         self.store = DocumentStore(rules) if loaded is None else loaded.store
         self.exchanges = Exchanges(self.store, self._send_pending)
@@ -187,6 +188,7 @@ class Synchronizer:
     def update_members(self) -> None:
         """Switch to the newest epoch: connect to its members, and accept only their receipts."""
         records = self._hooks.checker.records
+        self._save_records()  # before any operation of the new epoch is saved
         for record in records.records:
             self._authors.add(record)
         for document in list(self.store):
@@ -222,6 +224,10 @@ class Synchronizer:
         self.source.add(member, is_preferred=is_ours)
         self.exchanges.use_pushes(member)
 
+    def _save_records(self) -> None:
+        if self._file is not None:
+            self._file.save_records(self._hooks.checker.records)
+
     def reconnect(self) -> None:
         """Reconnect after the client's signing key has changed.
 
@@ -249,8 +255,7 @@ class Synchronizer:
         self.is_stopped = True
         for task in (*self._loops, *self._connecting.values()):
             task.cancel()
-        for name in self._listeners:
-            self._changed(name)
+        self._all_changed()
         self.close()
 
     async def flush(self) -> None:
@@ -460,6 +465,7 @@ class Synchronizer:
     async def _follow_forever(self) -> None:
         while True:
             self._wakeup.clear()
+            self._save_records()  # in case the disk was full
             behind = sorted(name for name, tracked in self._tracked.items() if tracked.is_behind)
             for name in behind:
                 self._tracked[name].is_behind = False
@@ -846,6 +852,10 @@ class Synchronizer:
                 self._file.safe([receipt.operation])
             self._changed(receipt.document)
 
+    def _all_changed(self) -> None:
+        for name in self._listeners:
+            self._changed(name)
+
     def _changed(self, name: str) -> None:
         for event in self._listeners.get(name, ()):
             event.set()
@@ -885,35 +895,3 @@ class Synchronizer:
 def _unix_ms() -> int:
     """The timestamp for a new edit. `dwcp.crdt.coverage` explains how timestamps are used."""
     return min(time.time_ns() // 1_000_000, STAMP_MAX // 2)
-
-
-class StrategyFollower:
-    """Keeps a client's conflict strategies in sync with the cluster's settings."""
-
-    def __init__(self, resolutions: Resolutions, hooks: Hooks) -> None:
-        self._resolutions = resolutions
-        self._hooks = hooks
-        self._rules: tuple[StrategyRule, ...] = ()
-        self._clients: tuple[ClientIdentity, ...] = hooks.checker.records.current.clients
-
-    async def follow(self, timeout_ms: int) -> bool:
-        """Fetch and apply the strategies. If that fails, keep the old ones and return False."""
-        try:
-            _, agreed = await self._hooks.ask(
-                StrategiesGetRequest(), StrategiesResponse, timeout_ms
-            )
-        except errors.DWCPError:
-            return False
-        rules = agreed.settings.rules
-        record = self._hooks.checker.records.current
-        if (rules, record.clients) != (self._rules, self._clients):
-            self._rules = rules
-            self._clients = record.clients
-            chosen = choose(rules, record)
-            for problem in chosen.problems:
-                _strategies_log.warning(
-                    "a conflict strategy cannot be used here, so values may differ: %s",
-                    problem,
-                )
-            self._resolutions.follow(chosen.strategies)
-        return True

@@ -1,0 +1,83 @@
+"""A device knows only the genesis and its folder of documents. Restarting it changes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from dwcp.client import DOCUMENTS_FILE, chain_of
+from dwcp.documents._sync.client_file import ClientFile
+from dwcp.documents.doc import Doc
+from dwcp.identity import Ed25519Signer
+from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
+from support.client.documents import Cluster, cluster
+from support.wait import until
+
+pytestmark = [pytest.mark.timeout(60), pytest.mark.thorough]
+
+
+def count(doc: Doc, amount: int = 1) -> None:
+    with doc.edit() as edit:
+        edit.increment("count", amount)
+
+
+def name_of(here: Cluster, person: int) -> str:
+    key = here.keys[person].public_key
+    return next(client.name for client in here.genesis.clients if client.key == key)
+
+
+async def test_a_device_edits_before_it_connects_and_verifies_its_saved_records(
+    tmp_path: Path,
+) -> None:
+    folder = tmp_path / "device"
+    async with cluster(tmp_path) as here:
+        await here.tasks.set_client(name_of(here, 1), key=Ed25519Signer.generate().public_key)
+        async with here.client(0, folder) as device:
+            doc = device.doc("state")
+            await until(lambda: chain_of(device).current.epoch == 1, what="the new epoch")
+            count(doc)
+            await doc.safe()
+        async with here.client(0, folder) as device:
+            doc = device.doc("state")
+            count(doc)
+            await doc.safe()
+            assert doc.view() == {"count": 2}
+            chain = chain_of(device)
+
+    forged = msgspec.structs.replace(chain.current, clients=here.genesis.clients)
+    chain.add(
+        msgspec.structs.replace(
+            chain.certified[-1], record=msgspec.structs.replace(forged, epoch=2)
+        )
+    )
+    with closing(ClientFile(folder / DOCUMENTS_FILE)) as file:
+        file.save_records(chain)
+        assert len(file.records(here.genesis.hash())) == 2
+        assert file.records(bytes(32)) == ()
+    async with here.client(0, folder) as device:
+        device.doc("state")
+        assert chain_of(device).current.epoch == 1
+
+
+async def test_new_strategies_are_announced_and_outlast_a_restart(tmp_path: Path) -> None:
+    folder = tmp_path / "device"
+    async with cluster(tmp_path) as here, here.client(0) as admin, here.client(1, folder) as device:
+        doc = device.doc("state")
+        for copy in (doc, admin.doc("state")):
+            with copy.edit() as edit:
+                edit.set("power", "on")
+        await until(lambda: bool(doc.conflicts()), what="both writes have arrived")
+        changes = doc.changes()
+        assert (await anext(changes)).view == {"power": "on"}
+        await doc.safe()
+        correction = asyncio.ensure_future(anext(changes))
+        rule = StrategyRule("state", "Name", (), "MultiValue")
+        await admin.set_document_settings(DocumentSettings((rule,)))
+        assert await doc.follow_strategies(15_000)
+        assert (await asyncio.wait_for(correction, 10)).view == {"power": ["on", "on"]}
+    async with here.client(1, folder) as device:
+        assert device.doc("state").view() == {"power": ["on", "on"]}
