@@ -11,10 +11,11 @@ owns each public key. It contains the sites' common *policy*, which limits what 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.signing import Signer
 from dwcp.wire.sites import Policy, rights_in, sites_of
 
 _KEY_PREFIX: Final = "documents/"
@@ -97,3 +98,23 @@ class EpochAuthors:
         if member_site is None or author_site is None:
             return False
         return member_site != author_site
+
+
+class CurrentAuthors:
+    """The authors of a client's copy from before a restore, whose epochs no longer mean anything.
+
+    Such a copy receives nothing. The client's own edits need the rights that the client has now.
+    """
+
+    def __init__(self, authors: EpochAuthors, own_author: Callable[[], tuple[Signer, int]]) -> None:
+        self._authors = authors
+        self._own_author = own_author
+
+    def may_write(self, document: str, author: bytes, epoch: int) -> bool | None:  # noqa: ARG002
+        """Whether the author may write the document in the epoch for which the client signs."""
+        _, current_epoch = self._own_author()
+        return self._authors.may_write(document, author, current_epoch)
+
+    def name_of(self, author: bytes) -> str:
+        """See `EpochAuthors.name_of`."""
+        return self._authors.name_of(author)

@@ -8,7 +8,7 @@ assigns the incarnation number when it creates the document. A client must sign 
 
 Members reject the old signatures, so they cannot apply both the old and the new copy of an edit.
 
-The content of the edits stays the same. But signing again can change an operation's hash and its
+The meaning of the edits stays the same. But signing again can change an operation's hash and its
 *dot*, an id made of author, session and timestamp. Each operation refers to its predecessors by
 hash and dot, so these references are updated too.
 """
@@ -21,6 +21,7 @@ import msgspec
 
 from dwcp.crdt.coverage import NO_DOT, dot_of, dots_in
 from dwcp.crdt.document import Document
+from dwcp.crdt.restored_edits import RestoredEdits
 from dwcp.wire.documents.operations import Operation, decode_operation_body
 from dwcp.wire.signing import ZERO_HASH, Signer
 
@@ -31,6 +32,8 @@ def resign(
     signer: Signer,
     epoch: int | None,
     session: int = -1,
+    *,
+    before_restore: Document | None = None,
 ) -> list[Operation]:
     """Sign the operations again and apply them in order. Returns the ones that were applied.
 
@@ -43,7 +46,10 @@ def resign(
 
     An operation from an earlier run keeps its timestamp, so that a real duplicate is still ignored.
     Duplicates arise if two clients start from copies of the same saved edits.
+
+    If the cluster was restored, `before_restore` is the copy in which the operations were made.
     """
+    restored = None if before_restore is None else RestoredEdits(before_restore, document)
     renamed: dict[bytes, tuple[bytes, bytes]] = {}  # the new hash and dot, by the old hash
     applied = []
     for operation in operations:
@@ -60,16 +66,19 @@ def resign(
                 # reference, or the operation would wait for its predecessor forever.
                 names[at] = ZERO_HASH
                 dots[at] = NO_DOT
-        known = (graph.links(graph.numbers[name]) for name in names if name in graph)
         body = msgspec.structs.replace(
             body,
             epoch=body.epoch if epoch is None else epoch,
             stamp=max(body.stamp, last + 1),
-            lamport=1 + max((links.lamport for links in known), default=0),
             heads=tuple(names[: len(body.heads)]),
             names=tuple(names[len(body.heads) :]),
             dots=b"".join(dots),
         )
+        if restored is not None:
+            body = restored.adapt(operation.hash(), body)
+        known = (graph.numbers[name] for name in (*body.heads, *body.names) if name in graph)
+        lamport = 1 + max((graph.links(number).lamport for number in known), default=0)
+        body = msgspec.structs.replace(body, lamport=lamport)
         new = document.sign(body, signer)
         if document.receive(new).outcome == "applied":
             renamed[operation.hash()] = new.hash(), dot_of(new.author, body)

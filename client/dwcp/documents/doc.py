@@ -204,7 +204,7 @@ class Doc:
         document = self.document
         before = len(document.graph)
         with self._owner.editing(self.name):
-            signer, epoch = self._owner.author()
+            signer, epoch = self._owner.author_of(self.name)
             with document.edit(signer, epoch) as transaction:
                 yield transaction
                 self._check_exists()  # another thread may have deleted it

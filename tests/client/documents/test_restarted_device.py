@@ -81,3 +81,16 @@ async def test_new_strategies_are_announced_and_outlast_a_restart(tmp_path: Path
         assert (await asyncio.wait_for(correction, 10)).view == {"power": ["on", "on"]}
     async with here.client(1, folder) as device:
         assert device.doc("state").view() == {"power": ["on", "on"]}
+
+
+async def test_a_copy_from_a_later_epoch_of_a_lost_cluster_can_be_edited(tmp_path: Path) -> None:
+    folder = tmp_path / "device"
+    async with cluster(tmp_path / "old") as old, old.client(0, folder) as device:
+        await old.tasks.set_client(name_of(old, 1), key=Ed25519Signer.generate().public_key)
+        await until(lambda: chain_of(device).current.epoch == 1, what="the new epoch")
+        count(device.doc("state"))
+    async with cluster(tmp_path / "new") as new, new.client(0, folder) as device:
+        doc = device.doc("state")
+        count(doc)
+        await doc.safe()
+        assert doc.view() == {"count": 2}

@@ -29,16 +29,21 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
         old.tasks.operator.admin.save(tmp_path / "admin.key")
         async with old.client(0, folder) as ann:
             typed(notes := ann.doc("notes"), "kept")
+            with notes.edit() as edit:
+                edit.set("removed", "in the backup")
             await notes.safe()
             (row,) = await asyncio.to_thread(rows, "create", "--data", tmp_path, "--to", tmp_path)
             with notes.edit() as edit:
                 edit.set("mistake", 1)
+                edit.set("removed", "after the backup")
             typed(ann.doc("newer"), "undone")
             await asyncio.gather(notes.safe(), ann.doc("newer").safe())
     async with old.client(0, folder) as ann:
         with ann.doc("newer").edit() as edit:
             edit.increment("offline")
         typed(ann.doc("notes"), " offline")
+        with ann.doc("notes").edit() as edit:
+            edit.remove("removed")
         typed(ann.doc("draft"), "new")
 
     origin = (

@@ -31,6 +31,7 @@ import secrets
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -38,7 +39,7 @@ import msgspec
 
 from dwcp import errors
 from dwcp.crdt import Document, DocumentStore, Operation, Outbox, Resolutions, Rules, Voters
-from dwcp.crdt.authors import EpochAuthors
+from dwcp.crdt.authors import CurrentAuthors, EpochAuthors
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.exchanges import Exchanges
 from dwcp.crdt.resign import resign
@@ -85,6 +86,7 @@ from dwcp.wire.documents.operations import (
 from dwcp.wire.operations import DocumentRequest, DocumentResponse
 from dwcp.wire.quorum import agreed_values
 from dwcp.wire.records import Member, scope_of
+from dwcp.wire.signing import Signer
 
 PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
@@ -157,9 +159,11 @@ class Synchronizer:
         self.is_stopped = False
         self.edits = EditsInProgress()
         if self._file is not None and loaded is not None:
+            current_authors = CurrentAuthors(self._authors, hooks.author)
             names = (document.name for document in self.store)
             for name in self._file.enter(rules.genesis, names):
                 self._track(name).is_foreign = True
+                self.store.find(name).rules = replace(rules, authors=current_authors)
             self._restore(loaded.waiting)
 
     # --- for the client ------------------------------------------------------------------------
@@ -365,6 +369,16 @@ class Synchronizer:
     def outbox(self, name: str) -> Outbox:
         """The operations that wait for receipts."""
         return self._track(name).outbox
+
+    def author_of(self, name: str) -> tuple[Signer, int]:
+        """The key and the epoch for a new edit of this document."""
+        signer, epoch = self.author()
+        if self._track(name).is_foreign:
+            # A restored cluster counts from epoch 0 again, but an edit cannot have a lower epoch
+            # than its predecessors. `_sign_again` sets the real epoch before the edit is sent.
+            graph = self.store.find(name).graph
+            epoch = max((graph.links(head).epoch for head in graph.heads), default=epoch)
+        return signer, epoch
 
     def publish(self, name: str, operations: list[Operation]) -> None:
         """Store our own operations durably, then send them."""
@@ -595,7 +609,10 @@ class Synchronizer:
         is_same_key = all(edit.author == signer.public_key for edit in missing)
         keeps_epochs = is_same_key and not tracked.is_foreign
         new_epoch = None if keeps_epochs else epoch
-        repeated = resign(document, missing, signer, new_epoch, self._session)
+        before_restore = draft if tracked.is_foreign else None
+        repeated = resign(
+            document, missing, signer, new_epoch, self._session, before_restore=before_restore
+        )
         tracked.outbox.replace(missing, repeated)
 
     def _is_of_this_run(self, operation: Operation) -> bool:
