@@ -1,14 +1,15 @@
-"""Starts a client's support for shared documents when the program opens its first document.
+"""Starts a client's support for shared documents when it is first needed.
 
 A `Synchronizer` exchanges the edits of all open documents with the cluster's members. Most programs
 never use documents, and should not spend time importing that code. The client's `Driver` therefore
-calls the synchronizer through `LazyDocuments`. `LazyDocuments.open` imports and creates the
-synchronizer. Until then, the other methods do nothing.
+calls the synchronizer through `LazyDocuments`. It imports and creates the synchronizer when the
+program uses a document, or when an earlier run has left unsent edits.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -37,16 +38,40 @@ class LazyDocuments:
 
     def open(self, name: str) -> Doc:
         """Open a document. Raises errors.Refused if the name is not valid."""
-        from dwcp.documents._sync.synchronizer import Synchronizer
         from dwcp.documents.doc import Doc
 
         if not 1 <= len(name) <= 256 or name.encode(errors="replace").decode() != name:
             problem = "a document's name must be valid Unicode of 1 to 256 characters"
             raise errors.Refused(Code.INVALID_ARGUMENT, problem)
+        synchronizer = self._started()
+        synchronizer.open(name)
+        return Doc(synchronizer, name)
+
+    def send_saved(self) -> None:
+        """Start sending the edits that an earlier run has left in the file."""
+        # A program that uses only keys must work without the file. `open` reports the problem.
+        with suppress(errors.DWCPError, OSError):
+            if self._file is None or not self._file.exists():
+                return
+            from dwcp.documents._sync.client_file import ClientFile
+
+            with closing(ClientFile(self._file)) as file:
+                has_unsent = file.has_unsent()
+            if has_unsent:
+                self._started()
+
+    def _started(self) -> Synchronizer:
+        from dwcp.documents._sync.client_file import ClientFile
+        from dwcp.documents._sync.synchronizer import Synchronizer
+
         if self._synchronizer is None:
-            self._synchronizer = Synchronizer(self._make_hooks(), self._file, self._via)
-        self._synchronizer.open(name)
-        return Doc(self._synchronizer, name)
+            with ExitStack() as on_failure:
+                file = None
+                if self._file is not None:
+                    file = on_failure.enter_context(closing(ClientFile(self._file)))
+                self._synchronizer = Synchronizer(self._make_hooks(), file, self._via)
+                on_failure.pop_all()
+        return self._synchronizer
 
     def discard(self, name: str) -> None:
         """Drop the local copy of a document that was deleted."""

@@ -217,6 +217,7 @@ class Client(Calls):
 
         Without `documents_dir`, unsent edits of documents exist only in memory. So this method
         waits up to 3 s for the members to store these edits, and logs a warning on a timeout.
+        If it is connected, it waits just as long for saved edits of documents that are not open.
 
         Raises:
             DocumentFileError: If received edits of documents cannot be saved.

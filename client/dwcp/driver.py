@@ -225,6 +225,7 @@ class Driver:
             self._lifecycle.start_task(self._probe.run(), "dwcp-history")
             self._follow_key()
             self._connections.follow_members()
+            self._documents.send_saved()
 
     async def close(self) -> None:
         """Close the session and all connections. See Client.close."""

@@ -94,3 +94,22 @@ async def test_a_copy_from_a_later_epoch_of_a_lost_cluster_can_be_edited(tmp_pat
         count(doc)
         await doc.safe()
         assert doc.view() == {"count": 2}
+
+
+@pytest.mark.parametrize("opens_another", [False, True])
+async def test_saved_edits_are_sent_without_opening_their_document(
+    tmp_path: Path, opens_another: bool
+) -> None:
+    folder = tmp_path / "device"
+    async with cluster(tmp_path) as here, here.client(1) as reader:
+        async with here.client(0, folder) as device:
+            count(device.doc("monday"))
+            await device.doc("monday").safe()
+        async with here.client(0, folder) as device:  # ends before it has connected
+            count(device.doc("monday"), 10)
+            count(device.doc("draft"))
+        async with here.client(0, folder) as device:
+            if opens_another:
+                device.doc("tuesday")
+            await until(lambda: reader.doc("monday").view() == {"count": 11}, what="Monday's edit")
+            await until(lambda: reader.doc("draft").view() == {"count": 1}, what="the draft")

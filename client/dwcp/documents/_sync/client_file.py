@@ -39,6 +39,11 @@ class ClientFile(DocumentFile):
         """The batch that `save_queued` has handed to the other thread."""
         self._saved_epoch = 0
 
+    def has_unsent(self) -> bool:
+        """True if some edits are not safe yet. This is much faster than loading the documents."""
+        with self._transaction() as db:
+            return bool(db.execute("SELECT 1 FROM waiting LIMIT 1").fetchall())
+
     def records(self, genesis: bytes) -> tuple[CertifiedRecord, ...]:
         """The saved epoch records, if they belong to this cluster. The caller must verify them."""
         data = self._read_fact("records")

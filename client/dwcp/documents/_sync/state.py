@@ -22,7 +22,9 @@ class TrackedDocument:
     outbox: Outbox
     """The edits by this client that are still waiting for confirmation from the members."""
     is_open: bool = False
-    """The application has opened the document. False if it was only loaded from the local file."""
+    """We exchange the document with the members. If False, it is only kept for the local file."""
+    is_in_background: bool = False
+    """The document is open only until its edits are safe. The application does not use it."""
     is_unread: bool = False
     """The local copy started out empty, and no call of `Doc.synced` has completed yet."""
     is_behind: bool = False

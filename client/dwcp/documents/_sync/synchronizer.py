@@ -32,7 +32,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -117,13 +116,13 @@ class Synchronizer:
     It opens its own connections to the members named in `via`, or to all members if `via` is None.
     """
 
-    def __init__(self, hooks: Hooks, path: Path | None, via: frozenset[str] | None) -> None:
+    def __init__(self, hooks: Hooks, file: ClientFile | None, via: frozenset[str] | None) -> None:
         self._hooks = hooks
         self.author = hooks.author
         self.place = hooks.place
         self.check_running = hooks.check_running
         self.resolutions = Resolutions()
-        self._file = None if path is None else ClientFile(path)
+        self._file = file
         if self._file is not None:
             # The client's directory may be read-only, and then has only the records of its export.
             hooks.learn(self._file.records(hooks.genesis.hash()))
@@ -165,16 +164,58 @@ class Synchronizer:
                 self._track(name).is_foreign = True
                 self.store.find(name).rules = replace(rules, authors=current_authors)
             self._restore(loaded.waiting)
+            self._sync_in_background()
 
     # --- for the client ------------------------------------------------------------------------
 
     def open(self, name: str) -> None:
         """Keep a document in sync from now on."""
-        if self._find_open(name) is not None:
-            return
-        if len(self._open_names()) >= OPENED_MAX:  # the members would never sync it
-            message = f"a client opens at most {OPENED_MAX} documents: use a new client for more"
-            raise errors.Refused(Code.RESOURCE_EXHAUSTED, message)
+        if self._find_open(name) is None:
+            if len(self._open_names()) >= OPENED_MAX:  # the members would never sync it
+                self._make_room()
+            self._start_syncing(name)
+            self.update_members()
+        self._tracked[name].is_in_background = False
+
+    def _make_room(self) -> None:
+        """Pause a background document, so that the application can open another one."""
+        for name, tracked in self._tracked.items():
+            if tracked.is_in_background:
+                self._stop_syncing(name)
+                return
+        message = f"a client opens at most {OPENED_MAX} documents: use a new client for more"
+        raise errors.Refused(Code.RESOURCE_EXHAUSTED, message)
+
+    def unsent_names(self) -> list[str]:
+        """The documents with edits that are not safe yet."""
+        return sorted(name for name, tracked in self._tracked.items() if tracked.outbox.unsafe())
+
+    def _sync_in_background(self) -> None:
+        """Sync the documents that the application does not use, while they have unsent edits."""
+        for name, tracked in list(self._tracked.items()):
+            if tracked.is_in_background and not tracked.outbox.unsafe():
+                self._stop_syncing(name)
+        room = OPENED_MAX - len(self._open_names())
+        waiting = [name for name in self.unsent_names() if self._find_open(name) is None][:room]
+        for name in waiting:
+            self._start_syncing(name)
+            self._tracked[name].is_in_background = True
+        if waiting:
+            self.update_members()
+
+    def _stop_syncing(self, name: str) -> None:
+        tracked = self._tracked[name]
+        tracked.is_open = False
+        tracked.is_in_background = False
+        tracked.refusing.clear()
+        self._end_exchanges(name)
+
+    def _end_exchanges(self, name: str) -> None:
+        self.exchanges.reset(name)
+        for member in self._connections:
+            self._send(member, encode_gossip(Close(name)))
+
+    def _start_syncing(self, name: str) -> None:
         tracked = self._track(name)
         tracked.is_open = True
         tracked.is_unread = self._file is None
@@ -184,7 +225,6 @@ class Synchronizer:
                 self._hooks.start(self._run(), "dwcp-documents"),
                 self._hooks.start(self._follow_forever(), "dwcp-document-strategies"),
             )
-        self.update_members()
         self._wakeup.set()
         for member in self.connected_members():
             self._begin_sync(member, name)
@@ -263,16 +303,26 @@ class Synchronizer:
         self.close()
 
     async def flush(self) -> None:
-        """Wait up to FLUSH_S for all edits to become safe. Skipped if they are saved on disk."""
+        """Wait up to FLUSH_S for edits that are only in memory, or are sent in the background."""
         with suppress(TimeoutError):
             async with asyncio.timeout(FLUSH_S):
-                while self._only_in_memory():  # noqa: ASYNC110 - each document has its own events
+                # Poll, because each document has its own events.
+                while self._only_in_memory() or self._is_sending_in_background():  # noqa: ASYNC110
                     await asyncio.sleep(TICK_S)
+
+    def _is_sending_in_background(self) -> bool:
+        """True if saved edits are on their way. Short programs would otherwise never send them."""
+        signer, epoch = self.author()
+        return bool(self.connected_members()) and any(
+            self._tracked[name].is_in_background
+            and self._authors.may_write(name, signer.public_key, epoch)
+            for name in self.unsent_names()
+        )
 
     def _only_in_memory(self) -> list[str]:
         if self._file is not None:
             return []
-        return [name for name, tracked in self._tracked.items() if tracked.outbox.unsafe()]
+        return self.unsent_names()
 
     def close(self) -> None:
         """Save any unsaved operations, and close the file."""
@@ -438,10 +488,8 @@ class Synchronizer:
             _log.warning("%r was deleted, with %d edits that were not safe", name, len(gone))
         del self._tracked[name]
         self.store.reset(name, 0)
-        self.exchanges.reset(name)
+        self._end_exchanges(name)
         self.resolutions.forget(name)
-        for member in self._connections:
-            self._send(member, encode_gossip(Close(name)))
         try:
             self._rewrite(name, gone)
         except DocumentFileFull as error:  # don't raise: the caller would think the deletion failed
@@ -522,7 +570,7 @@ class Synchronizer:
             _, agreed = await self._hooks.ask(request, FrontierResponse, FOLLOW_MS)
         except errors.DWCPError as error:
             await self.edits.until_none()
-            if not outbox.is_deleted:
+            if self._find_open(name) is tracked:
                 self._follow_members(name, error)
             return
         tracked.is_without_log = False
@@ -533,7 +581,7 @@ class Synchronizer:
             async with self._fetching:
                 image = await self._fetcher.obtain(self.connected_members(), document, frontier)
         await self.edits.until_none()
-        if outbox.is_deleted:
+        if self._find_open(name) is not tracked:  # deleted or closed in the meantime
             return
         if is_deleted:
             self.discard(name)
@@ -887,6 +935,7 @@ class Synchronizer:
             await asyncio.sleep(TICK_S)
             self.exchanges.tick(self.now_ms())
             if tick % CLAIM_AGAIN_TICKS == 0:
+                self._sync_in_background()
                 self._repeat_requests()
             if self._file is not None:
                 await self._file.save_queued()
