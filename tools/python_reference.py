@@ -36,6 +36,7 @@ TOPICS: Final = {
     "Updates and mirrors": "update mirror Mirror Snapshot",
     "Documents": (
         "doc Doc crdt.Transaction Change crdt.Conflict crdt.Candidate list_documents DocumentList "
+        "unsent_documents UnsentEdit "
         "delete_document "
         "document_settings set_document_settings DocumentSettings StrategyRule"
     ),

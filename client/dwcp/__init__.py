@@ -16,6 +16,7 @@ if TYPE_CHECKING:  # `as` tells type checkers that a name is public
     from dwcp.documents.doc import Change as Change
     from dwcp.documents.doc import Doc as Doc
     from dwcp.documents.errors import DocumentFileError as DocumentFileError
+    from dwcp.documents.unsent import UnsentEdit as UnsentEdit
     from dwcp.errors import BadCluster as BadCluster
     from dwcp.errors import BadReceipt as BadReceipt
     from dwcp.errors import BrokenAnswer as BrokenAnswer
@@ -88,6 +89,7 @@ _NAMES = {
     "dwcp._session.operation_queue": "Limits",
     "dwcp.client": "Client",
     "dwcp.documents.doc": "Change Doc",
+    "dwcp.documents.unsent": "UnsentEdit",
     "dwcp.documents.errors": "DocumentFileError",
     "dwcp.errors": "BadCluster BadReceipt BrokenAnswer Busy ClientClosed ClientFailed "
     "Compacted Conflict DocumentDeleted DWCPError HistoryWentBack Indeterminate LockLost "

@@ -60,6 +60,10 @@ class LazyDocuments:
             if has_unsent:
                 self._started()
 
+    def unsent_names(self) -> list[str]:
+        """The documents with edits that are not safe yet."""
+        return self._started().unsent_names()
+
     def _started(self) -> Synchronizer:
         from dwcp.documents._sync.client_file import ClientFile
         from dwcp.documents._sync.synchronizer import Synchronizer

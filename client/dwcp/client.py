@@ -406,7 +406,7 @@ class Client(Calls):
         return Mirror(self, as_bytes(prefix), max_age_ms)
 
     def doc(self, name: str) -> Doc:
-        """Open a shared document. It syncs in the background until the client is closed.
+        """Open a shared document. It syncs in the background until you close it or the client.
 
         This does not wait for the network. The document starts empty, or with the copy in
         `documents_dir`. Call `Doc.synced` before you read or edit it.
@@ -433,6 +433,25 @@ class Client(Calls):
             {'body': 'Hello'}
         """
         return self._driver.doc(name)
+
+    def unsent_documents(self) -> list[str]:
+        """List the documents in which this client has edits that are not safe yet.
+
+        This includes edits that earlier runs have saved in `documents_dir`, and needs no network.
+
+        Returns:
+            The sorted names. `Doc.unsent` lists the edits of each document.
+
+        Raises:
+            DocumentFileError: If `documents_dir` cannot be used.
+
+        Example:
+            >>> for name in client.unsent_documents():
+            ...     await client.doc(name).safe()
+            >>> client.unsent_documents()
+            []
+        """
+        return self._driver.unsent_documents()
 
     async def list_documents(
         self,

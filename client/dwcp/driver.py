@@ -273,13 +273,13 @@ class Driver:
         self.start()
         return self._documents.open(name)
 
-    def close_documents(self) -> None:
-        """Drop all documents from memory. The next call of `doc` behaves as after a restart.
+    def unsent_documents(self) -> list[str]:
+        """See Client.unsent_documents."""
+        self.start()
+        return self._documents.unsent_names()
 
-        There is no way to close a single document. A reopened document could reuse the numbers of
-        earlier edits, so it needs a new editing session. All documents share one session, so they
-        must all be closed together.
-        """
+    def close_documents(self) -> None:
+        """Drop all documents from memory. The next call of `doc` behaves as after a restart."""
         self._documents.close()
 
     async def delete_document(self, name: str, timeout_ms: int | None) -> bool:

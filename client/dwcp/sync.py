@@ -209,6 +209,7 @@ class SyncDoc(Twin, of=Doc):
     conflict_report = blocking(Doc.conflict_report)
     synced = blocking(Doc.synced)
     safe = blocking(Doc.safe)
+    unsent = plain(Doc.unsent)
     changes = returning(IteratorTwin[Change], Doc.changes)
 
     @like(Doc.edit)
@@ -221,6 +222,18 @@ class SyncDoc(Twin, of=Doc):
             # Register the exit before entering, so that Ctrl-C cannot leave the edit open.
             leaving.push(lambda *error: call(entered.__exit__, *error))
             yield call(entered.enter_context, self._inner.edit())
+
+    @like(Doc.discard_unsent)
+    def discard_unsent(self) -> int:
+        """Wait for other threads' edits, but not for the first sync."""
+        with self._thread.using_documents():
+            return self._thread.call(self._inner.discard_unsent)
+
+    @like(Doc.close)
+    def close(self) -> None:
+        """Wait for other threads' edits, but not for the first sync."""
+        with self._thread.using_documents():
+            self._thread.call(self._inner.close)
 
     def _using(self) -> AbstractContextManager[None]:
         """Wait until the document is loaded, and return the lock for documents.
@@ -368,6 +381,7 @@ class SyncClient(Twin, of=Client):
     mirror = returning(SyncMirror, Client.mirror)
     doc = returning(SyncDoc, Client.doc)
     delete_document = blocking(Client.delete_document)
+    unsent_documents = plain(Client.unsent_documents)
     list_documents = blocking(Client.list_documents)
     document_settings = blocking(Client.document_settings)
     set_document_settings = blocking(Client.set_document_settings)

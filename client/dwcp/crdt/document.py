@@ -583,9 +583,10 @@ class Document:
             transaction._close()
             self._editing = False
 
-    def take_back(self, count: int) -> None:
-        """Remove the newest operations. Call this only if they have not been sent to anybody."""
-        self._rebuild(self._operations[: len(self._operations) - count])
+    def take_back(self, operations: Iterable[Operation]) -> None:
+        """Remove operations on which no others build. If they were sent, end their session."""
+        removed = set(operations)
+        self._rebuild(operation for operation in self._operations if operation not in removed)
 
     def _may_edit(self, signer: Signer, epoch: int) -> None:
         assert not self._editing, "finish the transaction first"

@@ -18,6 +18,7 @@ from dwcp._arguments import checked
 from dwcp.crdt import Conflict, Document, Transaction, conflict_at, conflicts, settle, show
 from dwcp.crdt.values import Value
 from dwcp.documents._sync.synchronizer import FOLLOW_MS, Synchronizer
+from dwcp.documents.unsent import UnsentEdit, describe
 from dwcp.net import place
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.gossip import MAY_NOT_READ
@@ -53,6 +54,7 @@ class Doc:
         self.name = name
         self._documents = owner
         self._outbox = owner.outbox(name)
+        self._handle = owner.handle(name)
         self._doubtful = self._outbox.reported
         """The number of edits that `safe()` has already reported as possibly lost."""
 
@@ -81,7 +83,8 @@ class Doc:
         """
         if self._outbox.is_deleted:
             return "deleted"
-        return "local" if self._owner.outbox(self.name).unsafe() else "safe"
+        place.check(self._documents.place)
+        return "local" if self._outbox.unsafe() else "safe"
 
     def view(self) -> Value:
         """Read the whole document. Conflicts are resolved with the cluster's conflict strategies.
@@ -330,6 +333,7 @@ class Doc:
             Indeterminate: If some edits are too old to merge, and may be lost. This can happen if
                 an edit stays unconfirmed while 1,024 newer processes change the document with the
                 same signing key. Check the document's content before you repeat the edits.
+                Also raised if `discard_unsent` discards edits during the wait.
             DocumentDeleted: If the document was deleted.
 
         Example:
@@ -342,7 +346,12 @@ class Doc:
         """
         goal = f"{self._owner.faulty_max + 1} members hold every edit"
         reported = self._doubtful  # read before waiting, so all concurrent callers get the error
+        discarded = self._handle.discarded
         await self._until(lambda: self.status == "safe", timeout_ms, goal)
+        if self._handle.discarded > discarded:
+            raise errors.Indeterminate(
+                f"edits of {self.name!r} were discarded before they were safe: check the document"
+            )
         self._doubtful = self._outbox.reported = self._outbox.doubtful
         if count := self._doubtful - reported:
             raise errors.Indeterminate(
@@ -398,7 +407,78 @@ class Doc:
         finally:
             self._documents.unlisten(self.name, event)
 
+    def unsent(self) -> list[UnsentEdit]:
+        """List this client's edits that are not safe yet. Some members may already have them.
+
+        Returns:
+            An `UnsentEdit` for each edit, oldest first.
+
+        Raises:
+            DocumentDeleted: If the document was deleted.
+
+        Example:
+            >>> doc = client.doc("sensor")
+            >>> with doc.edit() as edit:
+            ...     edit.set("celsius", 21)
+            >>> await doc.safe()
+            >>> doc.unsent()
+            []
+        """
+        self._check_exists()
+        return [describe(operation) for operation in self._owner.outbox(self.name).unsafe()]
+
+    def discard_unsent(self) -> int:
+        """Remove the edits that are not safe yet from the local copy, and stop sending them.
+
+        Use this if the members refuse the edits, for example after this client has lost a right.
+
+        This is not an undo. An edit that is already on its way may still take effect, and then
+        returns to the local copy. If you repeat such an edit, both count. An edit stays if a safe
+        edit or another client's edit builds on it.
+
+        Returns:
+            The number of discarded edits.
+
+        Raises:
+            BadEdit: If you call this inside a `with doc.edit()` block.
+            DocumentDeleted: If the document was deleted.
+            DocumentFileError: If the edits cannot be removed from `documents_dir`.
+
+        Example:
+            >>> doc = client.doc("meter")
+            >>> with doc.edit() as edit:
+            ...     edit.set("watts", 40)
+            >>> await doc.safe()
+            >>> doc.discard_unsent(), doc.view()  # safe edits stay
+            (0, {'watts': 40})
+        """
+        self._check_exists()
+        return self._owner.discard_unsent(self.name)
+
+    def close(self) -> None:
+        """Stop syncing the document. Edits that are not safe yet are still sent.
+
+        This closes all of the client's `Doc` objects for this name. Reading, editing or waiting
+        then raises `ClientClosed`. `Client.doc` opens the document again. Without `documents_dir`,
+        the local copy is dropped once its edits are safe. With it, the copy stays on disk and in
+        memory. A second `close` does nothing.
+
+        Raises:
+            BadEdit: If you call this inside a `with doc.edit()` block.
+
+        Example:
+            >>> doc = client.doc("monday")
+            >>> doc.close()
+            >>> doc.view()
+            Traceback (most recent call last):
+            dwcp.errors.ClientClosed: 'monday' was closed: open it again
+        """
+        if not (self._handle.is_closed or self._outbox.is_deleted or self._owner.is_stopped):
+            self._owner.close_document(self.name)
+
     def _check_exists(self) -> None:
+        if self._handle.is_closed:
+            raise errors.ClientClosed(f"{self.name!r} was closed: open it again")
         if self._outbox.is_deleted:
             raise errors.DocumentDeleted(
                 f"the document {self.name!r} was deleted, along with this copy and its edits: "
@@ -420,7 +500,7 @@ class Doc:
         event = self._owner.listen(self.name)
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                while self._outbox.is_deleted or not holds():
+                while self._handle.is_closed or self._outbox.is_deleted or not holds():
                     self._check_exists()
                     if self._owner.is_stopped:
                         raise errors.ClientClosed(f"{self.name!r} was closed: open it again")

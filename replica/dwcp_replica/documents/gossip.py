@@ -139,6 +139,7 @@ class Gossip:
 
     def close(self, link: Link, name: str) -> None:
         """End a client's subscription to a document."""
+        self.exchanges.end(link, name)
         links = self._open.get(name, OrderedDict())
         links.pop(link, None)
         if not links:

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from contextlib import closing
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from dwcp import errors
 from dwcp.client import DOCUMENTS_FILE, chain_of
 from dwcp.documents._sync.client_file import ClientFile
 from dwcp.documents.doc import Doc
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.documents.operations import decode_operation_header
 from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
+from dwcp.wire.rights import ClientRights
 from support.client.documents import Cluster, cluster
 from support.wait import until
 
@@ -113,3 +117,80 @@ async def test_saved_edits_are_sent_without_opening_their_document(
                 device.doc("tuesday")
             await until(lambda: reader.doc("monday").view() == {"count": 11}, what="Monday's edit")
             await until(lambda: reader.doc("draft").view() == {"count": 1}, what="the draft")
+
+
+def session_count(doc: Doc) -> int:
+    operations = doc.document.operations()
+    return len({decode_operation_header(operation.body).session for operation in operations})
+
+
+async def test_an_edit_that_lost_its_right_is_listed_and_discarded_for_good(tmp_path: Path) -> None:
+    folder = tmp_path / "device"
+    async with cluster(tmp_path) as here:
+        async with here.client(1, folder) as device:
+            count(device.doc("state"))
+            await device.doc("state").safe()
+        await here.tasks.set_client(name_of(here, 1), rights=ClientRights(read=("documents/",)))
+        async with here.client(1, folder) as device:
+            count(device.doc("state"), 10)
+        async with here.client(1, folder) as device:
+            assert device.unsent_documents() == ["state"]
+            doc = device.doc("state")
+            assert [edit.paths for edit in doc.unsent()] == [(("count",),)]
+            waiting = asyncio.create_task(doc.safe())
+            await until(lambda: chain_of(device).current.epoch == 1, what="the new rights")
+            assert doc.discard_unsent() == 1
+            with pytest.raises(errors.Indeterminate, match="discarded"):
+                await waiting
+            await doc.synced()
+            assert doc.view() == {"count": 1}
+        async with here.client(1, folder) as device:
+            assert device.unsent_documents() == []
+            assert device.doc("state").view() == {"count": 1}
+
+
+async def test_a_discarded_edit_that_members_have_counts_once_and_ends_its_session(
+    tmp_path: Path,
+) -> None:
+    folder = tmp_path / "device"
+    async with cluster(tmp_path) as here, here.client(0, folder) as device:
+        doc = device.doc("state")
+        count(doc)
+        await doc.safe()
+        count(doc, 10)
+        shutil.copytree(folder, tmp_path / "copy")
+        assert doc.discard_unsent() == 1
+        count(doc, 100)
+        assert doc.view() == {"count": 101}
+        async with here.client(0, tmp_path / "copy") as sender:  # delivers the discarded edit
+            await sender.doc("state").safe()
+        await doc.safe()
+        await until(lambda: doc.view() == {"count": 111}, what="the discarded edit returns")
+        assert session_count(doc) == 2
+
+
+@pytest.mark.parametrize("has_folder", [False, True])
+async def test_a_closed_document_sends_its_edits_and_frees_its_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_folder: bool
+) -> None:
+    monkeypatch.setattr("dwcp.documents._sync.synchronizer.OPENED_MAX", 1)
+    monkeypatch.setattr("dwcp_replica.api.documents.OPENED_MAX", 1)
+    folder = tmp_path / "device" if has_folder else None
+    async with cluster(tmp_path) as here, here.client(0, folder) as device:
+        closed = device.doc("monday")
+        count(closed)
+        closed.close()
+        device.doc("tuesday").close()  # takes the only place for a moment
+        await until(lambda: not device.unsent_documents(), what="the edit is safe")
+        await device.doc("tuesday").synced()
+        device.doc("tuesday").close()
+
+        doc = device.doc("monday")
+        closed.close()
+        with pytest.raises(errors.ClientClosed, match="open it again"):
+            count(closed)
+        count(doc, 10)
+        await doc.safe()
+        await doc.synced()
+        assert doc.view() == {"count": 11}
+        assert session_count(doc) == (1 if has_folder else 2)

@@ -197,6 +197,11 @@ class Exchanges:
         exchange.tries = 0
         self._schedule(link, outflow, name)
 
+    def end(self, link: Link, name: str) -> None:
+        """Forget an exchange, so that the next `begin` sends a summary at once."""
+        if link in self._links:
+            self._links[link].exchanges.pop(name, None)
+
     def reset(self, name: str) -> None:
         """Forget the exchanges about a document that was created or deleted."""
         for outflow in self._links.values():

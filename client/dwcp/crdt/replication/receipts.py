@@ -92,13 +92,17 @@ class Outbox:
         self.check_capacity()
         self._waiting.setdefault(operation.hash(), _Waiting(operation))
 
+    def remove(self, operations: Sequence[Operation]) -> None:
+        """Stop waiting for the receipts of these operations."""
+        for operation in operations:
+            del self._waiting[operation.hash()]
+
     def replace(self, old: Sequence[Operation], new: Sequence[Operation]) -> None:
         """Replace the `old` operations with copies that have new signatures.
 
         Each old operation that has no copy in `new` is counted in `doubtful`.
         """
-        for operation in old:
-            del self._waiting[operation.hash()]
+        self.remove(old)
         for operation in new:
             self.add(operation)
         self.doubtful += len(old) - len(new)

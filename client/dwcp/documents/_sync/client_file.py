@@ -118,6 +118,16 @@ class ClientFile(DocumentFile):
         self._saving = []
         self._queued = []
 
+    def remove_own(self, name: str, operations: Sequence[Operation]) -> None:
+        """Undo `save_own`. Unlike `replace`, this leaves the document with its cluster."""
+        encoded = {msgspec.msgpack.encode(operation) for operation in operations}
+        hashes = [(operation.hash(),) for operation in operations]
+        with self._transaction() as db:
+            rows = db.execute("SELECT number, operation FROM operations WHERE name = ?", (name,))
+            numbers = [(number,) for number, data in rows if data in encoded]
+            db.executemany("DELETE FROM operations WHERE number = ?", numbers)
+            db.executemany("DELETE FROM waiting WHERE hash = ?", hashes)
+
     def drop_queued(self, name: str) -> None:
         """Forget a document's unsaved operations. Call this before overwriting the document."""
         # Change the lists in place, so that the saving thread sees the change. That thread may be

@@ -16,11 +16,21 @@ REASONS_MAX: Final = 32
 
 
 @dataclass(slots=True)
+class Handle:
+    """What the `Doc` objects of one document share, from its opening until `Doc.close`."""
+
+    is_closed: bool = False
+    discarded: int = 0
+    """How many edits the application has discarded."""
+
+
+@dataclass(slots=True)
 class TrackedDocument:
     """The sync status of one document. It is dropped when the document is deleted."""
 
     outbox: Outbox
     """The edits by this client that are still waiting for confirmation from the members."""
+    handle: Handle = field(default_factory=Handle)
     is_open: bool = False
     """We exchange the document with the members. If False, it is only kept for the local file."""
     is_in_background: bool = False

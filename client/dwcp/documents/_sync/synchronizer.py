@@ -37,7 +37,16 @@ from typing import Any, Final
 import msgspec
 
 from dwcp import errors
-from dwcp.crdt import Document, DocumentStore, Operation, Outbox, Resolutions, Rules, Voters
+from dwcp.crdt import (
+    BadEdit,
+    Document,
+    DocumentStore,
+    Operation,
+    Outbox,
+    Resolutions,
+    Rules,
+    Voters,
+)
 from dwcp.crdt.authors import CurrentAuthors, EpochAuthors
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.exchanges import Exchanges
@@ -46,10 +55,11 @@ from dwcp.documents._sync.client_file import ClientFile
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.log_route import LogRoute
 from dwcp.documents._sync.push_source import PushSource
-from dwcp.documents._sync.state import Denials, EditsInProgress, TrackedDocument
+from dwcp.documents._sync.state import Denials, EditsInProgress, Handle, TrackedDocument
 from dwcp.documents._sync.strategy_follower import StrategyFollower
 from dwcp.documents.errors import DocumentFileFull, log_failure
 from dwcp.documents.fetch_image import ImageFetcher
+from dwcp.documents.unsent import discardable
 from dwcp.net.connection import Connection
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.frontiers import (
@@ -136,7 +146,7 @@ class Synchronizer:
         # A session is a sequence of our operations, each building on the previous one. Each run of
         # the program starts a new session. To continue the old session, we would need its last
         # operation, but our file may be outdated or missing.
-        session = self._session = secrets.randbelow(STAMP_MAX)
+        session = secrets.randbelow(STAMP_MAX)
         rules = Rules(
             hooks.genesis.hash(), hooks.verifier, self._authors, log_failure, session, _unix_ms
         )
@@ -183,7 +193,7 @@ class Synchronizer:
             if tracked.is_in_background:
                 self._stop_syncing(name)
                 return
-        message = f"a client opens at most {OPENED_MAX} documents: use a new client for more"
+        message = f"a client opens at most {OPENED_MAX} documents: close some with `Doc.close`"
         raise errors.Refused(Code.RESOURCE_EXHAUSTED, message)
 
     def unsent_names(self) -> list[str]:
@@ -209,6 +219,12 @@ class Synchronizer:
         tracked.is_in_background = False
         tracked.refusing.clear()
         self._end_exchanges(name)
+        if self._file is None and not tracked.outbox.unsafe():
+            del self._tracked[name]
+            self.store.reset(name, 0)
+            self.resolutions.forget(name)
+            # The next copy starts empty, so it cannot continue the session of this one.
+            self.store.rules = _with_new_session(self.store.rules)
 
     def _end_exchanges(self, name: str) -> None:
         self.exchanges.reset(name)
@@ -439,7 +455,7 @@ class Synchronizer:
             try:
                 self._file.save_own(name, operations)
             except errors.NotExecuted:  # the disk is full: undo the edit, so that it is never sent
-                self.store.document(name).take_back(len(operations))
+                self.store.document(name).take_back(operations)
                 raise
         for operation in operations:
             self.outbox(name).add(operation)
@@ -495,6 +511,49 @@ class Synchronizer:
         except DocumentFileFull as error:  # don't raise: the caller would think the deletion failed
             _log.warning("%r was deleted, but its local copy remains: %s", name, error)
             self._changed(name)
+
+    def handle(self, name: str) -> Handle:
+        """The state that a new `Doc` shares with the other open ones of this name."""
+        return self._track(name).handle
+
+    def close_document(self, name: str) -> None:
+        """See Doc.close."""
+        self._check_not_editing(name)
+        tracked = self._tracked[name]
+        tracked.handle.is_closed = True
+        tracked.handle = Handle()
+        if tracked.outbox.unsafe():
+            tracked.is_in_background = True
+        else:
+            self._stop_syncing(name)
+        self._changed(name)
+
+    def discard_unsent(self, name: str) -> int:
+        """See Doc.discard_unsent."""
+        self.check_running()
+        self._check_not_editing(name)
+        tracked = self._tracked[name]
+        document = self.store.document(name)
+        operations = discardable(document, tracked.outbox.unsafe())
+        if not operations:
+            return 0
+        if self._file is not None:  # first, so that nothing changes if the disk is full
+            self._file.remove_own(name, operations)
+        tracked.outbox.remove(operations)
+        tracked.handle.discarded += len(operations)
+        document.take_back(operations)
+        # A member may have a discarded operation. If we continued its session, the session would
+        # fork, and an image with one branch would claim to contain the other.
+        document.rules = _with_new_session(document.rules)
+        self._end_exchanges(name)  # the members must forget which operations we had
+        for member in self.connected_members():
+            self._begin_sync(member, name)
+        self._changed(name)
+        return len(operations)
+
+    def _check_not_editing(self, name: str) -> None:
+        if name in self.edits:
+            raise BadEdit(f"{name!r} is being edited: end the `with doc.edit()` block first")
 
     def listen(self, name: str) -> asyncio.Event:
         """An event that is set whenever the document's state changes."""
@@ -638,6 +697,7 @@ class Synchronizer:
     def _sign_again(self, draft: Document, document: Document) -> None:
         """Repeat a draft's unconfirmed edits in the document that replaces the draft."""
         tracked = self._track(document.name)
+        session = draft.rules.session
         # Find the edits that `document` lacks. These include all edits from this run of the
         # program, which were never sent. Don't ask `document.has` about those edits. It assumes
         # that edits with old timestamps are in the image, and would be wrong if our clock is
@@ -645,7 +705,7 @@ class Synchronizer:
         missing = [
             edit
             for edit in tracked.outbox.unsafe()
-            if self._is_of_this_run(edit) or not document.has(edit)
+            if decode_operation_header(edit.body).session == session or not document.has(edit)
         ]
         dropped = set(draft.operations()).difference(missing)
         lost_count = sum(not document.has(edit) for edit in dropped)
@@ -659,12 +719,9 @@ class Synchronizer:
         new_epoch = None if keeps_epochs else epoch
         before_restore = draft if tracked.is_foreign else None
         repeated = resign(
-            document, missing, signer, new_epoch, self._session, before_restore=before_restore
+            document, missing, signer, new_epoch, session, before_restore=before_restore
         )
         tracked.outbox.replace(missing, repeated)
-
-    def _is_of_this_run(self, operation: Operation) -> bool:
-        return decode_operation_header(operation.body).session == self._session
 
     def _rewrite(self, name: str, gone: list[bytes], waiting: Sequence[Operation] = ()) -> None:
         """Save the whole document again, and update the saved outbox.
@@ -724,6 +781,8 @@ class Synchronizer:
         # Members keep a claim until they have the operation, so it need not wait for the log.
         self._request_receipts(name, operations)
         for operation in operations:  # send each separately: one operation can fill a request
+            if not self.store.find(name).has(operation):  # the application has discarded it
+                return
             request = DocumentRequest(name, (encode_document(operation),))
             began_ms = self.now_ms()
             self.log_route.sent(began_ms)
@@ -956,6 +1015,10 @@ class Synchronizer:
                 self._repair(name, oldest)
             elif is_overdue or self._needs_relay:
                 self._request_receipts(name, oldest)
+
+
+def _with_new_session(rules: Rules) -> Rules:
+    return replace(rules, session=secrets.randbelow(STAMP_MAX))
 
 
 def _unix_ms() -> int:
