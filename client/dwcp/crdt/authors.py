@@ -118,3 +118,7 @@ class CurrentAuthors:
     def name_of(self, author: bytes) -> str:
         """See `EpochAuthors.name_of`."""
         return self._authors.name_of(author)
+
+    def cluster_version(self) -> int:
+        """See `EpochAuthors.cluster_version`."""
+        return self._authors.cluster_version()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from contextlib import closing
+from contextlib import aclosing, closing
 from pathlib import Path
 
 import msgspec
@@ -18,7 +18,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.documents.operations import decode_operation_header
 from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
 from dwcp.wire.rights import ClientRights
-from support.client.documents import Cluster, cluster
+from support.client.documents import Cluster, cluster, typed
 from support.wait import until
 
 pytestmark = [pytest.mark.timeout(60), pytest.mark.thorough]
@@ -194,3 +194,16 @@ async def test_a_closed_document_sends_its_edits_and_frees_its_place(
         await doc.synced()
         assert doc.view() == {"count": 11}
         assert session_count(doc) == (1 if has_folder else 2)
+
+
+@pytest.mark.thorough
+async def test_a_copy_from_another_cluster_can_be_watched_and_discarded(tmp_path: Path) -> None:
+    folder = tmp_path / "copy"
+    async with cluster(tmp_path / "old") as old, old.client(0, folder) as device:
+        typed(device.doc("notes"), "unsent")
+    async with cluster(tmp_path / "new") as new, new.client(0, folder) as device:
+        notes = device.doc("notes")
+        async with aclosing(notes.changes()) as changes:
+            assert (await anext(changes)).view == {"body": "unsent"}
+        assert notes.discard_unsent() == 1
+        assert notes.view() == {}
