@@ -195,6 +195,7 @@ class Exchanges:
             return
         exchange.state.again()
         exchange.tries = 0
+        exchange.due_ms = None
         self._schedule(link, outflow, name)
 
     def end(self, link: Link, name: str) -> None:
@@ -262,6 +263,8 @@ class Exchanges:
         else:
             exchange.received_ms = now_ms
             exchange.tries = 0
+            if message.operations:
+                exchange.due_ms = None  # the repair makes progress, so its timer starts again
             is_unconfirmed = exchange.sent_bytes - outflow.confirmed_bytes >= REPORT_BYTES
             is_under_way = is_unconfirmed and now_ms < exchange.arrival_ms
             result = sync.receive(document, exchange.state, message, is_under_way=is_under_way)
@@ -333,6 +336,8 @@ class Exchanges:
         if operations := _take_pushes(document, exchange.pushes):
             return Push(name, None, operations, document.incarnation, exchange.pass_on)
         message = sync.generate(document, exchange.state, may_read=may_read)
+        if message is not None and message.operations:
+            exchange.due_ms = None
         # A stream of pushes must not keep postponing the retry of a repair.
         if message is not None or not exchange.state.only_repairs:
             self._update_timers(self._links[link], name, document, exchange, now_ms)
@@ -378,7 +383,7 @@ class Exchanges:
     def _update_timers(
         self, outflow: _Outflow, name: str, document: Document, exchange: Exchange, now_ms: int
     ) -> None:
-        """Stop the retry timer if the exchange is finished. Otherwise restart it."""
+        """Stop the retry timer if the exchange is finished. Otherwise make sure that it runs."""
         if sync.is_finished(document, exchange.state):
             exchange.due_ms = None
             outflow.retrying.pop(name, None)
@@ -388,7 +393,9 @@ class Exchanges:
             return
         if exchange.since_ms is None:
             exchange.since_ms = now_ms
-        exchange.due_ms = now_ms + RETRY.wait_ms(exchange.tries)
+        # Only our retry makes the peer send operations again, so its summaries must not delay that.
+        if exchange.due_ms is None or not exchange.state.only_repairs:
+            exchange.due_ms = now_ms + RETRY.wait_ms(exchange.tries)
         outflow.retrying[name] = None
 
 

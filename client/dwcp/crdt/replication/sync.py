@@ -263,6 +263,10 @@ def _summary(document: Document, state: SyncState) -> Summary:
     graph = document.graph
     ours = graph.state()
     state.their_unknown = [name for name in state.their_unknown if name not in graph]
+    need = _need(document, state)
+    if state.only_repairs and need not in ((), state.our_need):
+        state.awaits_summary = True
+    state.our_need = need
     since = state.shared
     # If we have all of the peer's operations, the peer has nothing to send. Leave the filter empty.
     peer_is_known = state.their_state != ZERO_HASH and not state.their_unknown
@@ -272,10 +276,6 @@ def _summary(document: Document, state: SyncState) -> Summary:
     if len(filtered) > ENTRIES_MAX:
         filtered = filtered[-ENTRIES_MAX:]
         since = [*since, *graph.prefix_heads(filtered[0])]
-    need = _need(document, state)
-    if state.only_repairs and need not in ((), state.our_need):
-        state.awaits_summary = True
-    state.our_need = need
     retry = state.retry
     state.retry = False
     state.announced = ours
