@@ -61,6 +61,8 @@ READY_BYTES: Final = 65_536
 """Up to this many bytes of frames are prepared in advance for each connection."""
 RECEIPTS_MAX: Final = 4096
 """If this many frames are queued for a client, we drop new receipts. The client will ask again."""
+TURN_S: Final = 0.01
+"""An owner's jobs run in a row for this long, so that they share disk syncs and wake-ups."""
 STOP_S_MAX: Final = 5.0
 # These owners are used for jobs that do not come from a known member or client.
 _LOG: Final = "log"
@@ -460,12 +462,15 @@ class DocumentThread:
     async def _work_forever(self) -> None:
         while True:
             self._queued.clear()
+            began_s = time.thread_time()
             while (taken := self.queue.take()) is not None:
                 owner, job = taken
-                began_s = time.thread_time()
                 self._supervisor.guard("documents", job)()
-                await asyncio.sleep(0)  # let the job's new tasks run, so that we time them too
+                if time.thread_time() - began_s < TURN_S and self.queue.is_next(owner):
+                    continue
+                await asyncio.sleep(0)  # let the jobs' new tasks run, so that we time them too
                 self.queue.charge(owner, time.thread_time() - began_s)
+                began_s = time.thread_time()
             await self._queued.wait()
 
     async def _agreed(self, names: Collection[str] | None = None) -> FrontierVotes | None:

@@ -46,6 +46,11 @@ class JobQueue:
             self.bytes += size_bytes + JOB_BYTES
         return was_empty
 
+    def is_next(self, owner: Hashable) -> bool:
+        """True if the next job belongs to this owner."""
+        with self._lock:
+            return bool(self._jobs) and self._jobs.peek()[0] == owner
+
     def take(self) -> tuple[Hashable, Job] | None:
         """Remove the next job and return it with its owner, or None if there is none."""
         with self._lock:
