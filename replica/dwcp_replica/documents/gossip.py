@@ -196,15 +196,23 @@ class Gossip:
         received = {operation.hash() for operation in message.operations}
         return not received.issuperset(update.applied)
 
-    def deliver(self, operation: Operation, *, is_from_log: bool = False) -> DocumentUpdate:
-        """Apply an operation that arrived through the consensus log or in an HTTP request."""
+    def deliver(
+        self, operation: Operation, *, is_from_log: bool = False, author: Link | None = None
+    ) -> DocumentUpdate:
+        """Apply an operation that arrived through the consensus log or in an HTTP request.
+
+        `author` is a client that has the operation already.
+        """
         name = document_of(operation)
         if name is None:
             return DocumentUpdate("", (), ("malformed",))
         received = self.store.receive(operation)
         refused = (received.reason,) if received.reason else ()
         update = DocumentUpdate(name, received.applied, refused)
-        self._changed(update, None, pass_on=not is_from_log)
+        # A client without pushes needs our summary, and the author may lack released operations.
+        if author is not None and (len(update.applied) > 1 or author not in self._is_source_for):
+            author = None
+        self._changed(update, author, pass_on=not is_from_log)
         return update
 
     def epoch_known(self, epoch: int) -> list[DocumentUpdate]:

@@ -97,6 +97,10 @@ class ReceiptWaiters:
                     relayed_from.add(member)
                     self._send(link, receipt)
 
+    def claimant(self, operation: bytes) -> Link | None:
+        """The first client that waits for this operation's receipt, which is usually its author."""
+        return next(iter(self._waiting.get(operation, ())), None)
+
     def saved(self, operation: bytes) -> None:
         """Send receipts to the waiting clients, now that this operation is on disk."""
         for link, document in self._forget(operation).items():

@@ -779,7 +779,7 @@ class Synchronizer:
 
     async def _log_each(self, name: str, operations: list[Operation]) -> None:
         # Members keep a claim until they have the operation, so it need not wait for the log.
-        self._request_receipts(name, operations)
+        self._request_receipts(name, operations, *self._first_to_ask())
         for operation in operations:  # send each separately: one operation can fill a request
             if not self.store.find(name).has(operation):  # the application has discarded it
                 return
@@ -807,7 +807,16 @@ class Synchronizer:
         for member in members:
             pass_on = member == self.source.member and not reaches_all
             self.exchanges.push(member, name, hashes, pass_on=pass_on)
-        self._request_receipts(name, operations)
+        self._request_receipts(name, operations, *self._first_to_ask())
+
+    def _first_to_ask(self) -> list[int]:
+        """The 2d+1 nearest members. They give d+1 receipts even if d of them fail."""
+
+        def distance(member: int) -> tuple[bool, float]:
+            # The source must be asked. It would otherwise push our edits from the log back to us.
+            return member != self.source.member, self._connections[member].round_trip_ms
+
+        return sorted(self.connected_members(), key=distance)[: 2 * self.faulty_max + 1]
 
     def _repair(self, name: str, operations: Sequence[Operation]) -> None:
         """Let the members fetch what they lack, and ask for these operations' receipts again."""

@@ -360,7 +360,8 @@ class MemberDocuments:
             elif not self.quotas.within([operation]):
                 self._metrics.document_refused.labels("quota").inc()
             elif self._fitting(request.document, [operation]):
-                deliver = partial(self.gossip.deliver, operation, is_from_log=True)
+                author = self._receipt_waiters.claimant(operation.hash())
+                deliver = partial(self.gossip.deliver, operation, is_from_log=True, author=author)
                 self._merge_as_sync(request.document, deliver)
 
     async def hand_over(self) -> None:
