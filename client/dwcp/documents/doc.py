@@ -318,6 +318,8 @@ class Doc:
         self._owner.ask_again(self.name)
         seen: set[int] = set()
         goal = f"{self._owner.sync_quorum} members show the same version"
+        if self.status == "local":
+            goal += ", and this client's edits are safe"
         await self._until(lambda: self._is_synced(seen), timeout_ms, goal)
         self._owner.mark_read(self.name)
 

@@ -328,10 +328,8 @@ class Synchronizer:
 
     def _is_sending_in_background(self) -> bool:
         """True if saved edits are on their way. Short programs would otherwise never send them."""
-        signer, epoch = self.author()
         return bool(self.connected_members()) and any(
-            self._tracked[name].is_in_background
-            and self._authors.may_write(name, signer.public_key, epoch)
+            self._tracked[name].is_in_background and self.may_write(name)
             for name in self.unsent_names()
         )
 
