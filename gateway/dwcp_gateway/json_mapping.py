@@ -122,9 +122,33 @@ def message_of(kind: type[_Message], fields: Json) -> _Message:
         if any(isinstance(steps, list) and len(steps) > MAX_TXN_OPERATIONS for steps in lists):
             raise BadMessageError(TOO_MANY_OPERATIONS)
     try:
-        return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)
+        url_safe = _with_url_safe_bytes(fields, kind.DESCRIPTOR)
+        return json_format.ParseDict(url_safe, kind(), ignore_unknown_fields=True)
     except _PARSE_ERRORS as error:
         raise BadMessageError(f"the body is not a valid {kind.__name__}: {error}") from None
+
+
+def _with_url_safe_bytes(fields: Json, descriptor: Any) -> Json:
+    """Rewrite all base64 in a message with the URL-safe alphabet.
+
+    protobuf decodes both alphabets with Python's URL-safe decoder. Python 3.15 warns that this
+    decoder will drop "+" and "/" in a later version, which would silently change keys and values.
+    """
+    rewritten = {}
+    for name, value in fields.items():
+        field = descriptor.fields_by_name.get(name) or descriptor.fields_by_camelcase_name.get(name)
+        rewritten[name] = value if field is None else _url_safe_value(value, field)
+    return rewritten
+
+
+def _url_safe_value(value: object, field: Any) -> object:
+    if isinstance(value, list):
+        return [_url_safe_value(item, field) for item in value]
+    if isinstance(value, dict) and field.message_type is not None:
+        return _with_url_safe_bytes(value, field.message_type)
+    if isinstance(value, str) and field.type == field.TYPE_BYTES:
+        return value.replace("+", "-").replace("/", "_")
+    return value
 
 
 def json_of(message: Message) -> Json:

@@ -66,3 +66,10 @@ def test_objects_are_split_wherever_the_parts_of_a_body_end() -> None:
         assert splitter.rest == b' {"c"'
     with pytest.raises(BadMessageError):
         list(ObjectSplitter().feed(b"[] "))
+
+
+def test_both_alphabets_of_base64_work_in_nested_fields_and_text_is_left_alone() -> None:
+    fields = {"success": [{"requestRange": {"key": "+/8=", "rangeEnd": "-_8="}}]}
+    (step,) = message_of(pb.TxnRequest, fields).success
+    assert step.request_range.key == step.request_range.range_end == b"\xfb\xff"
+    assert message_of(pb.AuthenticateRequest, {"password": "+/"}).password == "+/"
