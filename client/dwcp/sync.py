@@ -227,7 +227,8 @@ class SyncDoc(Twin, of=Doc):
     def discard_unsent(self) -> int:
         """Wait for other threads' edits, but not for the first sync."""
         with self._thread.using_documents():
-            return self._thread.call(self._inner.discard_unsent)
+            count: int = self._thread.call(self._inner.discard_unsent)
+        return count
 
     @like(Doc.close)
     def close(self) -> None:

@@ -159,7 +159,7 @@ async def test_a_document_that_members_would_not_sync_is_not_opened(
     monkeypatch.setattr(synchronizer, "OPENED_MAX", 1)
     async with client_of(shared_cluster) as client:
         client.doc("first")
-        with pytest.raises(errors.Refused, match="use a new client"):
+        with pytest.raises(errors.Refused, match="close some"):
             client.doc("second")
         client.doc("first")
 
