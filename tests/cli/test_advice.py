@@ -62,6 +62,7 @@ NOT_FOLLOWED = {
         "cli/cluster/recover.py: admin client export",
         "cli/data/txn_syntax.py: txn",
         "cli/diagnostics/top.py: top",
+        "client/testing.py: pytest-fixture",
         "client/wire/records.py: migrate",
         "console/standalone.py: kubectl console",
         "gateway/auth/passwords.py: gateway user",
