@@ -33,6 +33,7 @@ from dwcp.crdt.objects import (
     builds_on,
     layered,
 )
+from dwcp.crdt.seen_increments import stated_by
 from dwcp.crdt.sequence import ROOT_ELEMENT, ElementSequence
 from dwcp.crdt.values import Value, check_value, plain
 from dwcp.errors import NotExecuted
@@ -65,6 +66,7 @@ class DocumentState:
 
     def __init__(self, orders: Orders, floor: int = 0) -> None:
         self.root = MapObject(orders)
+        self.cluster_version = orders.cluster_version
         self._floor = floor
 
     def view(self) -> Value:
@@ -221,7 +223,17 @@ class DocumentState:
                 parent, right = _place(elements, edit, names)
                 first = elements.insert(names[0], parent, edit.content, right=right)
                 elements.delete(first, len(edit.content))
+            elif isinstance(edit, Discard):
+                self._drop_seen_increments(edit)
         return contested
+
+    def _drop_seen_increments(self, edit: Discard) -> None:
+        seen = stated_by(edit)
+        if seen is None:
+            return
+        counter = self.find(edit.path, seen.kind)
+        if isinstance(counter, Counter):
+            counter.drop_seen(seen.first_dot, seen.last_stamp, seen.amount)
 
     def _apply_one(self, edit: Edit, names: Sequence[int], contested: Contested) -> None:
         assert not isinstance(edit, Remove), "removals are applied first"

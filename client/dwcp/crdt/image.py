@@ -47,6 +47,9 @@ from dwcp.wire.documents.frontiers import compress_image, decompress_image
 from dwcp.wire.documents.operations import Add, Discard, Edit, Insert, Kind
 from dwcp.wire.signing import Count
 
+_FIRST_INCREMENTS_SINCE: Final = 2
+"""From this cluster version on, a sum leaves out its first increment (seen_increments.py)."""
+
 # Estimates of memory.
 _ROW_BYTES: Final = 160  # a row of the table
 _ENTRY_BYTES: Final = 400  # a row's hash, or a value in a set
@@ -102,7 +105,7 @@ def encode_image(
     """
     dots = map(graph.dot, range(graph.floor, len(graph)))
     coverage = graph.coverage.extended(dots, retired, forgets=forgets)
-    pruner = _Pruner(graph, coverage)
+    pruner = _Pruner(graph, coverage, state.cluster_version())
     root = pruner.image(state.root)
     heads = sorted(graph.heads)[-MAX_HEADS:]
     hashed = {*heads, *graph.latest_of_all(), *pruner.writers}
@@ -216,7 +219,8 @@ def _value_bytes(value: object) -> int:
 class _Pruner:
     """Makes the images of objects, and leaves out the details of old operations."""
 
-    def __init__(self, graph: Graph, coverage: Coverage) -> None:
+    def __init__(self, graph: Graph, coverage: Coverage, cluster_version: int) -> None:
+        self._keeps_first_increments = cluster_version >= _FIRST_INCREMENTS_SINCE
         self._graph = graph
         self._coverage = coverage
         self.writers: set[int] = set()
@@ -276,8 +280,12 @@ class _Pruner:
     def _amounts(self, counter: Counter) -> Iterator[tuple[int, int]]:
         """Add up the amounts of each group. A sum above CONTRIBUTION_MAX is split into parts."""
         sums: dict[bytes | int, tuple[int, int]] = {}
+        first_of_group: dict[bytes | int, int] = {}
         for number, amount in sorted(counter.contributions()):
             group = self._group(number)
+            first = first_of_group.setdefault(group, number)
+            if self._keeps_first_increments and number == first:
+                group = number
             _, total = sums.get(group, (0, 0))
             sums[group] = number, total + amount
         for number, total in sums.values():
@@ -371,8 +379,7 @@ def _fill(target: Object, image: ObjectImage) -> None:
                 if counts:
                     target.writes[operation] = value
         case Counter():
-            for operation, amount in image.amounts:
-                target.increment(operation, amount)
+            target.restore(image.amounts)
         case SetObject():
             for value, added, removed in image.members:
                 target.restore(value, added, removed)

@@ -35,9 +35,9 @@ from contextlib import ExitStack
 from copy import copy
 from dataclasses import dataclass
 from itertools import chain
-from typing import Any, Final, Literal, assert_never, get_args
+from typing import Any, Final, Literal, NamedTuple, assert_never, get_args
 
-from dwcp.crdt.coverage import stamp_of
+from dwcp.crdt.coverage import session_of, stamp_of
 from dwcp.crdt.sequence import ElementSequence, Ranker, SequenceImage
 from dwcp.crdt.values import Value, canonical, plain
 from dwcp.wire.constants import BASE_VALUES_MAX
@@ -56,7 +56,7 @@ class Orders:
 
     `order` puts each operation after its predecessors. `rank` sorts insertions at the same place in
     a text. `cluster_version` returns the newest version that this replica knows of. Replicas learn
-    of a version at different times, so it may affect what they show, but never what they store.
+    of a version at different times, so it may affect what they show, but never how they merge.
     """
 
     order: Orderer
@@ -246,8 +246,27 @@ class Register(Object):
         return values[-1] if values else None
 
 
+class Contribution(NamedTuple):
+    """What one operation has added to a counter."""
+
+    dot: bytes
+    operation: int
+    amount: int
+
+
+@dataclass(slots=True)
+class _ImageSum:
+    """A contribution that may stand for many, and how much of it removals have dropped."""
+
+    contribution: Contribution
+    dropped_stamp: int = -1
+    dropped_amount: int = 0
+
+
 class Counter(Object):
     """A sum of amounts. Each is stored under the operation that added it."""
+
+    kind: Literal["g-counter", "pn-counter"]
 
     def __init__(self, kind: Literal["g-counter", "pn-counter"], orders: Orders) -> None:
         super().__init__(orders)
@@ -255,6 +274,44 @@ class Counter(Object):
         self.total = 0
         self._operations = array("q")
         self._amounts = array("q")
+        self._image_sums: dict[bytes, _ImageSum] = {}
+        """The image's second contribution of each session, by the dot of its first."""
+
+    def restore(self, amounts: Iterable[tuple[int, int]]) -> None:
+        """Start from an image's contributions, given as (operation, amount)."""
+        for operation, amount in amounts:
+            self.increment(operation, amount)
+        for first, *later in self.by_session():
+            if later:
+                self._image_sums[first.dot] = _ImageSum(later[0])
+
+    def by_session(self, without: int | None = None) -> list[list[Contribution]]:
+        """The contributions of each session, oldest first, except those of one operation."""
+        amounts: dict[int, int] = {}
+        for operation, amount in self.contributions():
+            if operation != without:
+                amounts[operation] = amounts.get(operation, 0) + amount
+        sessions: dict[bytes, list[Contribution]] = {}
+        for operation, amount in amounts.items():
+            _, _, dot, _ = self._orders.order(operation)
+            sessions.setdefault(session_of(dot), []).append(Contribution(dot, operation, amount))
+        return [sorted(contributions) for contributions in sessions.values()]
+
+    def drop_seen(self, first_dot: bytes, last_stamp: int, amount: int) -> None:
+        """Subtract from an image's sum the part that a removal had seen (seen_increments.py)."""
+        image_sum = self._image_sums.get(first_dot)
+        if image_sum is None:
+            return
+        whole = image_sum.contribution
+        if last_stamp >= stamp_of(whole.dot):
+            return
+        if self.kind == "g-counter" and not 0 <= amount <= whole.amount:
+            return
+        # Of concurrent removals, only the one that has seen most counts, in any order of arrival.
+        if (last_stamp, amount) > (image_sum.dropped_stamp, image_sum.dropped_amount):
+            self.increment(whole.operation, image_sum.dropped_amount - amount)
+            image_sum.dropped_stamp = last_stamp
+            image_sum.dropped_amount = amount
 
     def increment(self, operation: int, amount: int) -> None:
         """Add an amount."""
@@ -275,6 +332,11 @@ class Counter(Object):
         self._operations = array("q", [number for number, _ in kept])
         self._amounts = array("q", [amount for _, amount in kept])
         self.total = sum(amount for _, amount in kept)
+        self._image_sums = {
+            first_dot: image_sum
+            for first_dot, image_sum in self._image_sums.items()
+            if image_sum.contribution.operation in operations
+        }
         return False
 
     def view(self) -> Value:

@@ -27,6 +27,7 @@ from dwcp.crdt.coverage import make_dot, session_of
 from dwcp.crdt.document_state import BadEdit, DocumentState
 from dwcp.crdt.graph import Graph
 from dwcp.crdt.objects import Object, Register, SequenceObject, SetObject, builds_on
+from dwcp.crdt.seen_increments import STATED_BYTES_MAX, statements
 from dwcp.crdt.sequence import ROOT_ELEMENT
 from dwcp.crdt.values import Value, check_text, checked_copy
 from dwcp.wire.constants import KEY_MAX, MAX_DEPTH
@@ -136,6 +137,7 @@ class Transaction:
         self._edits: list[Edit | _Run | _Cut] = []
         self._undo = ExitStack()
         self._is_half_done = False
+        self._stated_bytes = 0
         self._open = True
 
     def _close(self) -> None:
@@ -179,7 +181,7 @@ class Transaction:
         over = register.writes if isinstance(register, Register) else ()
         write = Assign(keys, kind, value, tuple(map(self._reference, over)))
         if any(layer.present for layer in objects if layer is not register):
-            self._apply(self._removal(keys), write)
+            self._remove(keys, write)
         else:
             self._apply(write)
 
@@ -326,7 +328,7 @@ class Transaction:
         keys = path_of(path)
         parent = self._state.find(keys[:-1], "map") if keys[:-1] else None
         was_present = parent is not None and parent.present
-        self._apply(self._removal(keys))
+        self._remove(keys)
         *_, (_, values) = self._state.root.along(keys)
         if values:
             # The key is still visible. This happens if `set` stored the parent dict as one JSON
@@ -474,8 +476,8 @@ class Transaction:
                 )
         return objects, values
 
-    def _removal(self, keys: tuple[str, ...]) -> Remove:
-        """Prepare a removal, which must drop only the changes that its author has seen.
+    def _remove(self, keys: tuple[str, ...], *replacement: Edit) -> None:
+        """Apply a removal, which must drop only the changes that its author has seen.
 
         Other replicas may have compacted their history, and then cannot work out what the author
         has seen. So the new operation lists the earlier operations that changed the key. It is
@@ -490,7 +492,15 @@ class Transaction:
         newest_by_session = {session_of(dot): number for dot, number in dots}
         for number in newest_by_session.values():
             self._reference(number)
-        return Remove(keys)
+        stated = []
+        for statement in statements(keys, objects, self._number):
+            self._stated_bytes += len(msgspec.msgpack.encode(statement))
+            if self._stated_bytes > STATED_BYTES_MAX:
+                break
+            stated.append(statement)
+        position = len(self._edits)
+        self._apply(Remove(keys), *replacement)
+        self._edits[position:position] = stated
 
     # `_body`, `_close` and `_roll_back` are called by `Document`. Their names start with an
     # underscore only to hide them from applications.

@@ -257,6 +257,7 @@ class FrontierVoter:
         self._closed: set[str] = set()
         """The documents that must wait for the next round: just compacted, or without an image."""
         self._retention_s = compaction.RETENTION_S
+        self._cluster_version = documents.authors.cluster_version()
         self._counter = 0
         self._own = Votes(0, ())
         """Our votes in the store."""
@@ -314,6 +315,10 @@ class FrontierVoter:
             self._in_flight.clear()  # no vote has arrived for a whole round, so they may be lost
         self._stamp_at_round = self._own.stamp_ms
         self._backlog = deque(await self._scan(now_s))
+        version = self._documents.authors.cluster_version()
+        if version != self._cluster_version:
+            self._cluster_version = version
+            self._attempts.clear()  # their digests may differ from those that others compute now
         earlier = self._attempts
         self._attempts = {}
         self._choose(earlier, now_s)
