@@ -76,8 +76,9 @@ def _checker(method: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str,
         for parameter in parameters
     }
     # A fast path: `plain` holds the types that each annotation lists, such as `str` and `bytes` for
-    # `str | bytes`. An argument of one of these types skips the slower `_fits`.
+    # `str | bytes`. An argument of one of these types skips the slower test in `tests`.
     plain = {name: frozenset(_choices(hint)) for name, hint in hints.items()}
+    tests = {name: _test_for(hint) for name, hint in hints.items()}
     positional = [
         parameter.name
         for parameter in parameters
@@ -88,7 +89,7 @@ def _checker(method: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str,
     ]
 
     def look_closer(name: str, value: object) -> None:
-        if not _fits(value, hints[name]):
+        if not tests[name](value):
             qualified_name = method.__qualname__.removesuffix(".__init__")
             _, _, caller = qualified_name.rpartition(".")
             raise TypeError(
@@ -112,33 +113,43 @@ def _choices(hint: Any) -> tuple[Any, ...]:
     return get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
 
 
-def _fits(value: Any, hint: Any) -> bool:
+def _test_for(hint: Any) -> Callable[[Any], bool]:
+    """Build a function that says whether a value fits a hint. Reading a hint is the slow part."""
     origin = get_origin(hint)
     parts = get_args(hint)
     if origin in (Union, UnionType):
-        return type(value) in parts or any(_fits(value, part) for part in parts)
+        return _test_for_any(parts)
     if origin is Annotated:
-        return _fits(value, parts[0])
+        return _test_for(parts[0])
     # For `Literal["a", "b"]`, accept any string. The method itself reports an unsupported value.
     if origin is Literal:
-        return isinstance(value, type(parts[0]))
+        return lambda value: isinstance(value, type(parts[0]))
     if origin in _COLLECTIONS:
-        return _fits_collection(value, origin, parts)
+        return _test_for_collection(origin, parts)
     kind = origin or hint
     if kind is Any or not isinstance(kind, type) or _PROTOCOL in kind.__bases__:
-        return True  # this hint cannot be checked, for example because it is a type variable
-    if isinstance(value, bool) and kind in (int, float):
-        return False
-    return isinstance(value, (kind, *_ALSO.get(kind, ())))
+        return lambda _value: True  # this hint cannot be checked, such as a type variable
+    kinds = (kind, *_ALSO.get(kind, ()))
+    if kind in (int, float):
+        return lambda value: isinstance(value, kinds) and not isinstance(value, bool)
+    return lambda value: isinstance(value, kinds)
 
 
-def _fits_collection(value: Any, origin: Any, parts: tuple[Any, ...]) -> bool:
+def _test_for_any(hints: tuple[Any, ...]) -> Callable[[Any], bool]:
+    tests = [_test_for(hint) for hint in hints]
+    return lambda value: type(value) in hints or any(test(value) for test in tests)
+
+
+def _test_for_collection(origin: Any, parts: tuple[Any, ...]) -> Callable[[Any], bool]:
     kinds = (tuple, list) if origin is tuple else origin
-    if not isinstance(value, kinds) or isinstance(value, (str, bytes)):
-        return False
     is_fixed_tuple = origin is tuple and ... not in parts
-    hints = parts if is_fixed_tuple else parts[:1]
-    return all(any(_fits(element, hint) for hint in hints) for element in value)
+    test_element = _test_for_any(parts if is_fixed_tuple else parts[:1])
+
+    def test(value: Any) -> bool:
+        is_collection = isinstance(value, kinds) and not isinstance(value, (str, bytes))
+        return is_collection and all(map(test_element, value))
+
+    return test
 
 
 def _described(value: object) -> str:
