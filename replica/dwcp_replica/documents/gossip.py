@@ -34,7 +34,6 @@ from dwcp.crdt.replication.image_transfer import Images
 from dwcp.wire.documents.gossip import (
     Claim,
     Denied,
-    DocumentHeads,
     Heads,
     ImagePart,
     ImageRequest,
@@ -44,7 +43,7 @@ from dwcp.wire.documents.gossip import (
 )
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp_replica.documents.parts import Parts
-from dwcp_replica.documents.recent_changes import RecentChanges, messages_of
+from dwcp_replica.documents.recent_changes import Announcement, RecentChanges, messages_of
 from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, RootDigest, Versions, part_of
 
 ROUND_MS: Final = 5_000
@@ -168,7 +167,15 @@ class Gossip:
         match message:
             case SyncMessage():
                 update = self.exchanges.receive(link, message, size_bytes, now_ms)
-                self._changed(update, link, pass_on=self._must_pass_on(link, message, update))
+                # The message may release operations that waited here, and that only we have.
+                received = {operation.hash() for operation in message.operations}
+                has_released = not received.issuperset(update.applied)
+                pass_on = (
+                    self._is_asked_to_pass_on(link, message) if link >= CLIENTS else has_released
+                )
+                self._changed(update, link, pass_on=pass_on)
+                if has_released:
+                    self._recent.add(update.document, None)
                 return update
             case Heads():
                 for name in self._choose(self.exchanges.behind(message), REPAIRS_MAX):
@@ -187,14 +194,10 @@ class Gossip:
                 self._on_image(link, message)
         return DocumentUpdate("")
 
-    def _must_pass_on(self, link: Link, message: SyncMessage, update: DocumentUpdate) -> bool:
-        if link >= CLIENTS:
-            # A client without pushes cannot tell us whether it reaches the other members.
-            is_asked = isinstance(message, Push) and message.pass_on
-            return is_asked or not self.exchanges.uses_pushes(link)
-        # The message may have released operations that waited here, and that only we have.
-        received = {operation.hash() for operation in message.operations}
-        return not received.issuperset(update.applied)
+    def _is_asked_to_pass_on(self, client: Link, message: SyncMessage) -> bool:
+        # A client without pushes cannot tell us whether it reaches the other members.
+        is_asked = isinstance(message, Push) and message.pass_on
+        return is_asked or not self.exchanges.uses_pushes(client)
 
     def deliver(
         self, operation: Operation, *, is_from_log: bool = False, author: Link | None = None
@@ -210,7 +213,9 @@ class Gossip:
         refused = (received.reason,) if received.reason else ()
         update = DocumentUpdate(name, received.applied, refused)
         # A client without pushes needs our summary, and the author may lack released operations.
-        if author is not None and (len(update.applied) > 1 or author not in self._is_source_for):
+        if author is not None and (
+            len(update.applied) > 1 or not self.exchanges.uses_pushes(author)
+        ):
             author = None
         self._changed(update, author, pass_on=not is_from_log)
         return update
@@ -268,7 +273,7 @@ class Gossip:
             return
         name = update.document
         self.parts.note(self.store.document(name))
-        self._recent.add(name)
+        self._recent.add(name, sender)
         # Members that are not connected now learn of the change when they compare documents.
         if not self._uses_pushes:
             receivers = self._choose(set(self.members()) - {sender}, FANOUT)
@@ -283,11 +288,12 @@ class Gossip:
         for link in receivers:
             self.exchanges.push(link, name, update.applied)
 
-    def _announce_heads(self, due: list[DocumentHeads]) -> None:
-        by_link = dict.fromkeys(self.members(), due)
-        for heads in due:
+    def _announce_heads(self, due: list[Announcement]) -> None:
+        by_link = {member: [heads for heads, _ in due] for member in self.members()}
+        for heads, only_sender in due:
             for link in self.opened(heads.document):
-                by_link.setdefault(link, []).append(heads)
+                if link != only_sender:
+                    by_link.setdefault(link, []).append(heads)
         for link, documents in by_link.items():
             if self.exchanges.uses_pushes(link):
                 for message in messages_of(documents):

@@ -9,9 +9,10 @@ arrive before their pushes, and cause needless repairs.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from dwcp.crdt import DocumentStore
+from dwcp.crdt.replication.exchanges import Link
 from dwcp.wire.constants import MAX_HEADS
 from dwcp.wire.documents.gossip import ANNOUNCED_MAX, DocumentHeads, Heads
 
@@ -19,29 +20,40 @@ HEADS_MS: Final = 900
 """A little less than the time between two ticks of an idle member, so that no tick is missed."""
 
 
+class Announcement(NamedTuple):
+    """`only_sender` has sent all the changes since the last announcement, and needs none."""
+
+    heads: DocumentHeads
+    only_sender: Link | None
+
+
 class RecentChanges:
     """The documents whose latest change has not been announced yet."""
 
     def __init__(self, store: DocumentStore) -> None:
         self._store = store
-        self._changed: set[str] = set()
-        self._waiting: dict[str, DocumentHeads] = {}
+        self._changed: dict[str, Link | None] = {}
+        self._waiting: dict[str, Announcement] = {}
         self._due_ms = 0
 
     def __contains__(self, name: str) -> bool:
         return name in self._changed or name in self._waiting
 
-    def add(self, name: str) -> None:
-        """Note that a document has changed."""
-        self._changed.add(name)
+    def add(self, name: str, sender: Link | None) -> None:
+        """Note that a document has changed. `sender`, if given, has all of this change."""
+        if self._changed.setdefault(name, sender) != sender:
+            self._changed[name] = None
 
-    def take_due(self, now_ms: int) -> list[DocumentHeads]:
+    def take_due(self, now_ms: int) -> list[Announcement]:
         """Return the heads that are old enough to announce."""
         if now_ms < self._due_ms:
             return []
         self._due_ms = now_ms + HEADS_MS
         due = list(self._waiting.values())
-        self._waiting = {name: self._newest_heads(name) for name in sorted(self._changed)}
+        self._waiting = {
+            name: Announcement(self._newest_heads(name), self._changed[name])
+            for name in sorted(self._changed)
+        }
         self._changed.clear()
         return due
 

@@ -25,7 +25,6 @@ An *epoch* is a version of the cluster's configuration. Its *record* lists the m
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 import secrets
 import time
@@ -99,7 +98,8 @@ from dwcp.wire.signing import Signer
 
 PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
-CLAIM_AGAIN_TICKS: Final = 10
+CHECK_S: Final = 1.0
+"""How often we look for edits that still wait for receipts."""
 BUSY_CHECKS: Final = 5
 """While other edits get their receipts, a waiting edit is repeated only at every fifth check.
 
@@ -997,10 +997,12 @@ class Synchronizer:
 
     async def _run(self) -> None:
         """Detect lost messages, request receipts again, and save received operations."""
-        for tick in itertools.count(1):
-            await asyncio.sleep(TICK_S)
+        checked_s = time.monotonic()
+        while True:
+            await asyncio.sleep(TICK_S if self.exchanges.is_waiting else CHECK_S)
             self.exchanges.tick(self.now_ms())
-            if tick % CLAIM_AGAIN_TICKS == 0:
+            if time.monotonic() - checked_s > CHECK_S - TICK_S:
+                checked_s = time.monotonic()
                 self._sync_in_background()
                 self._repeat_requests()
             if self._file is not None:
