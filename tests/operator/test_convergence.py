@@ -245,6 +245,11 @@ def explore(examples: int, number: int, steps: int = 10) -> None:
     run_state_machine_as_test(machine, settings=chosen)  # type: ignore[no-untyped-call]
 
 
+def test_a_history_converges() -> None:
+    explore(1, 1, steps=3)
+
+
+@pytest.mark.thorough
 def test_a_few_histories_converge() -> None:
     explore(3, 1, steps=3)
 

@@ -12,6 +12,7 @@ from support.cli.local import Local
 pytestmark = pytest.mark.timeout(300)
 
 
+@pytest.mark.thorough
 def test_orders_start_epochs_that_verify_chain_shows(shared: Local, tmp_path: Path) -> None:
     epoch = shared.status()["epoch"]
     assert "Mode Datacenter: set by spec.mode" in shared.here("mode", "datacenter")

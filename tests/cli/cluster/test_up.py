@@ -100,6 +100,7 @@ def test_yaml_and_json_show_the_same_result(shared: Local, command: str) -> None
     assert yaml.safe_load(as_yaml) == json.loads(as_json)
 
 
+@pytest.mark.thorough
 def test_down_and_up_again_keeps_the_data(shared: Local, tmp_path: Path) -> None:
     shared.here("put", "kept", "blue")
     pids = [pid for pid in shared.pids().values() if pid is not None]

@@ -94,6 +94,7 @@ async def test_a_member_repairs_a_value_that_its_disk_has_changed(tmp_path: Path
         assert await cluster.http.metric(place, lost) == 1
 
 
+@pytest.mark.thorough
 async def test_a_member_that_was_away_fetches_the_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,14 +21,14 @@ from support.logs.recorder import name_of
 from support.logs.scenarios import SCENARIOS, random_log
 
 CURRENT = files_in(FOLDER / str(CLUSTER_VERSION))
-LONG_SCENARIOS = {"all_leases", "large_delete", "large_values", "many_keys", "quota"}
-"""`make test` replays these only for version 1, or each new version would slow it down."""
 
 
 def as_parameter(path: Path) -> object:
+    """`make test` replays one log of each later version, or each would slow it down."""
     version = path.parent.name
-    is_long = path.name.removesuffix(SUFFIX) in LONG_SCENARIOS
-    marks = [pytest.mark.thorough] if is_long and version != "1" else []
+    scenario = path.name.removesuffix(SUFFIX)
+    is_quick = scenario != "all_leases" if version == "1" else scenario == "drawn"
+    marks = [] if is_quick else [pytest.mark.thorough]
     return pytest.param(path, id=f"{version}/{path.name}", marks=marks)
 
 

@@ -208,6 +208,7 @@ async def test_only_the_disk_thread_syncs_the_log_even_on_a_fast_disk(
         assert threads == {"dwcp-disk"}
 
 
+@pytest.mark.thorough
 async def test_a_log_of_many_small_entries_is_compacted(tmp_path: Path) -> None:
     limits = NodeLimits(log_entries_max=20)
     async with Tasks(tmp_path, limits=limits) as cluster:
