@@ -80,6 +80,13 @@ _WAKE_BYTE_S: Final = 3e-6
 """The time that each byte of the request adds to `_WAKE_S`."""
 _HANDSHAKE_S: Final = 0.005
 """Enough processor time for a TLS handshake and a first request."""
+_AFTER_HANDSHAKE_S: Final = 3 * _HANDSHAKE_S
+"""While newcomers queue, older waiters together get this much time for each one that begins."""
+UNOPENED_S_MAX: Final = 5.0
+"""A connection that has waited this long for its first turn is closed, which costs almost nothing.
+
+Its caller would give up during the handshake. With a long queue, that would happen to every caller.
+"""
 _NEWCOMERS_LINE: Final = 0
 _TLS_BYTES: Final = 96 * 1024
 """The estimated memory of a TLS connection during its handshake."""
@@ -120,6 +127,13 @@ class _Waiter:
             queue.put(self._line, self, is_urgent=self.used_s > 0)
             queue.charge(self._line, max(0.0, self.used_s - self._settled_s))
             self._settled_s = max(self._settled_s, self.used_s)
+
+    def take_turn(self, queue: FairQueue[int, Self]) -> None:
+        # A handshake can exceed `_HANDSHAKE_S` on a slow processor, and a client opens several.
+        # If newcomers always came first, a stream of them would keep all others from finishing.
+        if not self.used_s and len(queue.lines[_NEWCOMERS_LINE]) > 1:
+            queue.charge(_NEWCOMERS_LINE, _AFTER_HANDSHAKE_S / len(queue.lines))
+        self.quit(queue)
 
     def quit(self, queue: FairQueue[int, Self]) -> None:
         if self._line is not None:
@@ -251,8 +265,12 @@ class Pool:
             while self._waiting and self._spent_s + expected_s < self.limits.turn_s:
                 _, address = self._waiting.peek()
                 _, connection = address.waiting.peek()
-                connection.quit(address.waiting)
-                address.quit(self._waiting)
+                if connection.is_overdue:
+                    self._evict(connection, "too-many-connections")
+                    self.spend(_STEP_S)
+                    continue
+                connection.take_turn(address.waiting)
+                address.take_turn(self._waiting)
                 if address.waiting:
                     address.join(self._waiting)
                 expected_s += connection.step()
@@ -271,6 +289,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         super().__init__()
         self._listener = listener
         self._socket: socket.socket | None = accepted
+        self._accepted_s = monotonic()
         self._transport: asyncio.Transport = _NoTransport()
         self._protocol: asyncio.Protocol | None = None
         self._tls: _Ciphertext | None = None
@@ -366,6 +385,11 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         return monotonic if self._pool is None else self._pool.clock
 
     # --- inside ----------------------------------------------------------------------------------
+
+    @property
+    def is_overdue(self) -> bool:
+        """True if the connection has waited too long for its first turn."""
+        return self._socket is not None and monotonic() - self._accepted_s > UNOPENED_S_MAX
 
     def step(self) -> float:
         """Do one turn's work.
