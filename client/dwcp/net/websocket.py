@@ -25,7 +25,8 @@ from dwcp.net.tls import client_context
 from dwcp.system import abort_transport
 from dwcp.wire.constants import MAX_FRAME_BYTES
 
-HEARTBEAT_S: Final = 5.0
+HEARTBEAT_S: Final = 10.0
+"""Members send a heartbeat this often too. After 20 to 30 s of silence, we connect again."""
 SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024
 """The limit for unsent data. Further frames are dropped, and the client retries them later.
 
@@ -169,12 +170,15 @@ class WebSocket(asyncio.Protocol):
 
     def _heartbeat(self) -> None:
         self._silent_heartbeats += 1
-        if self._silent_heartbeats > frame_rules.SILENT_HEARTBEATS_MAX:
+        if self._silent_heartbeats >= frame_rules.SILENT_HEARTBEATS_MAX:
             self._abort()
         elif self._core.state is State.OPEN:
             if self._transport is not None:
                 system.prefer_bbr(self._transport)
-            self._core.send_ping(b"")
+            if self._silent_heartbeats > 1:
+                self._core.send_ping(b"")
+            else:
+                self._core.send_pong(b"")  # a pong needs no answer, which halves the cost
             self._flush()
             self._timer = self._loop.call_later(HEARTBEAT_S, self._heartbeat)
 
