@@ -224,7 +224,7 @@ ROWS: Final = (
     ),
     Row(
         "connections to a member",
-        f"{_NODE.connections_max:,}, and {_NODE.doc_connections_max:,} for documents. "
+        f"{_NODE.connections_max:,}, and as many for documents. "
         f"1/{connection_limit.RESERVED_PART} is reserved for clients with fewer than "
         f"{connection_limit.FEW_CONNECTIONS}. A site gets at most "
         f"{connection_limit.SITE_CONNECTIONS_MAX}",
@@ -382,7 +382,7 @@ ROWS: Final = (
         f"{AUTHOR_SESSIONS_MAX:,} while an edit is not safe yet",
         "a program that is offline for long",
         "`safe` says that the edit [may be lost](../design/documents.md#known-limitations)",
-        "Give it a key of its own",
+        "Give each device a document of its own",
     ),
     Row(
         "resolving a conflict",

@@ -22,13 +22,13 @@ class NodeLimits:
 
     # The client port
     connections_max: int = 4096
+    """The maximum number of connections for keys. As many more may sync documents."""
     site_unsent_bytes_max: int = 64 * 1024 * 1024
     client_unsent_bytes_max: int = 256 * 1024 * 1024
     """The maximum size of unsent answers, summed over all connections of an owner."""
     site_unread_bytes_max: int = 32 * 1024 * 1024
     client_unread_bytes_max: int = 256 * 1024 * 1024
     """The maximum size of received but unprocessed data, summed over an owner's connections."""
-    doc_connections_max: int = 1024
     doc_unsent_bytes_max: int = 8 * 1024 * 1024
     """The maximum size of unsent data on a connection that syncs shared documents.
 

@@ -358,7 +358,7 @@ class Doc:
         if count := self._doubtful - reported:
             raise errors.Indeterminate(
                 f"{count} edits of {self.name!r} are too old to merge, and may be lost: check the "
-                "document, and give each device that works offline a key of its own"
+                "document, and give each device that works offline a document of its own"
             )
 
     async def changes(self) -> AsyncIterator[Change]:

@@ -118,7 +118,7 @@ class DocumentsHandler:
     def __init__(self, host: Host, metrics: ReplicaMetrics) -> None:
         self._host = host
         self._metrics = metrics
-        count_max = host.limits.doc_connections_max
+        count_max = host.limits.connections_max
         self.sockets = ClientSockets(host, metrics, count_max, FRAME_BYTES_MAX)
         self._streams = ConnectionLimit(count_max, host.limits)
 

@@ -55,7 +55,7 @@ async def test_unfinished_uploads_are_bounded_and_keep_nobody_out(
 async def test_unauthenticated_connections_do_not_count_towards_the_connection_limit(
     tmp_path: Path,
 ) -> None:
-    limits = NodeLimits(connections_max=2, doc_connections_max=2)
+    limits = NodeLimits(connections_max=2)
     async with (
         Tasks(tmp_path, limits=limits) as cluster,
         aiohttp.ClientSession(connector=Connector(ssl=False)) as http,
@@ -71,7 +71,7 @@ async def test_unauthenticated_connections_do_not_count_towards_the_connection_l
 
 @pytest.mark.thorough
 async def test_one_client_cannot_take_all_connections(tmp_path: Path) -> None:
-    limits = NodeLimits(connections_max=16, doc_connections_max=16)
+    limits = NodeLimits(connections_max=16)
     async with (
         Tasks(tmp_path, limits=limits) as cluster,
         aiohttp.ClientSession(connector=Connector(ssl=False)) as http,
