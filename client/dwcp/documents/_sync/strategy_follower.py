@@ -7,7 +7,9 @@ saves them there, so that it shows the same values after an offline start.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable
+from typing import Final
 
 from dwcp import errors
 from dwcp.crdt import Resolutions
@@ -15,6 +17,9 @@ from dwcp.documents._sync.client_file import ClientFile
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents.strategies import choose
 from dwcp.wire.documents.strategies import StrategiesGetRequest, StrategiesResponse, StrategyRule
+
+FOLLOW_S: Final = 60.0
+"""How often a client fetches the strategies."""
 
 _log = logging.getLogger("dwcp.strategies")
 
@@ -33,7 +38,24 @@ class StrategyFollower:
         self._hooks = hooks
         self._file = file
         self._on_change = on_change
+        self._due_s = 0.0
         self._use(() if file is None else file.strategies())
+
+    def make_due(self) -> None:
+        """Let the next `follow_if_due` fetch the strategies."""
+        self._due_s = 0.0
+
+    @property
+    def wait_s(self) -> float:
+        """The longest time that may pass before the next `follow_if_due`."""
+        return self._due_s - time.monotonic() if self._due_s else FOLLOW_S
+
+    async def follow_if_due(self, timeout_ms: int) -> None:
+        """Call `follow`, unless that has succeeded within the last FOLLOW_S."""
+        if time.monotonic() >= self._due_s:
+            self._due_s = time.monotonic() + FOLLOW_S
+            if not await self.follow(timeout_ms):
+                self.make_due()
 
     async def follow(self, timeout_ms: int) -> bool:
         """Fetch and apply the strategies. If that fails, keep the old ones and return False."""

@@ -114,8 +114,6 @@ also unnecessary, because members remember the claims that they have not answere
 FLUSH_S: Final = 3.0
 FOLLOW_MS: Final = 2_000
 """The timeout for reading from the log. A request that times out is retried later."""
-FOLLOW_S: Final = 60.0
-"""How often we fetch the cluster's *conflict strategies*, its rules for concurrent edits."""
 
 _log = logging.getLogger("dwcp")
 
@@ -236,6 +234,7 @@ class Synchronizer:
         tracked.is_open = True
         tracked.is_unread = self._file is None
         tracked.is_behind = True
+        self.strategies.make_due()
         if not self._loops:
             self._loops = (
                 self._hooks.start(self._run(), "dwcp-documents"),
@@ -588,9 +587,11 @@ class Synchronizer:
             behind = sorted(name for name, tracked in self._tracked.items() if tracked.is_behind)
             for name in behind:
                 self._tracked[name].is_behind = False
-            await asyncio.gather(self.strategies.follow(FOLLOW_MS), *map(self._follow, behind))
+            await asyncio.gather(
+                self.strategies.follow_if_due(FOLLOW_MS), *map(self._follow, behind)
+            )
             with suppress(TimeoutError):
-                async with asyncio.timeout(FOLLOW_S):
+                async with asyncio.timeout(self.strategies.wait_s):
                     await self._wakeup.wait()
 
     def _is_draft(self, name: str) -> bool:
@@ -674,6 +675,7 @@ class Synchronizer:
         outbox = self.outbox(name)
         is_draft = self._is_draft(name)
         document = self.store.reset(name, incarnation) if is_draft else old
+        known_heads = document.heads
         document.adopt(image)
         unsafe = outbox.unsafe()
         doubtful = outbox.doubtful
@@ -689,7 +691,7 @@ class Synchronizer:
             for member in self.connected_members():
                 self._begin_sync(member, name)
             self._route(name, outbox.unsafe())
-        else:
+        elif unsafe or document.heads != known_heads or self.source.member is None:
             self._repair(name, outbox.unsafe())
 
     def _sign_again(self, draft: Document, document: Document) -> None:
@@ -852,7 +854,7 @@ class Synchronizer:
         self.exchanges.reset_inflow(member)
         self._subscribe(member)
         names = sorted(self._open_names())
-        if names:  # an image download may have failed because no member was connected
+        if names:  # a read or a download may have failed because no member was connected
             self._wakeup.set()
         for name in names:
             self._begin_sync(member, name)
