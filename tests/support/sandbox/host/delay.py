@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 
 from support.sandbox.host import network
 from support.sandbox.layout import Layout
@@ -22,9 +22,13 @@ from support.sandbox.shell import SandboxError, run
 
 NETLINK_NETFILTER = 12
 QUEUE = 0
-PACKET, VERDICT, CONFIG = 0x300, 0x301, 0x302
+PACKET = 0x300
+CONFIG = 0x302
+VERDICT_UP_TO = 0x303
 BIND = struct.pack("=HHB3x", 8, 1, 1)
 COPY_METADATA = struct.pack("=HH4xB3x", 9, 2, 1)
+LONG_QUEUE = struct.pack("=HH", 8, 3) + struct.pack("!I", 65_536)
+SO_RCVBUFFORCE = 33
 ACCEPT = struct.pack("=HH", 12, 2) + struct.pack("!I", 1)
 PACKET_ID = slice(24, 28)
 IDLE_S = 0.1
@@ -44,9 +48,28 @@ def delayed_matching(
     """While the block runs, delay each packet that fits one of these matches of iptables."""
     iptables = [*layout.enter, "iptables", "--wait", "--table", "mangle"]
     rules = [f"FORWARD {match} -j NFQUEUE --queue-bypass".split() for match in matches]
+    with _delayed(network.inside(layout, _open_queue), iptables, rules, one_way_s):
+        yield
+
+
+def delayed_loopback(one_way_s: float) -> AbstractContextManager[None]:
+    """While the block runs, delay all packets in this process's own network namespace."""
+    rule = ["OUTPUT", "-j", "NFQUEUE"]
+    return _delayed(_open_queue(), ["iptables", "--wait"], [rule], lambda: one_way_s, 0.005)
+
+
+@contextmanager
+def _delayed(
+    queue: socket.socket,
+    iptables: Sequence[str],
+    rules: Sequence[Sequence[str]],
+    one_way_s: Callable[[], float],
+    pause_s: float = 0.0,
+) -> Iterator[None]:
+    """A pause between batches saves processor time, and adds up to twice its length as delay."""
     stop = threading.Event()
-    with network.inside(layout, _open_queue) as queue, ThreadPoolExecutor(1) as pool:
-        running = pool.submit(_release, queue, one_way_s, stop)
+    with queue, ThreadPoolExecutor(1) as pool:
+        running = pool.submit(_release, queue, one_way_s, pause_s, stop)
         try:
             for rule in rules:
                 run([*iptables, "--append", *rule])
@@ -62,8 +85,8 @@ def delayed_matching(
 
 def _open_queue() -> socket.socket:
     queue = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
-    queue.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * 1024 * 1024)
-    _send(queue, CONFIG, BIND + COPY_METADATA)
+    queue.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 64 * 1024 * 1024)
+    _send(queue, CONFIG, BIND + COPY_METADATA + LONG_QUEUE)
     return queue
 
 
@@ -72,17 +95,28 @@ def _send(queue: socket.socket, kind: int, attributes: bytes) -> None:
     queue.send(struct.pack("=IHH8x", 16 + len(body), kind, 1) + body)
 
 
-def _release(queue: socket.socket, one_way_s: Callable[[], float], stop: threading.Event) -> None:
+def _release(
+    queue: socket.socket, one_way_s: Callable[[], float], pause_s: float, stop: threading.Event
+) -> None:
     held: deque[tuple[float, bytes]] = deque()
     count = 0
     while held or not stop.is_set():
         wait_s = held[0][0] - time.monotonic() if held else IDLE_S
         if wait_s <= 0:
-            _send(queue, VERDICT, ACCEPT + held.popleft()[1])
-        elif select.select([queue], [], [], wait_s)[0]:
-            message = queue.recv(4096)
-            if struct.unpack_from("=4xH", message) == (PACKET,):
-                held.append((time.monotonic() + one_way_s(), message[PACKET_ID]))
-                count += 1
+            _send(queue, VERDICT_UP_TO, ACCEPT + held.popleft()[1])
+        elif select.select([queue], [], [], wait_s)[0] and (newest := _newest_packet(queue)):
+            held.append((time.monotonic() + one_way_s(), newest))
+            count += 1
+            stop.wait(pause_s)
     if not count:
         raise SandboxError("no packet was delayed: try `modprobe nfnetlink_queue`")
+
+
+def _newest_packet(queue: socket.socket) -> bytes:
+    """Read all waiting messages, and return the last packet's ID, if there is one."""
+    newest = b""
+    with suppress(BlockingIOError):
+        while message := queue.recv(4096, socket.MSG_DONTWAIT):
+            if struct.unpack_from("=4xH", message) == (PACKET,):
+                newest = message[PACKET_ID]
+    return newest
