@@ -2,7 +2,7 @@
 
 A new image is built from the previous image and the operations that came after it. We call the
 operations in the previous image *old*, and the later ones *recent*. For recent operations, the new
-image keeps everything that a concurrent edit may need: deleted elements, replaced values, and who
+image keeps what a concurrent edit may need: deleted elements, the newest replaced values, and who
 contributed what. For old operations, it keeps only the visible content. The size of an image
 therefore depends on the content, and not on the length of the history.
 
@@ -41,7 +41,7 @@ from dwcp.crdt.objects import (
     SetObject,
 )
 from dwcp.crdt.sequence import SequenceImage
-from dwcp.wire.constants import CONTRIBUTION_MAX, MAX_DEPTH, MAX_HEADS
+from dwcp.wire.constants import CONTRIBUTION_MAX, MAX_DEPTH, MAX_HEADS, REPLACED_BYTES
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.documents.frontiers import compress_image, decompress_image
 from dwcp.wire.documents.operations import Add, Discard, Edit, Insert, Kind
@@ -49,6 +49,8 @@ from dwcp.wire.signing import Count
 
 _FIRST_INCREMENTS_SINCE: Final = 2
 """From this cluster version on, a sum leaves out its first increment (seen_increments.py)."""
+_FEW_REPLACED_SINCE: Final = 2
+"""From this version on, REPLACED_BYTES applies. Before, a first compaction freed little."""
 
 # Estimates of memory.
 _ROW_BYTES: Final = 160  # a row of the table
@@ -220,6 +222,7 @@ class _Pruner:
     """Makes the images of objects, and leaves out the details of old operations."""
 
     def __init__(self, graph: Graph, coverage: Coverage, cluster_version: int) -> None:
+        self._keeps_few_replaced = cluster_version >= _FEW_REPLACED_SINCE
         self._keeps_first_increments = cluster_version >= _FIRST_INCREMENTS_SINCE
         self._graph = graph
         self._coverage = coverage
@@ -304,9 +307,17 @@ class _Pruner:
         base = register.base()
         bases = set() if base is None else {base}
         kept = {*register.writes, *bases}
+        recent: set[int] = set()
         for number, (_, over) in history.items():
             if number >= floor:
-                kept.update(over & history.keys(), (number,))
+                recent.update(over & history.keys(), (number,))
+        replaced_bytes = 0
+        for number in sorted(recent - kept, reverse=True):
+            if self._keeps_few_replaced and replaced_bytes >= REPLACED_BYTES:
+                break
+            value, _ = history[number]
+            replaced_bytes += len(msgspec.msgpack.encode(value))
+            kept.add(number)
         writes = []
         for number in sorted(kept):
             value, over = history[number]

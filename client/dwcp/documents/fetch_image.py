@@ -16,8 +16,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from typing import Final
 
 from dwcp.crdt import Document, OperationRefused
 from dwcp.crdt.replication.image_transfer import ImageDownload, WrongImage
@@ -25,6 +26,18 @@ from dwcp.limits import transfer_ms
 from dwcp.net.ask import as_answered
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.documents.gossip import IMAGE_PART_BYTES, ImagePart, ImageRequest
+
+SMALL_BYTES: Final = 256 * 1024
+"""The image of a smaller document takes so little time that another thread would only delay it."""
+
+
+async def compute_image(document: Document, heads: Collection[bytes], *, forgets: bool) -> bytes:
+    """Compute the document's next image, up to `heads`. Raises OperationRefused."""
+    compute = document.image_input(heads).image
+    if document.size_bytes < SMALL_BYTES:
+        await asyncio.sleep(0)
+        return compute(forgets=forgets)
+    return await asyncio.to_thread(compute, forgets=forgets)
 
 
 class ImageFetcher:
@@ -45,8 +58,7 @@ class ImageFetcher:
         """
         if frontier.number == document.compactions + 1:
             with suppress(OperationRefused):
-                compute = document.image_input(frontier.heads).image
-                image = await asyncio.to_thread(compute, forgets=frontier.forgets)
+                image = await compute_image(document, frontier.heads, forgets=frontier.forgets)
                 if image_digest(image) == frontier.image:
                     return image
         return await self.fetch(sources, document.name, frontier.image)

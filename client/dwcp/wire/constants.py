@@ -571,6 +571,8 @@ RULES_BYTES_MAX: Final = 32_768
 
 This also limits the size of an answer that contains the rules.
 """
+REPLACED_BYTES: Final = 1024
+"""An image keeps a register's newest replaced values until they have reached this size."""
 BASE_VALUES_MAX: Final = 1024
 """If more values than this are in conflict, they are merged without a common ancestor (*base*).
 
@@ -591,6 +593,8 @@ AUTHOR_SESSIONS_MAX: Final = 1024
 """An image tracks this many of an author's newest editing sessions (see crdt/coverage.py)."""
 CONTRIBUTION_MAX: Final = 2**62
 """An image stores a counter as a sum of 64-bit amounts. An amount above this limit is split."""
+FRONTIER_BATCH_MAX: Final = 16
+"""How many votes on frontiers one request can hold."""
 FRONTIER_VOTES_MAX: Final = 64
 FRONTIER_DOCUMENTS_MAX: Final = 65_536
 QUOTA_BYTES_PER_DOCUMENT: Final = 24 * 1024

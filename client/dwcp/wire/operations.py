@@ -24,6 +24,7 @@ from dwcp.wire.documents.frontiers import (
     FrontierGetRequest,
     FrontierResponse,
     FrontierVote,
+    FrontierVoteBatch,
     FrontierVoted,
 )
 from dwcp.wire.documents.names import (
@@ -361,11 +362,13 @@ KeyOperation = (
     | AuditWrite
 )
 """Operations that the key-value store executes."""
-MemberOperation = NetworkReport | FrontierVote | LeaseVote | FailureReport | DiskReport
+MemberOperation = (
+    NetworkReport | FrontierVote | LeaseVote | FailureReport | DiskReport | FrontierVoteBatch
+)
 MEMBER_KINDS: Final = frozenset(get_args(MemberOperation))
 """Operations that only members send. Each has its own envelope and needs no session."""
 Operation = KeyOperation | OpenSession | CloseSession | Command | HandOverRequest | MemberOperation
-ADDED_IN: Final[dict[type, int]] = {}
+ADDED_IN: Final[dict[type, int]] = {FrontierVoteBatch: 2}
 """The cluster version that introduced each operation, unless it was version 1."""
 
 

@@ -99,7 +99,7 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
     volume_bytes = 3 * largest_quota(None, spec.storage.size, spec.log_retention) // 2
     for what, size_bytes, bytes_max in (
         ("data", origin.data_bytes, quota_bytes),
-        ("documents", origin.documents_bytes, documents_file_bytes(quota_bytes) // 2),
+        ("documents", origin.documents_bytes, documents_file_bytes(quota_bytes)),
         ("data and history", origin.size_bytes, volume_bytes),
     ):
         if size_bytes > bytes_max:

@@ -67,7 +67,7 @@ def due(
     size_bytes = document.operations_bytes
     # Making an image takes work in proportion to the content, so a large document waits longer.
     is_large = size_bytes >= max(WORTH_BYTES, document.image_bytes // 4)
-    is_needed = used >= 7 / 8 or (used >= 1 / 2 and size_bytes >= document.image_bytes / 16)
+    is_needed = used >= 7 / 8 or (used >= 2 / 3 and size_bytes >= document.image_bytes / 16)
     is_idle = idle_s >= max(IDLE_S, IDLE_S_PER_MIB * document.image_bytes / MIB)
     is_finished = is_idle and size_bytes >= IDLE_WORTH_BYTES
     # Members send no confirmation for a *late* operation, whose timestamp is too old (see

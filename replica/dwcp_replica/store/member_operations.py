@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from dwcp.wire.codes import Code
-from dwcp.wire.documents.frontiers import FrontierVote
+from dwcp.wire.documents.frontiers import FrontierVote, FrontierVoteBatch
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body, envelope_signing_bytes
 from dwcp.wire.operations import Failure, MemberOperation, Operation, Result
 from dwcp.wire.reasons import Reason
@@ -63,6 +63,7 @@ class MemberOperations:
             LeaseVote: keys.leases.stale,
             FailureReport: failed.stale,
             FrontierVote: keys.frontiers.stale,
+            FrontierVoteBatch: keys.frontiers.stale,
             DiskReport: keys.disks.stale,
             NetworkReport: modes.stale,
         }
@@ -101,7 +102,7 @@ class MemberOperations:
             return self._keys.leases.vote(member, operation)
         if isinstance(operation, FailureReport):
             return self._failed.take(member, operation, record)
-        if isinstance(operation, FrontierVote):
+        if isinstance(operation, FrontierVote | FrontierVoteBatch):
             return self._keys.frontiers.vote(member, operation, record)
         if isinstance(operation, DiskReport):
             return self._keys.disks.take(member, operation, record, now_ms, self._keys.keys.head)

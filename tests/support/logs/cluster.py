@@ -12,7 +12,12 @@ from dwcp.wire import operations as wire
 from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp.wire.constants import BEHIND_MS, INHERITED_MS
 from dwcp.wire.documents import names, strategies
-from dwcp.wire.documents.frontiers import Frontier, FrontierGetRequest, FrontierVote
+from dwcp.wire.documents.frontiers import (
+    Frontier,
+    FrontierGetRequest,
+    FrontierVote,
+    FrontierVoteBatch,
+)
 from dwcp.wire.documents.operations import Operation
 from dwcp.wire.operations import PutRequest as Put
 from dwcp.wire.records import ClientIdentity, MachineSetting, ModePolicy
@@ -109,6 +114,10 @@ def documents(log: Recorder) -> None:
         log.report(FrontierVote(stamp_ms, "d0", replace(frontier, image=b"%32d" % stamp_ms)), [0])
     log.report(FrontierVote(100, "d0", frontier), [0, 0, 1, 2, 3])
     log.report(FrontierVote(101, "d0", replace(frontier, number=2, forgets=True)))
+    third = replace(frontier, number=3)
+    votes = (("d0", third), ("missing", third), ("d0", replace(frontier, number=5)))
+    log.report(FrontierVoteBatch(102, (*votes, ("d0", replace(third, heads=heads[::-1])))), [0])
+    log.report(FrontierVoteBatch(103, votes), [0, 0, 1, 2, 3])
     log.each(FrontierGetRequest("d0"), *[names.DocumentDeleteRequest("d0")] * 2)
     log.each(*[names.DocumentCreateRequest("d0")] * 2)
 

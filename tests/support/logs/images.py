@@ -13,7 +13,7 @@ from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.documents.frontiers import image_digest
 from dwcp.wire.documents.operations import Operation
 from support.crdt.histories import random_edit
-from support.crdt.people import Members, document
+from support.crdt.people import Members, document, signers
 
 FILE_NAME: Final = "images.msgpack"
 
@@ -42,6 +42,10 @@ def record(path: Path) -> None:
     for _ in range(6):
         authors = draw.choices(range(len(replicas)), k=12)
         rounds.append([random_edit(replicas[author], author, draw) for author in authors])
+        with replicas[0].edit(signers(8)[0], epoch=0) as edit:  # so that images add up amounts
+            edit.increment("rounds")
+        assert edit.operation is not None
+        rounds[-1].append(edit.operation)
         for replica in replicas:
             for operation in rounds[-1]:
                 replica.receive(operation)

@@ -16,7 +16,12 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from dwcp.wire.constants import COMPRESSION_RATIO_MAX, FRONTIER_HEADS_MAX, IMAGE_BYTES_MAX
+from dwcp.wire.constants import (
+    COMPRESSION_RATIO_MAX,
+    FRONTIER_BATCH_MAX,
+    FRONTIER_HEADS_MAX,
+    IMAGE_BYTES_MAX,
+)
 from dwcp.wire.documents.operations import DocumentName
 from dwcp.wire.signing import Count, Hash, digest
 
@@ -54,6 +59,16 @@ class FrontierVote(Struct, frozen=True, array_like=True, tag="frontier_vote"):
     stamp_ms: Count
     document: DocumentName
     frontier: Frontier
+
+
+class FrontierVoteBatch(Struct, frozen=True, array_like=True, tag="frontier_votes"):
+    """Several votes, each as (document, frontier). From cluster version 2 on, members send these.
+
+    A log entry holds only one request of each member, so single votes cannot keep up with a fleet.
+    """
+
+    stamp_ms: Count
+    votes: Annotated[tuple[tuple[DocumentName, Frontier], ...], Meta(max_length=FRONTIER_BATCH_MAX)]
 
 
 class FrontierVoted(Struct, frozen=True, array_like=True, tag="frontier_vote"):

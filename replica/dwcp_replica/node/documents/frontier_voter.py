@@ -38,11 +38,12 @@ from itertools import chain, islice, zip_longest
 from typing import Final
 
 from dwcp.crdt import Document, OperationRefused
-from dwcp.documents.fetch_image import ImageFetcher
+from dwcp.documents.fetch_image import ImageFetcher, compute_image
 from dwcp.documents.file import Marks
-from dwcp.wire.constants import FRONTIER_VOTES_MAX
-from dwcp.wire.documents.frontiers import Frontier, FrontierVote, image_digest
+from dwcp.wire.constants import FRONTIER_BATCH_MAX, FRONTIER_VOTES_MAX
+from dwcp.wire.documents.frontiers import Frontier, FrontierVote, FrontierVoteBatch, image_digest
 from dwcp.wire.envelope import Envelope
+from dwcp.wire.operations import ADDED_IN
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import compaction
 from dwcp_replica.node.documents.member_documents import MemberDocuments
@@ -52,10 +53,10 @@ from dwcp_replica.store.member_operations import member_envelope
 
 MARKS_MAX: Final = 64
 SAVE_CLOCK_S: Final = 60.0
-VOTES_IN_FLIGHT: Final = 8
-"""While this many of its votes wait for the log, a member votes on no further document.
+REQUESTS_IN_FLIGHT: Final = 8
+"""While this many of its requests wait for the log, a member votes on no further document.
 
-A log entry holds only one request of each member. More votes would not be faster, and would delay
+A log entry holds only one request of each member. More would not be faster, and would delay
 the member's other requests, such as its votes on expired leases.
 """
 DOCUMENTS_AT_ONCE: Final = FRONTIER_VOTES_MAX // 4
@@ -63,6 +64,7 @@ DOCUMENTS_AT_ONCE: Final = FRONTIER_VOTES_MAX // 4
 
 That leaves room in the store for two votes per document.
 """
+SCANNED_AT_ONCE: Final = 64
 STEPS_PER_ROUND_MAX: Final = 50
 STEPS_PER_ROUND_MIN: Final = 5
 """Without progress, the pause between steps doubles until only this many fit into a round."""
@@ -261,8 +263,9 @@ class FrontierVoter:
         self._counter = 0
         self._own = Votes(0, ())
         """Our votes in the store."""
-        self._in_flight: dict[int, tuple[str, Frontier]] = {}
-        """Our votes that wait for the log, by their stamp."""
+        self._in_flight: dict[int, tuple[tuple[str, Frontier], ...]] = {}
+        """Our votes that wait for the log, by their request's stamp."""
+        self._unsent: list[tuple[str, Frontier]] = []
         self._stamp_at_round = 0
         self._fetcher = ImageFetcher(documents.gossip.send_control)
         documents.gossip.on_image(self._fetcher.take)
@@ -352,13 +355,14 @@ class FrontierVoter:
         self._ages.keep(store.names())
         backlog = []
         marked: dict[Document, Marks] = {}
-        for document in store:
+        for count, document in enumerate(store, 1):
             if self._due(document, now_s) is not None:
                 backlog.append(document)
             marks = self._ages.mark(document, now_s, self._retention_s)
             if marks is not None:
                 marked[document] = marks
-            await asyncio.sleep(0)
+            if count % SCANNED_AT_ONCE == 0:
+                await asyncio.sleep(0)
         ages = {document.name: marked[document] for document in marked if self._exists(document)}
         if ages:
             await self._documents.writer.keep_ages(ages)
@@ -427,8 +431,8 @@ class FrontierVoter:
         chosen = [(document, attempt) for document, attempt in attempts if not attempt.is_joined]
         turns = filter(None, chain.from_iterable(zip_longest(joined, chosen)))
         for document, attempt in turns:
-            if len(self._in_flight) >= VOTES_IN_FLIGHT:
-                return
+            if len(self._in_flight) >= REQUESTS_IN_FLIGHT:
+                break
             rounds_passed = max(0, attempt.rounds - 1)
             due = self._due(document, now_s, rounds_passed)
             if due is None:
@@ -439,6 +443,7 @@ class FrontierVoter:
                 _log.error(
                     "frontier-refused", extra={"document": document.name, "detail": str(error)}
                 )
+        self._send_batch()
 
     async def _vote(self, document: Document, attempt: _Attempt, due: compaction.Due) -> None:
         for heads in attempt.accept(document, due, self._proposals.get(document, {})):
@@ -446,22 +451,38 @@ class FrontierVoter:
             # liar's image won the vote, it would replace the document's content forever.
             forgets = compaction.may_forget(document, heads, attempt.rounds)
             if (heads, forgets) not in attempt.digests:
-                compute = document.image_input(heads).image
-                attempt.image = await asyncio.to_thread(compute, forgets=forgets)
+                attempt.image = await compute_image(document, heads, forgets=forgets)
                 attempt.digests[heads, forgets] = image_digest(attempt.image)
             image = attempt.digests[heads, forgets]
             number = document.compactions + 1
             frontier = Frontier(heads, image, number, document.incarnation, forgets)
             vote = (document.name, frontier)
-            if vote not in self._own.votes and vote not in self._in_flight.values():
+            if vote not in chain(self._own.votes, *self._in_flight.values()):
                 self.send_vote(document.name, frontier)
-                self._in_flight[self._counter] = vote
 
     def send_vote(self, document: str, frontier: Frontier) -> None:
-        """Send a vote to the log. If it gets lost, a later round repeats it."""
+        """Send a vote to the log, with the next batch. If it is lost, a later round repeats it."""
+        self._unsent.append((document, frontier))
+        if len(self._unsent) == FRONTIER_BATCH_MAX or not self._has_batches:
+            self._send_batch()
+
+    @property
+    def _has_batches(self) -> bool:
+        return self._cluster_version >= ADDED_IN[FrontierVoteBatch]
+
+    def _send_batch(self) -> None:
+        if not self._unsent:
+            return
+        votes = tuple(self._unsent)
+        self._unsent.clear()
         self._counter += 1
-        vote = FrontierVote(self._counter, document, frontier)
-        self._submit(member_envelope(self._genesis, self._documents.signer, vote))
+        self._in_flight[self._counter] = votes
+        request = (
+            FrontierVoteBatch(self._counter, votes)
+            if self._has_batches
+            else FrontierVote(self._counter, *votes[0])
+        )
+        self._submit(member_envelope(self._genesis, self._documents.signer, request))
 
     # --- installing agreed images ---------------------------------------------------------------
 

@@ -23,7 +23,13 @@ from msgspec import Struct
 
 from dwcp.wire.codes import Code
 from dwcp.wire.constants import FRONTIER_DOCUMENTS_MAX, FRONTIER_VOTES_MAX, QUOTA_BYTES_PER_DOCUMENT
-from dwcp.wire.documents.frontiers import Frontier, FrontierResponse, FrontierVote, FrontierVoted
+from dwcp.wire.documents.frontiers import (
+    Frontier,
+    FrontierResponse,
+    FrontierVote,
+    FrontierVoteBatch,
+    FrontierVoted,
+)
 from dwcp.wire.documents.names import (
     DocumentListRequest,
     DocumentNames,
@@ -134,7 +140,7 @@ class FrontierTable:
         records = self._records.scan(VOTES, after(VOTES))
         return {key[len(VOTES) :]: _decode_votes(data) for key, data in records}
 
-    def stale(self, member: bytes, vote: FrontierVote) -> Failure | None:
+    def stale(self, member: bytes, vote: FrontierVote | FrontierVoteBatch) -> Failure | None:
         """Refuse a vote that is not newer than the member's last one. Otherwise return None."""
         data = self._records.get(VOTES + member)
         # Without this check, a lying leader could replay old votes to push out the newer ones.
@@ -143,29 +149,47 @@ class FrontierTable:
         return STALE_VOTE
 
     def vote(
-        self, member: bytes, vote: FrontierVote, record: EpochRecord
+        self, member: bytes, vote: FrontierVote | FrontierVoteBatch, record: EpochRecord
     ) -> FrontierVoted | Failure:
         """Count a member's vote."""
         if (failure := self.stale(member, vote)) is not None:
             return failure
+        casts = (
+            vote.votes if isinstance(vote, FrontierVoteBatch) else [(vote.document, vote.frontier)]
+        )
         # `heads` (the hashes of the newest edits) must be sorted. Otherwise two votes for the same
         # frontier could differ in the order of `heads`, and would not be counted together.
-        if list(vote.frontier.heads) != sorted(set(vote.frontier.heads)):
+        if any(list(frontier.heads) != sorted(set(frontier.heads)) for _, frontier in casts):
             return Failure(Code.INVALID_ARGUMENT, Reason.HEADS_NOT_SORTED)
         self._forget_former_members(record)
-        data = self._records.get(VOTES + member)
-        before = () if data is None else _decode_votes(data).votes
-        cast = vote.document, vote.frontier
-        kept = [earlier for earlier in before if earlier != cast]
+        before = self.votes()
+        by_member = dict(before)
+        by_member[member] = Votes(vote.stamp_ms, before[member].votes if member in before else ())
+        for cast in casts:
+            self._count(by_member, member, cast, record)
+        for voter, votes in by_member.items():
+            if votes is not before.get(voter):
+                self._records.set(VOTES + voter, encode(votes))
+        return FrontierVoted()
+
+    def _count(
+        self,
+        by_member: dict[bytes, Votes],
+        member: bytes,
+        cast: tuple[str, Frontier],
+        record: EpochRecord,
+    ) -> None:
+        """Add a vote to `by_member`. If its frontier wins, remove all votes on that document."""
+        document, new = cast
+        own = by_member[member]
+        kept = [earlier for earlier in own.votes if earlier != cast]
         # Each image is built from the previous image, so a frontier must not skip a number.
-        last = self.agreed(vote.document)
-        new = vote.frontier
+        last = self.agreed(document)
         is_next = last and (new.incarnation, new.number) == (last.incarnation, last.number + 1)
         if is_next:
             kept.append(cast)
-        updated = Votes(vote.stamp_ms, tuple(kept[-FRONTIER_VOTES_MAX:]))
-        self._records.set(VOTES + member, encode(updated))
-        supporters = sum(cast in stored.votes for stored in self.votes().values())
+        by_member[member] = Votes(own.stamp_ms, tuple(kept[-FRONTIER_VOTES_MAX:]))
+        supporters = sum(cast in stored.votes for stored in by_member.values())
         # Require at least a quorum, so that honest members have checked the image. Replicas will
         # trust the image and delete the old edits (documents.md, Deleting old edits).
         size = len(record.members)
@@ -174,9 +198,12 @@ class FrontierTable:
         # must approve the image.
         needed = size if new.forgets else quorum(size, record.trust)
         if is_next and supporters >= needed:
-            self._agree(vote.document, vote.frontier)
-            self._forget_votes(vote.document)
-        return FrontierVoted()
+            self._agree(document, new)
+            for voter, stored in by_member.items():
+                others = tuple(
+                    (name, frontier) for name, frontier in stored.votes if name != document
+                )
+                by_member[voter] = Votes(stored.stamp_ms, others)
 
     def restart(self, frontiers: Mapping[str, Frontier]) -> None:
         """Set new frontiers and delete all votes, after a restore from a backup."""
@@ -190,11 +217,6 @@ class FrontierTable:
         data = self._records.get(key)
         if data is not None:
             self._records.set(key, encode(Agreed(_decode_agreed(data).owner, frontier)))
-
-    def _forget_votes(self, document: str) -> None:
-        for member, stored in self.votes().items():
-            others = tuple((name, frontier) for name, frontier in stored.votes if name != document)
-            self._records.set(VOTES + member, encode(Votes(stored.stamp_ms, others)))
 
     def _forget_former_members(self, record: EpochRecord) -> None:
         """Delete the votes of replicas that are no longer members."""

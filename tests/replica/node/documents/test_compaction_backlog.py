@@ -16,7 +16,7 @@ from dwcp_replica.documents.quotas import share_bytes
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.documents.frontier_voter import (
     DOCUMENTS_AT_ONCE,
-    VOTES_IN_FLIGHT,
+    REQUESTS_IN_FLIGHT,
     FrontierVoter,
     FrontierVotes,
 )
@@ -142,7 +142,7 @@ async def test_few_votes_wait_for_a_stopped_log_and_lost_ones_are_repeated(here:
         here.add(f"host/{number}")
     here.is_log_running = False
     await here.round()
-    assert len(here.sent) == 3 * VOTES_IN_FLIGHT
+    assert len(here.sent) == 3 * REQUESTS_IN_FLIGHT
     here.is_log_running = True
     await here.round()
     assert {frontier.number for _, frontier in here.table.all()} == {1}
@@ -212,7 +212,7 @@ async def test_hosts_that_overwrite_their_status_do_not_fill_the_share(here: Vot
         host.incarnation = here.table.registry().incarnation
         hosts.append(host)
     for member in here.members:
-        member.quotas.share_bytes = share_bytes(32 * 2**20)
+        member.quotas.share_bytes = share_bytes(32 * 2**20, cluster_version=1)
     for report in range(11):
         for host in hosts:
             with host.edit(KEYS.client, 0) as edit:
