@@ -6,18 +6,30 @@ and A may win the conflict. Removals have the same problem.
 
 The author's old copy still has the history. We use it to find the restored content that the author
 had seen, and add that content to what the edit replaces. All other content stays.
+
+B may also have changed a type, for example from a map to a number. The restored map would then
+hide an increment C. So C first removes the content that is in its way.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
 from dwcp.crdt.coverage import dots_in, session_of, stamp_of
 from dwcp.crdt.document import Document
-from dwcp.crdt.objects import Register, SetObject
-from dwcp.wire.documents.operations import Assign, Discard, Edit, OperationBody, Remove
+from dwcp.crdt.objects import Register, SetObject, builds_on
+from dwcp.wire.documents.operations import (
+    Assign,
+    DeleteElements,
+    Discard,
+    Edit,
+    Make,
+    OperationBody,
+    Path,
+    Remove,
+)
 
 
 class RestoredEdits:
@@ -52,9 +64,7 @@ class RestoredEdits:
         # A lost operation may have been the only link to the author's previous unconfirmed one.
         if len(graph) > graph.floor:
             refer_to(len(graph) - 1)
-        edits: list[Edit] = []
-        for edit in body.edits:
-            edits += self._adapt_edit(edit, refer_to)
+        edits = [self._adapt_edit(edit, refer_to) for edit in self._with_removals(body.edits)]
         return replace(body, names=tuple(names), dots=b"".join(dots), edits=tuple(edits))
 
     def _advance_to(self, old_hash: bytes) -> None:
@@ -65,9 +75,64 @@ class RestoredEdits:
             self._seen_stamps[session] = max(stamp_of(dot), self._seen_stamps.get(session, -1))
         self._previous = current
 
-    def _adapt_edit(self, edit: Edit, refer_to: Callable[[int], int]) -> Iterator[Edit]:
-        if isinstance(edit, Assign) and self._has_other_type(edit):
-            yield from self._adapt_edit(Remove(edit.path), refer_to)
+    def _with_removals(self, edits: Iterable[Edit]) -> Iterator[Edit]:
+        """Add the removals that the edits need where the backup has other types."""
+        # `_restored` does not contain the current operation yet, so we track what that changes.
+        replaced: set[Path] = set()
+        new_maps: set[Path] = set()
+        for edit in edits:
+            parents = [edit.path[:depth] for depth in range(1, len(edit.path))]
+            is_on_backup = replaced.isdisjoint([*parents, edit.path])
+            if is_on_backup and (obstacle := self._obstacle(edit)):
+                replaced.add(obstacle)
+                yield Remove(obstacle)
+            elif isinstance(edit, Assign) and edit.path in new_maps:
+                yield Remove(edit.path)
+            yield edit
+            if isinstance(edit, Assign | Remove):
+                replaced.add(edit.path)
+            removes_from_backup = isinstance(edit, Remove) and replaced.isdisjoint(parents)
+            if removes_from_backup and self._is_in_seen_dict(edit.path):
+                # As in `Transaction.remove`, an empty register hides a field of a plain dict.
+                new_maps.update(parents)
+                yield Make(edit.path[:-1], "map")
+                yield Make(edit.path, "lww")
+
+    def _obstacle(self, edit: Edit) -> Path | None:
+        """The first place on the edit's path where content that the author had seen doesn't fit."""
+        if isinstance(edit, Remove | Discard | DeleteElements):
+            return None
+        for depth, (objects, values) in enumerate(self._restored.state.root.along(edit.path), 1):
+            path = edit.path[:depth]
+            is_target = path == edit.path
+            kind = edit.kind if is_target else "map"
+            layers = [layer for layer in objects if layer.present]
+            if not (is_target and isinstance(edit, Assign)):
+                if not layers or layers[-1].kind == kind:
+                    continue
+                if layers[-1].kind == "lww" and builds_on(kind, values[-1]):
+                    continue
+                layers = layers[-1:]
+            others = [layer for layer in layers if layer.kind != kind]
+            in_the_way = {number for layer in others for number in layer.contributors()}
+            if in_the_way and in_the_way.intersection(self._seen_targets(Remove(path))):
+                return path
+        return None
+
+    def _is_in_seen_dict(self, path: Path) -> bool:
+        """True if the path leads into a plain dict that the author had seen."""
+        if len(path) == 1:
+            return False
+        *_, (_, values) = self._restored.state.root.along(path[:-1])
+        if not any(isinstance(value, dict) and path[-1] in value for value in values):
+            return False
+        for depth in reversed(range(1, len(path))):
+            write = Assign(path[:depth], "lww", None)
+            if writers := set(_targets(self._restored, write)):
+                return writers == set(self._seen_targets(write))
+        return False
+
+    def _adapt_edit(self, edit: Edit, refer_to: Callable[[int], int]) -> Edit:
         if isinstance(edit, Assign | Discard):
             over = {*edit.over, *map(refer_to, self._seen_targets(edit))}
             edit = replace(edit, over=tuple(sorted(over)))
@@ -78,12 +143,7 @@ class RestoredEdits:
             newest_by_session = {session_of(graph.dot(number)): number for number in seen}
             for number in newest_by_session.values():
                 refer_to(number)
-        yield edit
-
-    def _has_other_type(self, edit: Assign) -> bool:
-        """True if the backup has brought back an object that would hide or change the value."""
-        *_, (objects, _) = self._restored.state.root.along(edit.path)
-        return any(layer.present and layer.kind != edit.kind for layer in objects)
+        return edit
 
     def _seen_targets(self, edit: Assign | Discard | Remove) -> Iterator[int]:
         """The edit's targets in the restored document that its author had seen."""
