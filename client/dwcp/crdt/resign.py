@@ -19,10 +19,11 @@ from collections.abc import Iterable
 
 import msgspec
 
-from dwcp.crdt.coverage import NO_DOT, dot_of, dots_in
+from dwcp.crdt.coverage import NO_DOT, dot_of, dots_in, stamp_of
 from dwcp.crdt.document import Document
+from dwcp.crdt.graph import Graph
 from dwcp.crdt.restored_edits import RestoredEdits
-from dwcp.wire.documents.operations import Operation, decode_operation_body
+from dwcp.wire.documents.operations import Operation, OperationBody, decode_operation_body
 from dwcp.wire.signing import ZERO_HASH, Signer
 
 
@@ -41,8 +42,7 @@ def resign(
     keeps its own epoch.
 
     `session` identifies the current run of the program. An operation from this run gets a higher
-    timestamp than the author's earlier operations, even if our clock is behind. With a lower
-    timestamp, the operation could be mistaken for a duplicate and ignored.
+    timestamp if it could otherwise be mistaken for a duplicate, as when our clock is behind.
 
     An operation from an earlier run keeps its timestamp, so that a real duplicate is still ignored.
     Duplicates arise if two clients start from copies of the same saved edits.
@@ -57,7 +57,7 @@ def resign(
         graph = document.graph
         names = [*body.heads, *body.names]
         dots = dots_in(body)
-        last = graph.last_stamp(dot_of(signer.public_key, body)) if body.session == session else -1
+        dot = dot_of(signer.public_key, body)
         for at, name in enumerate(names):
             if name in renamed:
                 names[at], dots[at] = renamed[name]
@@ -69,7 +69,7 @@ def resign(
         body = msgspec.structs.replace(
             body,
             epoch=body.epoch if epoch is None else epoch,
-            stamp=max(body.stamp, last + 1),
+            stamp=_usable_stamp(graph, dot) if body.session == session else body.stamp,
             heads=tuple(names[: len(body.heads)]),
             names=tuple(names[len(body.heads) :]),
             dots=b"".join(dots),
@@ -79,8 +79,30 @@ def resign(
         known = (graph.numbers[name] for name in (*body.heads, *body.names) if name in graph)
         lamport = 1 + max((graph.links(number).lamport for number in known), default=0)
         body = msgspec.structs.replace(body, lamport=lamport)
-        new = document.sign(body, signer)
+        new = document.sign(_counted_for(signer.public_key, body, graph), signer)
         if document.receive(new).outcome == "applied":
             renamed[operation.hash()] = new.hash(), dot_of(new.author, body)
             applied.append(new)
     return applied
+
+
+def _usable_stamp(graph: Graph, dot: bytes) -> int:
+    """Keep the dot's stamp if possible. A higher one would win against later concurrent writes."""
+    newest = graph.newest_in_session(dot)
+    goes_back = newest is not None and stamp_of(dot) <= stamp_of(graph.dot(newest))
+    if goes_back or graph.coverage.covers(dot) or graph.coverage.is_late(dot):
+        return max(stamp_of(dot), graph.last_stamp(dot) + 1)
+    return stamp_of(dot)
+
+
+def _counted_for(author: bytes, body: OperationBody, graph: Graph) -> OperationBody:
+    """Correct `previous` and `counter`. A new key cannot continue the count of the old one."""
+    if not body.previous:
+        return body
+    number = graph.numbers.get((*body.heads, *body.names)[body.previous - 1])
+    if number is None:
+        return body
+    previous = graph.links(number)
+    if previous.author != author:
+        return msgspec.structs.replace(body, previous=0, counter=1)
+    return msgspec.structs.replace(body, counter=previous.counter + 1)

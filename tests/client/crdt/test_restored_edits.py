@@ -156,3 +156,26 @@ def test_a_removed_field_does_not_hide_the_next_value_of_its_parent() -> None:
     restored = restored_from(image)
     resign(restored, [unsent], DEVICE, 0, before_restore=old)
     assert restored.view() == {"disk": "none"}
+
+
+def test_a_new_key_repeats_the_edits_that_directly_follow_the_backup() -> None:
+    old = document()
+    changed(old, TYPES["counter"])
+    _, image = old.restored_image()
+    unsent = [changed(old, TYPES["counter"]) for _ in range(3)]
+
+    restored = restored_from(image)
+    resign(restored, unsent, NEW_KEY, 0, before_restore=old)
+    assert restored.view() == {"disk": 4}
+
+
+def test_a_repeated_write_loses_against_a_later_write_with_the_same_key() -> None:
+    old = Document("notes", replace(rules(), session=1, now_ms=lambda: 1000))
+    unsent = changed(old, lambda edit: edit.set("state", "earlier"))
+    other = Document("notes", replace(rules(), session=2, now_ms=lambda: 2000))
+    changed(other, lambda edit: edit.set("state", "later"))
+    _, image = other.restored_image()
+
+    restored = restored_from(image)
+    assert resign(restored, [unsent], DEVICE, 0, session=1, before_restore=old)
+    assert restored.view() == {"state": "later"}
