@@ -19,6 +19,8 @@ from dwcp.wire.signing import Signer
 from dwcp.wire.sites import Policy, rights_in, sites_of
 
 _KEY_PREFIX: Final = "documents/"
+_FORMER_KEYS_STAY_SINCE: Final = 2
+"""From this cluster version on, a rotation or a restore does not retire a key."""
 
 
 class EpochAuthors:
@@ -34,6 +36,11 @@ class EpochAuthors:
         """The epochs in which the clients or their rights changed."""
         self._clients: list[dict[bytes, tuple[str, ...]]] = []
         """For each of these epochs, the prefixes under which each author may write."""
+        self._first_epochs: dict[bytes, int] = {}
+        self._keys_by_name: dict[str, bytes] = {}
+        self._rotations: dict[bytes, tuple[int, bytes]] = {}
+        """For each rotated key, the epoch of its rotation and the key that replaced it."""
+        self._former_keys_stay_from: int | None = None
         self._names: dict[bytes, str] = {}
         self._sites: dict[bytes, str] = {}
         self.policy: Policy | None = None
@@ -58,8 +65,36 @@ class EpochAuthors:
         if not self._clients or self._clients[-1] != clients:
             self._clients.append(clients)
             self._epochs.append(record.epoch)
+        self._note_keys(record)
         self._newest = record.epoch
         self._cluster_version = record.version
+
+    def _note_keys(self, record: EpochRecord) -> None:
+        if self._former_keys_stay_from is None and record.version >= _FORMER_KEYS_STAY_SINCE:
+            self._former_keys_stay_from = record.epoch
+        for client in record.clients:
+            self._first_epochs.setdefault(client.key, record.epoch)
+            former_key = self._keys_by_name.get(client.name, client.key)
+            if former_key != client.key:
+                self._rotations.setdefault(former_key, (record.epoch, client.key))
+        self._keys_by_name = {client.name: client.key for client in record.clients}
+
+    def is_retired(self, document: str, author: bytes, epoch: int) -> bool:
+        """True if we expect no more edits of this key, not even from devices that are offline.
+
+        The answer is part of an image, so records after `epoch` must not affect it.
+        """
+        if self.may_write(document, author, epoch):
+            return False
+        if self._former_keys_stay_from is None or epoch < self._former_keys_stay_from:
+            return True
+        is_from_backup = author not in self._first_epochs or self._first_epochs[author] > epoch
+        if is_from_backup:
+            return False
+        if author not in self._rotations:
+            return True
+        rotation_epoch, next_key = self._rotations[author]
+        return rotation_epoch > epoch or not self.may_write(document, next_key, epoch)
 
     def cluster_version(self) -> int:
         """The cluster version of the newest record."""
@@ -114,6 +149,10 @@ class CurrentAuthors:
         """Whether the author may write the document in the epoch for which the client signs."""
         _, current_epoch = self._own_author()
         return self._authors.may_write(document, author, current_epoch)
+
+    def is_retired(self, document: str, author: bytes, epoch: int) -> bool:
+        """See `EpochAuthors.is_retired`."""
+        return self._authors.is_retired(document, author, epoch)
 
     def name_of(self, author: bytes) -> str:
         """See `EpochAuthors.name_of`."""

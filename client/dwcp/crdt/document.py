@@ -84,6 +84,10 @@ class Authors(Protocol):
         """Whether the author may write in this epoch, or None if the epoch is not known yet."""
         ...
 
+    def is_retired(self, document: str, author: bytes, epoch: int) -> bool:
+        """Whether an image of this epoch closes all sessions of the author (see `coverage`)."""
+        ...
+
     def name_of(self, author: bytes) -> str:
         """The name of the client that most recently had this public key, or "" if it is unknown."""
         ...
@@ -701,14 +705,13 @@ class Document:
         if self.failed:
             raise OperationRefused("internal", "the image would lack an operation that failed")
         # An image lists the newest sessions of each author. To keep that list from growing forever,
-        # *retire* the authors that may no longer write. Their sessions can then be dropped.
+        # *retire* the authors from which we expect no edits. Their sessions can then be dropped.
         latest = [self.graph.links(number) for number in self.graph.latest_of_all()]
         epoch = max((links.epoch for links in latest), default=0)
-        may_write = self.rules.authors.may_write
         retired = {
             author_of(links.dot)
             for links in latest
-            if not may_write(self.name, links.author, epoch)
+            if self.rules.authors.is_retired(self.name, links.author, epoch)
         }
         return encode_image(self.graph, self._state, retired, forgets=forgets)
 

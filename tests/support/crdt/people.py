@@ -35,6 +35,9 @@ class Members:
             return None
         return author not in self.barred.get(epoch, set())
 
+    def is_retired(self, document: str, author: bytes, epoch: int) -> bool:
+        return not self.may_write(document, author, epoch)
+
     def name_of(self, author: bytes) -> str:
         return author.hex()
 

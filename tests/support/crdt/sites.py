@@ -72,6 +72,9 @@ class _Anybody:
     def may_write(self, _document: str, _author: bytes, _epoch: int) -> bool:
         return True
 
+    def is_retired(self, _document: str, _author: bytes, _epoch: int) -> bool:
+        return False
+
     def name_of(self, author: bytes) -> str:
         return author.hex()
 
