@@ -98,11 +98,16 @@ class _FrameSource:
         self._link = link
         self._rights = documents.rights(client)
 
+    @property
+    def is_outdated(self) -> bool:
+        """True if the client's permissions have changed since it connected."""
+        return self._documents.rights(self._client) != self._rights
+
     def __call__(self) -> list[bytes]:
         """The frames that are ready, up to about WRITE_BYTES. Raises _PermissionsChangedError."""
         # While this replica copies the store from other members, it does not know the permissions.
         # We close the connection then too, because the client may have lost its permissions.
-        if self._documents.rights(self._client) != self._rights:
+        if self.is_outdated:
             raise _PermissionsChangedError
         frames = []
         room_bytes = WRITE_BYTES
@@ -158,8 +163,14 @@ class DocumentsHandler:
         opened: set[str] = set()
         later_records = [certified.record for certified in self._host.certified() or ()]
         own_keys = keys_of_client([service.genesis, *later_records], client)
+        frames = _FrameSource(documents, client, link)
 
         def take(frame: bytes) -> None:
+            if frames.is_outdated:
+                # Let the writer close the connection. A refusal would make `Doc.synced` fail,
+                # although the client may only have to connect with its new key.
+                has_more.set()
+                return
             try:
                 message = decode_client_gossip(frame)
             except msgspec.DecodeError as error:
@@ -169,7 +180,6 @@ class DocumentsHandler:
             if allowed is not None and not documents.receive_from_client(link, allowed, len(frame)):
                 self._drop(request, client, "documents-busy")
 
-        frames = _FrameSource(documents, client, link)
         writer = asyncio.create_task(_write(socket, has_more, frames))
         try:
             await serve_frames(service, socket, client, take)
