@@ -108,6 +108,14 @@ class EpochAuthors:
         writable = self._clients[position].get(author, ())
         return (_KEY_PREFIX + document).startswith(writable)
 
+    def last_writable_epoch(self, document: str, author: bytes, epoch: int) -> int:
+        """The last epoch up to `epoch` in which the author may write, or else `epoch` itself."""
+        before_changes = [change - 1 for change in reversed(self._epochs) if change <= epoch]
+        for candidate in (epoch, *before_changes):
+            if self.may_write(document, author, candidate):
+                return candidate
+        return epoch
+
     def name_of(self, author: bytes) -> str:
         """The name of the client that has or had this key, or "". Any thread may call this."""
         return self._names.get(author, "")

@@ -712,8 +712,10 @@ class Synchronizer:
         if lost_count:
             _log.warning("the cluster's backup lacked %d edits of %r", lost_count, document.name)
         signer, epoch = self.author()
+        # If we have lost the right to write, the edits must stay until the program discards them.
+        epoch = self._authors.last_writable_epoch(document.name, signer.public_key, epoch)
         # A repeated edit normally keeps its original epoch. But if our key has changed or the
-        # cluster was restored, that epoch may not list our key. We then use the current epoch.
+        # cluster was restored, that epoch may not list our key. We then use `epoch`.
         is_same_key = all(edit.author == signer.public_key for edit in missing)
         keeps_epochs = is_same_key and not tracked.is_foreign
         new_epoch = None if keeps_epochs else epoch
