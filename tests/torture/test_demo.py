@@ -66,6 +66,9 @@ def test_the_demo_passes_its_checks_and_leaves_nothing_behind(tmp_path: Path, pr
         "We shut the new leader down",
         "Its signatures prove the lie",
         "A new member has replaced it",
+        'Alice sees {"buy": ["apples"]}',
+        'Bob sees {"buy": ["bread"]}',
+        'Both see {"buy": ["apples", "bread"]}',
         "confirmed writes was lost, and none of",
         "All checks passed",
     ):

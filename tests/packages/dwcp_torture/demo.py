@@ -3,6 +3,7 @@
 The demo writes and reads all the time through the verifying client, and notes what was
 acknowledged. Meanwhile the cluster switches from Raft to PBFT, and loses three leaders: the first
 is killed, the second shuts down, and the third lies. Each step reads all acknowledged writes back.
+Finally, two clients edit a document offline, and their edits merge.
 A step that fails or times out raises DemoFailedError.
 """
 
@@ -11,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 import os
 import shutil
 import signal
@@ -23,6 +25,7 @@ from typing import Final, TypeVar
 
 from dwcp import errors
 from dwcp.client import Client
+from dwcp.documents.doc import Doc
 from dwcp_operator.local import control
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import Layout, apply, prepare
@@ -39,6 +42,8 @@ PACE_S: Final = 0.005
 START_S_MAX: Final = 120.0
 STEP_S_MAX: Final = 60.0
 HAND_OVERS_MAX: Final = 8
+SHOPPING_LIST: Final = "shopping"
+SHOPPERS: Final = {"Alice": "apples", "Bob": "bread"}
 
 T = TypeVar("T")
 
@@ -372,6 +377,34 @@ class Steps:
         return await wait_for("an honest member leads", once)
 
 
+async def edit_apart_and_merge(root: Path, say: Callable[[str], None]) -> None:
+    """Let two clients edit a document offline, and check that both get all edits afterwards."""
+    say("\n6. Two clients edit the same shopping list while they are offline.")
+    for name, item in SHOPPERS.items():
+        # With PBFT, a client sends its edits only to the members in `via`.
+        async with Client.from_directory(root, documents_dir=root / name, via=()) as client:
+            doc = client.doc(SHOPPING_LIST)
+            with doc.edit() as edit:
+                edit.add("buy", item)
+            if doc.view() != {"buy": [item]}:
+                raise DemoFailedError(f"{name} added only {item}, but sees {doc.view()}")
+            say(f"   {name} sees {json.dumps(doc.view())}.")
+
+    merged = {"buy": sorted(SHOPPERS.values())}
+    docs: list[Doc] = []
+
+    async def is_merged() -> bool | None:
+        return all(doc.status == "safe" and doc.view() == merged for doc in docs) or None
+
+    async with contextlib.AsyncExitStack() as stack:
+        for name in SHOPPERS:
+            client = Client.from_directory(root, documents_dir=root / name)
+            await stack.enter_async_context(client)
+            docs.append(client.doc(SHOPPING_LIST))
+        await wait_for(f"both clients see {merged}", is_merged)
+        say(f"   They connect, and their edits merge. Both see {json.dumps(docs[0].view())}.")
+
+
 def run_demo(cluster: DemoCluster, file: Path, say: Callable[[str], None]) -> None:
     """Start the cluster of a manifest, and run all steps. The caller stops it. Raises FAILURES."""
     cluster.up(file)
@@ -392,6 +425,7 @@ async def _run_steps(cluster: DemoCluster, file: Path, say: Callable[[str], None
             liar = await steps.let_the_next_leader_lie()
         if others := set(client.liars) - {liar}:
             raise DemoFailedError(f"honest members were called liars: {', '.join(sorted(others))}")
+        await edit_apart_and_merge(cluster.root, say)
         writes = await load.check_all()
         say(
             f"\nNone of {writes} confirmed writes was lost, "
