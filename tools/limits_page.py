@@ -375,7 +375,7 @@ ROWS: Final = (
         f"{gossip.OPENED_MAX:,} for each `Client`",
         "programs that visit every document",
         "`doc` raises `Refused`",
-        "Continue with a new `Client`",
+        "Call `Doc.close` on those that you no longer need",
     ),
     Row(
         "runs of programs that edit one document with one key",
