@@ -23,7 +23,7 @@ def on_config(config: Any, **_: object) -> Any:
     menu: list[Any] = [
         {"Introduction": FRONT_PAGE},
         {"All pages": "README.md"},
-        {"Tutorial": ["tutorial/local.md", "tutorial/kubernetes.md", "tutorial/sites.md"]},
+        {"Tutorial": [f"tutorial/{name}.md" for name in ("local", "kubernetes", "sites", "fleet")]},
     ]
     for section in sections:
         title, _, text = section.partition("\n")

@@ -24,6 +24,7 @@ NAMES = sorted(
 WHOLE = {
     "tutorial/local.md": "docs/test_tutorial.py",
     "tutorial/sites.md": "docs/test_tutorial.py",
+    "tutorial/fleet.md": "docs/test_tutorial.py",
     "tutorial/kubernetes.md": "kube/guides/test_tutorial.py",
     "how-to/operations.md": "docs/test_handbook.py",
 }

@@ -15,7 +15,14 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", ["local.md", pytest.param("sites.md", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "local.md",
+        pytest.param("sites.md", marks=pytest.mark.slow),
+        pytest.param("fleet.md", marks=pytest.mark.slow),
+    ],
+)
 def test_the_commands_of_the_tutorial_print_what_it_shows(tmp_path: Path, name: str) -> None:
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     programs = Path(sys.executable).parent
