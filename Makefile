@@ -121,6 +121,9 @@ bench: setup-dev ## compare with etcd, about ten minutes; writes docs/reference/
 bench-regions: setup-dev ## compare with etcd across regions, about five minutes; needs root; writes docs/reference/regions.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare regions --write
 
+bench-edits: setup-dev ## compare edits with puts and pycrdt, about five minutes; needs root; writes docs/reference/document-performance.md
+	@PYTHONPATH=tests:benchmarks $(BIN)/python benchmarks/edits.py --write
+
 bench-limits: setup-dev ## check the limits on pauses and other times, or ONLY=cli; needs an idle Debian, as root
 	@PYTHONPATH=tests $(BIN)/python benchmarks/speed_limits.py $(ONLY)
 
@@ -164,4 +167,4 @@ generate: reference ## regenerate CRDs, reference pages, traces and latency tabl
 	@$(BIN)/pytest -q tests/replica/consensus/test_traces.py --rewrite
 	@$(BIN)/dwcp sim latency --write docs/reference
 
-.PHONY: console picture help setup setup-dev setup-all lock demo kube-demo kube-down lint test test-slow test-kube bench bench-regions bench-limits bench-all docs generate reference release
+.PHONY: console picture help setup setup-dev setup-all lock demo kube-demo kube-down lint test test-slow test-kube bench bench-regions bench-edits bench-limits bench-all docs generate reference release

@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from compare import regions_page
+from compare import edits_page, regions_page
 from compare.tables import Run, head, row, source, values
 from dwcp_sim.page import rewritten
 
@@ -35,6 +35,7 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
         "README.md": {"figures": _summary(run, runs.get("regions")) if run else ()},
         "docs/reference/sizing.md": {"cpu": _cpu(runs)},
         "benchmarks/README.md": {"results": _results(runs)},
+        edits_page.PAGE: {"edits": edits_page.section(runs["edits"]) if "edits" in runs else ()},
     }
     files = {}
     if regions := runs.get("regions"):
