@@ -63,6 +63,10 @@ RECEIPTS_MAX: Final = 4096
 """If this many frames are queued for a client, we drop new receipts. The client will ask again."""
 TURN_S: Final = 0.01
 """An owner's jobs run in a row for this long, so that they share disk syncs and wake-ups."""
+GATHER_S_PER_CLIENT: Final = 0.0002
+GATHER_S_MAX: Final = 0.1
+GATHER_CLIENTS_MIN: Final = 50
+"""With this many clients, the thread lets jobs gather, so that their edits share disk syncs."""
 STOP_S_MAX: Final = 5.0
 # These owners are used for jobs that do not come from a known member or client.
 _LOG: Final = "log"
@@ -471,6 +475,8 @@ class DocumentThread:
                 await asyncio.sleep(0)  # let the jobs' new tasks run, so that we time them too
                 self.queue.charge(owner, time.thread_time() - began_s)
                 began_s = time.thread_time()
+            if len(self._clients) >= GATHER_CLIENTS_MIN:
+                await asyncio.sleep(min(GATHER_S_MAX, GATHER_S_PER_CLIENT * len(self._clients)))
             await self._queued.wait()
 
     async def _agreed(self, names: Collection[str] | None = None) -> FrontierVotes | None:
