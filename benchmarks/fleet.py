@@ -48,7 +48,9 @@ REPORT_BYTES = 2000
 PERIOD_S = 10
 CYCLE_REPORTS = 60
 OFFLINE_REPORTS = CYCLE_REPORTS // 10
-STARTS_PER_S = 6
+STARTS_PER_S = 5
+START_S = 5
+"""A client starts up to this long before its first report."""
 SAMPLED_EVERY = 23
 VISIBLE_S_MAX = 5.0
 TIMEOUT_MS = 120_000
@@ -61,20 +63,25 @@ class Plan:
 
     root: Path
     devices: int
+    clients: int
     began_s: float
     full_s: float
     end_s: float
 
-    def report_times(self, device: int) -> list[float]:
-        first_s = self.began_s + device / STARTS_PER_S + secrets.randbelow(100) / 1000
+    def period_starts(self, client: int) -> list[float]:
+        first_s = (
+            self.began_s
+            + client / self.clients * (self.full_s - self.began_s)
+            + secrets.randbelow(100) / 1000
+        )
         count = math.ceil((self.end_s - first_s) / PERIOD_S)
         return [first_s + number * PERIOD_S for number in range(count)]
 
-    def is_offline(self, device: int, time_s: float) -> bool:
+    def is_offline(self, client: int, time_s: float) -> bool:
         if time_s < self.full_s + PERIOD_S:
             return False
         period = int((time_s - self.full_s) / PERIOD_S)
-        return (period + device) % CYCLE_REPORTS < OFFLINE_REPORTS
+        return (period + client) % CYCLE_REPORTS < OFFLINE_REPORTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,36 +98,47 @@ def document_name(device: int) -> str:
     return f"fleet/{device}"
 
 
-async def run_device(plan: Plan, device: int) -> list[Report]:
-    directory = plan.root / f"key-{device % KEYS}"
-    folder = plan.root / f"device-{device}"
+async def run_client(plan: Plan, number: int) -> list[Report]:
+    """Run the devices of one client. They report at different moments, but restart together."""
+    devices = range(number, plan.devices, plan.clients)
+    directory = plan.root / f"key-{number % KEYS}"
+    folder = plan.root / f"folder-{number}"
     reports: list[Report] = []
-    runs = groupby(plan.report_times(device), lambda time_s: plan.is_offline(device, time_s))
-    await asyncio.sleep(plan.began_s + device / STARTS_PER_S - time.time())
-    for is_offline, times in runs:
+    periods = list(enumerate(plan.period_starts(number), 1))
+    for is_offline, run in groupby(periods, lambda period: plan.is_offline(number, period[1])):
+        planned = [
+            Report(device, count, start_s + PERIOD_S * turn / len(devices), not is_offline)
+            for count, start_s in run
+            for turn, device in enumerate(devices)
+        ]
+        await asyncio.sleep(planned[0].due_s - START_S - time.time())
         via = () if is_offline else None
         async with Client.from_directory(directory, documents_dir=folder, via=via) as client:
-            doc = client.doc(document_name(device))
-            for due_s in times:
-                await asyncio.sleep(due_s - time.time())
-                with doc.edit() as edit:
+            docs = {device: client.doc(document_name(device)) for device in devices}
+            for report in planned:
+                await asyncio.sleep(report.due_s - time.time())
+                with docs[report.device].edit() as edit:
                     edit.set("reported", secrets.token_urlsafe(REPORT_BYTES * 3 // 4))
                     edit.increment("reports")
-                reports.append(Report(device, len(reports) + 1, due_s, not is_offline))
             if not is_offline:
-                await doc.safe(TIMEOUT_MS)
-                await asyncio.sleep(due_s + PERIOD_S / 2 - time.time())
+                await until_safe(client, devices)
+        reports += planned
+    await asyncio.sleep(plan.end_s + 2 * PERIOD_S - time.time())
     if not reports[-1].is_connected:
-        await asyncio.sleep(PERIOD_S)
         async with Client.from_directory(directory, documents_dir=folder) as client:
-            await client.doc(document_name(device)).safe(TIMEOUT_MS)
+            await until_safe(client, devices)
     return reports
 
 
-def run_devices(plan: Plan, devices: range) -> list[Report]:
+async def until_safe(client: Client, devices: range) -> None:
+    for device in devices:
+        await client.doc(document_name(device)).safe(TIMEOUT_MS)
+
+
+def run_clients(plan: Plan, numbers: range) -> list[Report]:
     async def run_all() -> list[Report]:
-        by_device = await asyncio.gather(*(run_device(plan, device) for device in devices))
-        return [report for reports in by_device for report in reports]
+        by_client = await asyncio.gather(*(run_client(plan, number) for number in numbers))
+        return [report for reports in by_client for report in reports]
 
     system.raise_file_limit(65_536)
     garbage_collection.collect_rarely()
@@ -236,8 +254,8 @@ async def measure(local: Local, plan: Plan, observer: Observer) -> bool:
     with ProcessPoolExecutor(PROCESSES, get_context("spawn")) as pool:
         async with asyncio.TaskGroup() as group:
             observing = group.create_task(observer.run())
-            shares = [range(first, plan.devices, PROCESSES) for first in range(PROCESSES)]
-            running = [loop.run_in_executor(pool, run_devices, plan, share) for share in shares]
+            shares = [range(first, plan.clients, PROCESSES) for first in range(PROCESSES)]
+            running = [loop.run_in_executor(pool, run_clients, plan, share) for share in shares]
             reports = [report for part in await asyncio.gather(*running) for report in part]
             observing.cancel()
     visible_s = [
@@ -275,17 +293,21 @@ def start_cluster(local: Local, root: Path) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--devices", type=int, default=1000)
+    parser.add_argument("--clients", type=int, help="let the devices share this many clients")
     parser.add_argument("--minutes", type=float, default=20)
     parser.add_argument("--round-trip-ms", type=float, default=120)
     options = parser.parse_args()
+    clients = options.clients or options.devices
     if psutil.net_if_stats()["lo"].isup:
         parser.error("this delays all packets: run it with `unshare --net`")
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     with tempfile.TemporaryDirectory() as folder, local_cluster(Path(folder, "cluster")) as local:
         start_cluster(local, Path(folder))
-        began_s = time.time() + 5
-        full_s = began_s + options.devices / STARTS_PER_S
-        plan = Plan(Path(folder), options.devices, began_s, full_s, full_s + options.minutes * 60)
+        began_s = time.time() + 2 * START_S
+        full_s = began_s + clients / STARTS_PER_S
+        plan = Plan(
+            Path(folder), options.devices, clients, began_s, full_s, full_s + options.minutes * 60
+        )
         observer = Observer(local, plan)
         with delayed_loopback(options.round_trip_ms / 2000):
             return 0 if uvloop.run(measure(local, plan, observer)) else 1
