@@ -310,3 +310,38 @@ async def test_credentials_do_not_lift_the_limits_of_a_doubted_caller(is_doubted
             assert await answer.json() is not is_doubted
     finally:
         await server.close()
+
+
+@pytest.mark.thorough
+def test_a_stream_of_newcomers_does_not_keep_a_costly_login_from_finishing(run: Run) -> None:
+    served: list[bytes] = []
+
+    def take(connection: Accepted, data: bytes) -> None:
+        served.append(data)
+        connection.charge(2 * listener._HANDSHAKE_S)
+
+    async def scenario() -> None:
+        limits = replace(listener.STRANGERS, burst_s=0.001, share=0.5, slice_bytes=1)
+        port = Port(take, None, limits)
+        async with port.open():
+            for _, writer in await asyncio.gather(*(port.connect(OTHER) for _ in range(40))):
+                writer.write(b"12")
+            await until(lambda: b"2" in served, what="a login has finished")
+            assert served.index(b"2") < 20
+
+    run(scenario())
+
+
+def test_a_connection_that_has_waited_too_long_is_closed_unopened(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listener, "UNOPENED_S_MAX", -1.0)
+
+    async def scenario() -> None:
+        port = Port(lambda _connection, _data: None, None)
+        async with port.open(), asyncio.timeout(10):
+            reader, _ = await port.connect(OTHER)
+            assert await reader.read() == b""
+            assert port.evicted == {"too-many-connections": 1}
+
+    run(scenario())

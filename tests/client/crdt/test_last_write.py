@@ -8,6 +8,7 @@ import pytest
 
 from dwcp.crdt import Custom, Document, Resolutions, Strategies, show
 from dwcp.crdt.history import answer_of
+from dwcp.crdt.objects import Register
 from support.crdt.people import Members, rules, signers
 
 DEVICE, OPERATOR = signers(2)
@@ -61,3 +62,15 @@ def test_a_custom_strategy_runs_again_when_the_order_changes() -> None:
         resolutions.remember(strategy, conflict, answer_of(strategy, conflict))
     members.version = 2
     assert show(host, resolutions, 0) == {"wanted": "stop"}
+
+
+@pytest.mark.parametrize(("version", "kept"), [(1, 10), (2, 2)])
+def test_an_image_keeps_few_large_values_that_were_replaced(version: int, kept: int) -> None:
+    host = replica(Members(version=version), 1000)
+    for report in range(10):
+        with host.edit(DEVICE, epoch=0) as edit:
+            edit.set("status", str(report) * 2000)
+    host.collect(host.heads)
+    register = host.find("status", "lww")
+    assert isinstance(register, Register)
+    assert [value[0] for value, _ in register.history.values()] == list("0123456789"[-kept:])

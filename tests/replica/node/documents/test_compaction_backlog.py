@@ -7,8 +7,9 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from dwcp.wire.documents.frontiers import Frontier, FrontierVote
+from dwcp.wire.documents.frontiers import Frontier, FrontierVote, FrontierVoteBatch
 from dwcp.wire.envelope import Envelope, decode_body
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.compaction import RETENTION_S, STALLED_ROUNDS
@@ -40,6 +41,7 @@ class Voters:
     def __init__(self, folder: Path) -> None:
         self.table = FrontierTable(UndoRecords(MemoryRecords()))
         self.sent: list[FrontierVote] = []
+        self.request_count = 0
         self.is_log_running = True
         self.members = [
             MemberDocuments(
@@ -82,8 +84,12 @@ class Voters:
 
     def submit(self, envelope: Envelope) -> None:
         (vote,) = decode_body(envelope.body).operations
-        assert isinstance(vote, FrontierVote)
-        self.sent.append(vote)
+        self.request_count += 1
+        if isinstance(vote, FrontierVoteBatch):
+            self.sent += [FrontierVote(vote.stamp_ms, *cast) for cast in vote.votes]
+        else:
+            assert isinstance(vote, FrontierVote)
+            self.sent.append(vote)
         if self.is_log_running:
             self.table.vote(envelope.client, vote, KEYS.genesis)
 
@@ -119,6 +125,16 @@ async def test_one_round_clears_the_backlog_with_one_vote_per_member_and_documen
     for member in here.members:
         saved = member.writer.file.load(member.rules).store
         assert [document.compactions for document in saved] == [1] * 80
+
+
+async def test_from_cluster_version_2_on_one_request_holds_many_votes(here: Voters) -> None:
+    for me, member in enumerate(here.members):
+        member.enter(replace(KEYS.genesis, epoch=1, version=2), me, KEYS.signers[me])
+    for number in range(80):
+        here.add(f"host/{number}")
+    await here.round()
+    assert {frontier.number for _, frontier in here.table.all()} == {1}
+    assert here.request_count == 3 * 5
 
 
 async def test_members_agree_although_each_finds_other_documents_urgent(here: Voters) -> None:
