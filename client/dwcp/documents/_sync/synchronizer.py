@@ -114,6 +114,8 @@ also unnecessary, because members remember the claims that they have not answere
 FLUSH_S: Final = 3.0
 FOLLOW_MS: Final = 2_000
 """The timeout for reading from the log. A request that times out is retried later."""
+FOLLOW_AGAIN_MS: Final = 10_000
+"""The timeout of a retry. With short ones, a fleet would keep a busy log from ever answering."""
 
 _log = logging.getLogger("dwcp")
 
@@ -581,18 +583,36 @@ class Synchronizer:
         return [name for name, tracked in self._tracked.items() if tracked.is_open]
 
     async def _follow_forever(self) -> None:
-        while True:
-            self._wakeup.clear()
-            self._save_records()  # in case the disk was full
-            behind = sorted(name for name, tracked in self._tracked.items() if tracked.is_behind)
-            for name in behind:
-                self._tracked[name].is_behind = False
-            await asyncio.gather(
-                self.strategies.follow_if_due(FOLLOW_MS), *map(self._follow, behind)
-            )
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self.strategies.wait_s):
-                    await self._wakeup.wait()
+        following: dict[str, asyncio.Task[None]] = {}
+        try:
+            while True:
+                self._wakeup.clear()
+                self._save_records()  # in case the disk was full
+                self._start_following(following)
+                await self.strategies.follow_if_due(FOLLOW_MS)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self.strategies.wait_s):
+                        await self._wakeup.wait()
+        finally:
+            for task in following.values():
+                task.cancel()
+            await asyncio.gather(*following.values(), return_exceptions=True)
+
+    def _start_following(self, following: dict[str, asyncio.Task[None]]) -> None:
+        """Give each document that is behind a task, so that a slow one delays no other."""
+        for name in [name for name, task in following.items() if task.done()]:
+            following.pop(name).result()
+        for name, tracked in self._tracked.items():
+            if tracked.is_behind and name in following:
+                following[name].add_done_callback(lambda _: self._wakeup.set())
+            elif tracked.is_behind:
+                tracked.is_behind = False
+                following[name] = asyncio.create_task(self._follow(name))
+                following[name].add_done_callback(self._wake_if_failed)
+
+    def _wake_if_failed(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and task.exception() is not None:
+            self._wakeup.set()
 
     def _is_draft(self, name: str) -> bool:
         """True if the document's edits must be signed again before members can accept them.
@@ -624,8 +644,9 @@ class Synchronizer:
         # take effect even after its timeout.
         is_new = self._is_draft(name) and bool(outbox.unsafe())
         request = DocumentCreateRequest(name) if is_new else FrontierGetRequest(name)
+        timeout_ms = FOLLOW_AGAIN_MS if tracked.is_without_log else FOLLOW_MS
         try:
-            _, agreed = await self._hooks.ask(request, FrontierResponse, FOLLOW_MS)
+            _, agreed = await self._hooks.ask(request, FrontierResponse, timeout_ms)
         except errors.DWCPError as error:
             await self.edits.until_none()
             if self._find_open(name) is tracked:
@@ -658,8 +679,7 @@ class Synchronizer:
             return
         exchanges = (self.exchanges.find(member, name) for member in self.connected_members())
         reported = (exchange.their_incarnation for exchange in exchanges if exchange)
-        incarnation = max(agreed_values(reported, self.faulty_max), default=0)
-        if incarnation:
+        if incarnation := max(agreed_values(reported, self.faulty_max), default=0):
             self._adopt(name, incarnation, None)
         else:
             self.denials.last = f"{name!r} is new, and creating it failed: {error}"
