@@ -114,3 +114,18 @@ def test_a_full_share_takes_the_removal_of_a_maps_last_key_but_no_new_map() -> N
     quotas.used_bytes = quotas.share_bytes * 9 // 8
     new = operation([Remove(("new", "key")), Make(("new",), "map")])
     assert quotas.fitting([edit.operation, new], from_member=False) == (edit.operation,)
+
+
+def test_a_full_share_takes_the_edits_before_the_removal_of_a_counter() -> None:
+    notes = document("notes")
+    (author,) = signers(1)
+    for _ in range(2):
+        with notes.edit(author, epoch=0) as edit:
+            edit.increment(("host", "beats"))
+    with notes.edit(author, epoch=0) as edit:
+        edit.remove("host")
+    quotas = Quotas(DocumentStore(rules()))
+    quotas.measure(notes)
+    quotas.used_bytes = quotas.share_bytes
+    operations = tuple(notes.operations())
+    assert quotas.fitting(operations, from_member=False) == operations
