@@ -53,8 +53,9 @@ from dwcp.crdt.pending_operations import PendingOperations
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import BadValue, Value
 from dwcp.errors import NotExecuted
-from dwcp.wire.constants import MAX_HEADS
+from dwcp.wire.constants import CLUSTER_VERSION, MAX_HEADS
 from dwcp.wire.decoders import decoder_of
+from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.documents.operations import (
     DOT_BYTES,
     DocumentName,
@@ -165,12 +166,28 @@ class ImageInput:
     operations: tuple[Operation, ...]
 
     def image(self, *, forgets: bool = False) -> bytes:
-        """Compute the image. All replicas get the same bytes. Raises OperationRefused.
+        """Compute the image. Raises OperationRefused.
 
+        All replicas that know of the same cluster version get the same bytes.
         With `forgets`, the image stops listing old sessions (coverage.py).
         """
         scratch = Document(self.name, self.rules)
         return scratch.build_image(self.last, self.operations, forgets=forgets)
+
+    def agreed_image(self, frontier: Frontier) -> bytes | None:
+        """Compute the image with the frontier's digest, or return None. Raises OperationRefused."""
+        # The bytes depend on the cluster version, which may have risen since the members voted.
+        # If none of them could compute the image any more, the document would never be compacted.
+        known_version = self.rules.authors.cluster_version()
+        other_versions = set(range(1, CLUSTER_VERSION + 1)) - {known_version}
+        for version in (known_version, *other_versions):
+            scratch = Document(self.name, self.rules)
+            image = scratch.build_image(
+                self.last, self.operations, forgets=frontier.forgets, cluster_version=version
+            )
+            if image_digest(image) == frontier.image:
+                return image
+        return None
 
 
 class _Unseen:
@@ -696,7 +713,12 @@ class Document:
         self.held = PendingOperations()
 
     def build_image(
-        self, last: bytes | None, operations: Iterable[Operation], *, forgets: bool = False
+        self,
+        last: bytes | None,
+        operations: Iterable[Operation],
+        *,
+        forgets: bool = False,
+        cluster_version: int | None = None,
     ) -> bytes:
         """Apply validated operations to the last image and return the resulting image."""
         self._image = last
@@ -713,7 +735,9 @@ class Document:
             for links in latest
             if self.rules.authors.is_retired(self.name, links.author, epoch)
         }
-        return encode_image(self.graph, self._state, retired, forgets=forgets)
+        return encode_image(
+            self.graph, self._state, retired, forgets=forgets, cluster_version=cluster_version
+        )
 
     @property
     def image(self) -> bytes | None:

@@ -99,15 +99,21 @@ _decode: Callable[[bytes], Image] = canonical_decoder_of(Image)
 
 
 def encode_image(
-    graph: Graph, state: DocumentState, retired: Container[bytes] = (), *, forgets: bool = False
+    graph: Graph,
+    state: DocumentState,
+    retired: Container[bytes] = (),
+    *,
+    forgets: bool = False,
+    cluster_version: int | None = None,
 ) -> bytes:
     """Encode the document's current state as the next image.
 
-    `retired` and `forgets` are explained in `Coverage.extended`.
+    `retired` and `forgets` are explained in `Coverage.extended`. The default for `cluster_version`
+    is the newest that this replica knows of.
     """
     dots = map(graph.dot, range(graph.floor, len(graph)))
     coverage = graph.coverage.extended(dots, retired, forgets=forgets)
-    pruner = _Pruner(graph, coverage, state.cluster_version())
+    pruner = _Pruner(graph, coverage, cluster_version or state.cluster_version())
     root = pruner.image(state.root)
     heads = sorted(graph.heads)[-MAX_HEADS:]
     hashed = {*heads, *graph.latest_of_all(), *pruner.writers}

@@ -18,26 +18,33 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 from dwcp.crdt import Document, OperationRefused
 from dwcp.crdt.replication.image_transfer import ImageDownload, WrongImage
 from dwcp.limits import transfer_ms
 from dwcp.net.ask import as_answered
-from dwcp.wire.documents.frontiers import Frontier, image_digest
+from dwcp.wire.documents.frontiers import Frontier
 from dwcp.wire.documents.gossip import IMAGE_PART_BYTES, ImagePart, ImageRequest
 
 SMALL_BYTES: Final = 256 * 1024
 """The image of a smaller document takes so little time that another thread would only delay it."""
 
+_Result = TypeVar("_Result")
+
 
 async def compute_image(document: Document, heads: Collection[bytes], *, forgets: bool) -> bytes:
     """Compute the document's next image, up to `heads`. Raises OperationRefused."""
     compute = document.image_input(heads).image
+    return await _run(document, partial(compute, forgets=forgets))
+
+
+async def _run(document: Document, compute: Callable[[], _Result]) -> _Result:
     if document.size_bytes < SMALL_BYTES:
         await asyncio.sleep(0)
-        return compute(forgets=forgets)
-    return await asyncio.to_thread(compute, forgets=forgets)
+        return compute()
+    return await asyncio.to_thread(compute)
 
 
 class ImageFetcher:
@@ -58,8 +65,9 @@ class ImageFetcher:
         """
         if frontier.number == document.compactions + 1:
             with suppress(OperationRefused):
-                image = await compute_image(document, frontier.heads, forgets=frontier.forgets)
-                if image_digest(image) == frontier.image:
+                compute = document.image_input(frontier.heads).agreed_image
+                image = await _run(document, partial(compute, frontier))
+                if image is not None:
                     return image
         return await self.fetch(sources, document.name, frontier.image)
 

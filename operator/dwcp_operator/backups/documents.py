@@ -157,10 +157,9 @@ def _next_image(holding: Holding, frontier: Frontier, rules: Rules) -> bytes | N
     try:
         document.adopt(holding.image)
         _receive(document, holding)
-        image = document.image_input(frontier.heads).image(forgets=frontier.forgets)
+        return document.image_input(frontier.heads).agreed_image(frontier)
     except Exception:  # noqa: BLE001 - a liar's image can cause any error
         return None
-    return image if image_digest(image) == frontier.image else None
 
 
 def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[BackupPart]:
