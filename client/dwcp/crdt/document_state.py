@@ -269,6 +269,17 @@ class DocumentState:
                 elements.delete(first, min(count, elements.count_of(names[reference]) - offset))
 
 
+def without_undone_discards(edits: Sequence[Edit]) -> list[Edit]:
+    """Leave out the discards that store nothing, because the operation then removes their key."""
+    removals = _Removals()
+    remaining = []
+    for edit in reversed(edits):
+        is_undone = removals.undo(edit)
+        if not (is_undone and isinstance(edit, Discard)):
+            remaining.append(edit)
+    return remaining[::-1]
+
+
 class _Removals:
     """Collects the keys that an operation removes. Pass its edits to `undo` from last to first."""
 

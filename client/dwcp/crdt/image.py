@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from dwcp.crdt.columns import Column
 from dwcp.crdt.coverage import Coverage, author_of
-from dwcp.crdt.document_state import DocumentState
+from dwcp.crdt.document_state import DocumentState, without_undone_discards
 from dwcp.crdt.graph import Graph, Table
 from dwcp.crdt.objects import (
     Counter,
@@ -146,7 +146,7 @@ def _load(encoded: bytes, cluster_version: Callable[[], int]) -> tuple[Graph, Do
     return graph, state, size_bytes
 
 
-def content_bytes(edits: Iterable[Edit]) -> int:
+def content_bytes(edits: Sequence[Edit]) -> int:
     """Estimate the memory that one operation's edits will take in an image.
 
     The caller adds the size of the written values, and a fixed cost per operation. That fixed cost
@@ -157,7 +157,7 @@ def content_bytes(edits: Iterable[Edit]) -> int:
     """
     objects: set[object] = set()
     size_bytes = 0
-    for edit in edits:
+    for edit in without_undone_discards(edits):
         target = (edit.path, getattr(edit, "kind", "map"))
         if target not in objects:
             objects.add(target)

@@ -25,8 +25,8 @@ import msgspec
 
 from dwcp.crdt import BadValue, Document, DocumentStore, Operation, document_of
 from dwcp.crdt.document import OPERATION_BYTES
+from dwcp.crdt.document_state import without_undone_discards
 from dwcp.crdt.meter import OverBudget, decode_metered
-from dwcp.crdt.seen_increments import stated_by
 from dwcp.wire.documents.operations import Add, DeleteElements, Discard, Edit, Make, Remove
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_runtime.wire.volume import MIB, documents_file_bytes
@@ -194,14 +194,12 @@ def edits_of(operation: Operation) -> Sequence[Edit]:
 
 def _kinds_of_edits(operation: Operation, document: Document) -> set[type]:
     kinds: set[type] = set()
-    for edit in edits_of(operation):
+    # The removal of a counter includes undone discards (seen_increments.py).
+    for edit in without_undone_discards(edits_of(operation)):
         # A `Make` creates an empty object. If the object already exists, the `Make` uses no space,
         # so ignore it. A client sends such a `Make` when it removes the last key of a map, to keep
         # the map from disappearing.
         if isinstance(edit, Make) and document.find(edit.path, edit.kind):
-            continue
-        # The removal of a counter includes a `Discard` that states what its author had seen.
-        if isinstance(edit, Discard) and edit.kind == "or-set" and stated_by(edit) is not None:
             continue
         # A two-phase set remembers every discarded value, so a discard uses space like an addition.
         is_2p_set = getattr(edit, "kind", "") == "2p-set"

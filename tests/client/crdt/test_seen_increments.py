@@ -110,3 +110,17 @@ def test_a_malformed_statement_is_skipped(value: object) -> None:
     edits = (msgspec.structs.replace(statement, value=value), *others)
     member.receive(member.sign(msgspec.structs.replace(body, edits=edits), ANN))
     assert member.view() == {"host": {"beats": 0}}
+
+
+def test_removing_counters_takes_much_less_room_than_they_do() -> None:
+    """A site whose share is full has only half as much again for its removals."""
+    member = document()
+    for _ in range(2):
+        with member.edit(DEVICE, epoch=0) as edit:
+            for number in range(50):
+                edit.increment(("host", str(number)))
+    compact(member)
+    before_bytes = member.size_bytes
+    member.receive(offline_reset(member, ANN, "remove the parent"))
+    assert member.view() == {}
+    assert member.size_bytes < 1.25 * before_bytes
