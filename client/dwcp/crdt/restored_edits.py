@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from dwcp.crdt.coverage import dots_in, session_of, stamp_of
 from dwcp.crdt.document import Document
 from dwcp.crdt.objects import Register, SetObject, builds_on
+from dwcp.crdt.seen_increments import SeenIncrements, as_value, stated_by
 from dwcp.wire.documents.operations import (
     Assign,
     DeleteElements,
@@ -132,7 +133,16 @@ class RestoredEdits:
                 return writers == set(self._seen_targets(write))
         return False
 
+    def _has_all(self, seen: SeenIncrements) -> bool:
+        """True if the backup certainly has these increments. Only its own image can tell."""
+        graph = self._restored.graph
+        is_backup = graph.compactions == 1
+        return is_backup and graph.coverage.last_stamp(seen.first_dot) >= seen.last_stamp
+
     def _adapt_edit(self, edit: Edit, refer_to: Callable[[int], int]) -> Edit:
+        if isinstance(edit, Discard) and (seen := stated_by(edit)) and not self._has_all(seen):
+            # Subtracting increments that the backup has lost would make the counter too low.
+            return replace(edit, value=as_value(replace(seen, amount=0)))
         if isinstance(edit, Assign | Discard):
             over = {*edit.over, *map(refer_to, self._seen_targets(edit))}
             edit = replace(edit, over=tuple(sorted(over)))

@@ -49,7 +49,12 @@ def statements(path: tuple[str, ...], objects: Iterable[Object], own: int) -> It
                 amount = sum(contribution.amount for contribution in later)
                 if later and abs(amount) <= AMOUNT_MAX:
                     seen = SeenIncrements(layer.kind, first.dot, stamp_of(later[-1].dot), amount)
-                    yield Discard(path, "or-set", list(msgspec.to_builtins(seen)))
+                    yield Discard(path, "or-set", as_value(seen))
+
+
+def as_value(seen: SeenIncrements) -> list[object]:
+    """Write a statement as the JSON value of a `Discard`."""
+    return list(msgspec.to_builtins(seen))
 
 
 def stated_by(edit: Discard) -> SeenIncrements | None:

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from dwcp.crdt import Document, Operation
+from dwcp.crdt.resign import resign
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.documents.operations import decode_operation_body
 from support.crdt.people import Members, document, signers
@@ -124,3 +125,20 @@ def test_removing_counters_takes_much_less_room_than_they_do() -> None:
     member.receive(offline_reset(member, ANN, "remove the parent"))
     assert member.view() == {}
     assert member.size_bytes < 1.25 * before_bytes
+
+
+@pytest.mark.parametrize("lost", [(), (1000,)])
+def test_a_reset_subtracts_no_increments_that_a_backup_has_lost(lost: tuple[int, ...]) -> None:
+    old = document()
+    count(old, *((5,) if lost else (5, 7)))
+    _, image = old.restored_image()
+    count(old, *lost)
+    reset = offline_reset(old, ANN)
+    old.receive(reset)
+    member = document()
+    member.adopt(image)
+    (repeated,) = resign(copy_of(member), [reset], ANN, 0, before_restore=old)
+    count(member, 0, 0, 1)
+    compact(member)
+    member.receive(repeated)
+    assert member.view() == {"host": {"beats": 1}}
