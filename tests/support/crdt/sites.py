@@ -64,7 +64,7 @@ def with_sites(
     )
     approval = Approval(site="perth", policy=policy.hash(), expires_ms=0, current=ZERO_HASH)
     fields = Sites(policy, lists, (approval,) if epoch else ()).record_fields()
-    fields["encoded_settings"] = Settings(quota_bytes=16 * 1024**2).encoded()  # quick to fill
+    fields["encoded_settings"] = Settings(quota_bytes=8 * 1024**2).encoded()  # quick to fill
     return replace(record, epoch=epoch, **fields)
 
 

@@ -154,6 +154,8 @@ async def test_voting_ends_when_nothing_more_can_be_freed(here: Voters) -> None:
 
 
 async def test_few_votes_wait_for_a_stopped_log_and_lost_ones_are_repeated(here: Voters) -> None:
+    for me, member in enumerate(here.members):
+        member.enter(replace(KEYS.genesis, epoch=1, version=1), me, KEYS.signers[me])
     for number in range(20):
         here.add(f"host/{number}")
     here.is_log_running = False
