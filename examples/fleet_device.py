@@ -39,7 +39,11 @@ async def main(name: str, *, once: bool) -> None:
         if not await sync(wanted, reported):
             print(f"{name} is offline, and uses its saved copies")
         while True:
-            report(wanted, reported)
+            try:
+                report(wanted, reported)
+            except dwcp.NotExecuted as error:  # for example, no right to write, or a full disk
+                print(f"{name} cannot report: {error}")
+                return
             # After a timeout, the client keeps sending the edit. Repeating it would count it twice.
             with suppress(dwcp.NotEnoughReplies):
                 await reported.safe(TIMEOUT_MS)

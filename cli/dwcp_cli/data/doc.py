@@ -38,9 +38,8 @@ from dwcp_cli.data.keys import until_the_reader_leaves
 
 EXIT_LOCAL: Final = 6
 EPILOG: Final = (
-    "Exit codes: 0 done; 1 refused, or no such document; 2 wrong usage; 3 no cluster in DIR; "
-    "6 the edit is not confirmed, but may take effect. With --documents, the edit is sent again "
-    "later."
+    "Exit codes: 0 done; 1 refused, timed out, or no such document; 2 wrong usage; "
+    "3 no cluster in DIR; 6 the edit is not confirmed, but may take effect."
 )
 MAY_BE_SAVED: Final = "The edit may still take effect: read the document before you edit again."
 TOKEN_S: Final = 3600
@@ -144,6 +143,11 @@ def get(
             document = client.doc(name)
             if not document.heads:
                 raise LookupError(f"there is no local copy of {name!r}: leave out --offline")
+        if not offline and document.status == "local":
+            warn(
+                "this copy has edits that the cluster lacks, because the client may no longer "
+                "write the document. To see the cluster's version, leave out --documents"
+            )
         show(document.view(), indent=2)
 
     _with_client(data_dir, timeout_s, via, run)
@@ -153,11 +157,19 @@ def get(
 @click.argument("name")
 @click.option("--set", "sets", multiple=True, metavar="PATH=JSON", help="Write a value.")
 @click.option("--append", "appends", multiple=True, metavar="PATH=TEXT", help="Add to a text.")
-@click.option("--insert", "inserts", multiple=True, metavar="PATH:POSITION=TEXT")
-@click.option("--delete", "deletes", multiple=True, metavar="PATH:POSITION:COUNT")
+@click.option(
+    "--insert", "inserts", multiple=True, metavar="PATH:POSITION=TEXT", help="Insert into a text."
+)
+@click.option(
+    "--delete", "deletes", multiple=True, metavar="PATH:POSITION:COUNT", help="Delete from a text."
+)
 @click.option("--add", "adds", multiple=True, metavar="PATH=JSON", help="Add to a set.")
-@click.option("--discard", "discards", multiple=True, metavar="PATH=JSON")
-@click.option("--increment", "increments", multiple=True, metavar="PATH=NUMBER")
+@click.option(
+    "--discard", "discards", multiple=True, metavar="PATH=JSON", help="Remove from a set."
+)
+@click.option(
+    "--increment", "increments", multiple=True, metavar="PATH=NUMBER", help="Add to a counter."
+)
 @click.option("--remove", "removes", multiple=True, metavar="PATH", help="Remove a key of a map.")
 @click.option("--clear", is_flag=True, help="Remove all content first, to free its space.")
 @click.option("--offline", is_flag=True, help="Only save the edit in --documents.")

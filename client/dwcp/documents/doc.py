@@ -189,7 +189,7 @@ class Doc:
         Raises:
             BadEdit: If the edit is invalid or too large.
             OutboxFull: If 10,000 edits of this document are not safe yet.
-            dwcp.crdt.OperationRefused: If this client was revoked, or a policy forbids the edit.
+            dwcp.crdt.OperationRefused: If this client lacks the right to write the document.
             DocumentFileError: If the edit cannot be saved. If the disk is full, the error is also
                 a `NotExecuted`, and the document stays unchanged.
 
@@ -515,6 +515,11 @@ class Doc:
             )
             if self.status == "local":
                 message += ". Edits are sent again while the client runs"
+                if not self._owner.may_write(self.name):
+                    message += (
+                        ", but it may no longer write this document: give the right back, "
+                        "or call `Doc.discard_unsent`"
+                    )
                 raise errors.NotEnoughReplies(message) from None
             raise errors.TimedOut(message) from None
         finally:

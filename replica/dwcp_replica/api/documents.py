@@ -235,7 +235,7 @@ class DocumentsHandler:
                 may_write = (documents.allows(author, name, write=True) for author in authors)
                 permitted = tuple(compress(message.operations, may_write))
                 if len(permitted) < len(message.operations):
-                    text = "an author's role does not allow writing this document"
+                    text = "an author lacks the right to write this document"
                     self._deny(socket, name, "permission", text)
                 within = documents.within_quota(permitted)
                 if len(within) < len(permitted):

@@ -109,7 +109,7 @@ class Denials:
         """Return phrases for an error message. The list is empty if nothing was refused."""
         phrases = []
         if self.by_reason:
-            phrases.append(f"refused: {dict(self.by_reason)}")
+            phrases.append(f"refused: {', '.join(self.by_reason)}")
         if self.last:
             phrases.append(self.last)
         return phrases
