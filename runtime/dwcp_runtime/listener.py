@@ -87,6 +87,7 @@ UNOPENED_S_MAX: Final = 5.0
 
 Its caller would give up during the handshake. With a long queue, that would happen to every caller.
 """
+_LONG_TURN_S: Final = 0.01
 _NEWCOMERS_LINE: Final = 0
 _TLS_BYTES: Final = 96 * 1024
 """The estimated memory of a TLS connection during its handshake."""
@@ -252,8 +253,11 @@ class Pool:
         self._allowance.charge(None, spent_s, now_ms)
         return self._allowance.wait_ms(None, now_ms) / 1000
 
-    def _serve(self) -> None:
-        """Give turns to waiting connections, until the time for this iteration is used up."""
+    def _serve(self, yielded_s: float | None = None) -> None:
+        """Give turns to waiting connections, until the time for this iteration is used up.
+
+        `yielded_s` is the time at which the pool has let the event loop do other work.
+        """
         if (pause_s := self._pause_s()) > 0:
             self._loop.call_later(max(pause_s, 0.001), self._serve)
             return
@@ -261,8 +265,12 @@ class Pool:
             self.is_free = True
             return
         expected_s = 0.0
+        turn_s = self.limits.turn_s
+        if yielded_s is not None:
+            # A busy loop has few iterations. With fixed turns, handshakes would all time out.
+            turn_s = max(turn_s, min(_LONG_TURN_S, (monotonic() - yielded_s) / 2))
         try:
-            while self._waiting and self._spent_s + expected_s < self.limits.turn_s:
+            while self._waiting and self._spent_s + expected_s < turn_s:
                 _, address = self._waiting.peek()
                 _, connection = address.waiting.peek()
                 if connection.is_overdue:
@@ -275,7 +283,7 @@ class Pool:
                     address.join(self._waiting)
                 expected_s += connection.step()
         finally:
-            self._loop.call_soon(self._serve)
+            self._loop.call_soon(self._serve, monotonic())
 
 
 class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
