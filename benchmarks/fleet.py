@@ -1,9 +1,11 @@
 """A fleet of devices reports its state across regions, while a tenth of it is offline. Needs root.
 
-    PYTHONPATH=tests unshare --net python benchmarks/fleet.py --minutes 20
+    PYTHONPATH=tests:benchmarks unshare --net python benchmarks/fleet.py --clients 200 --write
 
-Each device is a `Client` with its own connections, folder and document. A hundred devices share an
-exported key. Every ten minutes, a device restarts and may sync with no member. It goes on reporting
+Each device has its own document. Without --clients, it also has its own `Client` and folder.
+The clients share ten exported keys.
+
+Every ten minutes, a device restarts and may sync with no member. It goes on reporting
 for a minute, and restarts again. Every packet is delayed, so no device has a member nearby.
 
 An edit is *visible everywhere* when four readers show it, each of which is connected to only one
@@ -34,11 +36,13 @@ from pathlib import Path
 
 import psutil
 import uvloop
+from compare.results import ROOT, commit, python_build
 from prometheus_client.parser import text_string_to_metric_families
 
 from dwcp import Client, system
 from dwcp.documents.doc import Doc
 from dwcp_runtime import garbage_collection
+from dwcp_sim.page import rewritten
 from support.cli.local import Local, local_cluster
 from support.sandbox.host.delay import delayed_loopback
 
@@ -48,13 +52,20 @@ REPORT_BYTES = 2000
 PERIOD_S = 10
 CYCLE_REPORTS = 60
 OFFLINE_REPORTS = CYCLE_REPORTS // 10
-STARTS_PER_S = 5
+STARTS_PER_S = 2.5
 START_S = 5
 """A client starts up to this long before its first report."""
 SAMPLED_EVERY = 23
 VISIBLE_S_MAX = 5.0
 TIMEOUT_MS = 120_000
 MIB = 2**20
+PAGE = ROOT / "docs" / "reference" / "fleet.md"
+OUTPUT: list[str] = []
+
+
+def say(line: str) -> None:
+    print(line, flush=True)
+    OUTPUT.append(line)
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,19 +193,19 @@ class Observer:
                 await asyncio.sleep(1)
 
     async def _print_usage(self) -> None:
-        print("| minute | share | MiB of a member | edits | compactions | machine's CPU |")
-        print("|---|---|---|---|---|---|")
+        say("| minute | share | MiB of a member | edits | compactions | machine's CPU |")
+        say("|---|---|---|---|---|---|")
+        await asyncio.sleep(self._plan.full_s + 1 - time.time())
         psutil.cpu_percent()
         while True:
             await asyncio.sleep(60 - (time.time() - self._plan.full_s) % 60)
             metrics = await asyncio.to_thread(self.highest_metrics)
             share = metrics["dwcp_documents_size_bytes"] / metrics["dwcp_documents_share_bytes"]
-            print(
+            say(
                 f"| {(time.time() - self._plan.full_s) / 60:.0f} | {share:.0%} "
                 f"| {metrics['process_resident_memory_bytes'] / MIB:.0f} "
                 f"| {metrics['dwcp_document_operations_total']:,} "
                 f"| {metrics['dwcp_document_collected_total']:,} | {psutil.cpu_percent():.0f}% |",
-                flush=True,
             )
 
     def highest_metrics(self) -> Counter[str]:
@@ -265,11 +276,11 @@ async def measure(local: Local, plan: Plan, observer: Observer) -> bool:
     ]
     refused = observer.highest_metrics()["dwcp_document_operations_refused_total"]
     offline = sum(not report.is_connected for report in reports)
-    print(f"\n- {len(reports):,} edits, {offline:,} of them offline. Refused: {refused}")
-    print(f"- Visible everywhere, {len(visible_s):,} edits: {describe(visible_s)}")
-    print(f"- Puts of another client: {describe(observer.put_s)}", flush=True)
+    say(f"\n- {len(reports):,} edits, {offline:,} of them offline. Refused: {refused}")
+    say(f"- Visible everywhere, {len(visible_s):,} edits: {describe(visible_s)}")
+    say(f"- Puts of another client: {describe(observer.put_s)}")
     wrong = await count_wrong(local, reports)
-    print(f"- Counters that differ from their device's number of reports: {wrong}")
+    say(f"- Counters that differ from their device's number of reports: {wrong}")
     return not refused and not wrong and percentile(visible_s, 99) <= VISIBLE_S_MAX
 
 
@@ -296,11 +307,16 @@ def main() -> int:
     parser.add_argument("--clients", type=int, help="let the devices share this many clients")
     parser.add_argument("--minutes", type=float, default=20)
     parser.add_argument("--round-trip-ms", type=float, default=120)
+    parser.add_argument("--write", action="store_true", help="put the figures into the page")
     options = parser.parse_args()
     clients = options.clients or options.devices
     if psutil.net_if_stats()["lo"].isup:
         parser.error("this delays all packets: run it with `unshare --net`")
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    say(
+        f"{options.devices:,} devices on {clients:,} clients, {options.round_trip_ms:g} ms round "
+        f"trips. Commit {commit()}, {psutil.cpu_count()} cores, Python {python_build()}.\n"
+    )
     with tempfile.TemporaryDirectory() as folder, local_cluster(Path(folder, "cluster")) as local:
         start_cluster(local, Path(folder))
         began_s = time.time() + 2 * START_S
@@ -310,7 +326,10 @@ def main() -> int:
         )
         observer = Observer(local, plan)
         with delayed_loopback(options.round_trip_ms / 2000):
-            return 0 if uvloop.run(measure(local, plan, observer)) else 1
+            has_passed = uvloop.run(measure(local, plan, observer))
+    if options.write:
+        PAGE.write_text(rewritten(PAGE.read_text(), "fleet", "\n".join(OUTPUT)))
+    return 0 if has_passed else 1
 
 
 if __name__ == "__main__":
