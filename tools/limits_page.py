@@ -263,7 +263,7 @@ ROWS: Final = (
         "connections [without a key](replica.md#callers-without-a-key)",
         f"{listener.STRANGERS.connections:,} for each port, fewer if open files are limited. They "
         f"share {listener.STRANGERS.share:.0%} of a core",
-        "thousands of programs that start at once",
+        "hundreds of programs that start at once",
         "They wait. The address with the most connections loses its oldest",
         "Spread the starts",
         "too-many-connections",
