@@ -140,9 +140,9 @@ class RestoredEdits:
         return is_backup and graph.coverage.last_stamp(seen.first_dot) >= seen.last_stamp
 
     def _adapt_edit(self, edit: Edit, refer_to: Callable[[int], int]) -> Edit:
-        if isinstance(edit, Discard) and (seen := stated_by(edit)) and not self._has_all(seen):
+        if isinstance(edit, Discard) and (stated := stated_by(edit)) and not self._has_all(stated):
             # Subtracting increments that the backup has lost would make the counter too low.
-            return replace(edit, value=as_value(replace(seen, amount=0)))
+            return replace(edit, value=as_value(replace(stated, amount=0)))
         if isinstance(edit, Assign | Discard):
             over = {*edit.over, *map(refer_to, self._seen_targets(edit))}
             edit = replace(edit, over=tuple(sorted(over)))
