@@ -38,6 +38,8 @@ from dwcp.documents.errors import DocumentFileBusy, DocumentFileError, DocumentF
 from dwcp.wire.documents.operations import decode_operation
 
 _WAL_BYTES: Final = 1_048_576
+_SPARE_BYTES_MAX: Final = _WAL_BYTES * 5 // 4
+"""Shrinking takes several disk syncs, so it is skipped if it frees little more than the WAL."""
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS documents(
     name TEXT PRIMARY KEY, image BLOB, incarnation INTEGER NOT NULL, crc INTEGER NOT NULL);
@@ -77,6 +79,7 @@ class DocumentFile:
         """Open or create the file. Raises DocumentFileError."""
         self.path = path
         self._write_lock = threading.Lock()
+        self._is_synced = True
         self._lock_path = path.resolve().with_name(path.name + ".lock")
         self._lock = _locked(self._lock_path)
         with ExitStack() as on_failure, _as_file_errors(path):
@@ -208,8 +211,13 @@ class DocumentFile:
     def _shrink(self) -> None:
         # Run a WAL checkpoint to shrink the file. Errors such as a full disk can be ignored,
         # because a later checkpoint will shrink the file too.
-        with self._write_lock, suppress(sqlite3.Error):
-            self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        with self._write_lock, suppress(sqlite3.Error, OSError):
+            query = "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
+            [(used_bytes,)] = self._db.execute(query).fetchall()
+            files = (self.path, Path(f"{self.path}-wal"))
+            spare_bytes = sum(file.stat().st_size for file in files) - used_bytes
+            if spare_bytes > _SPARE_BYTES_MAX:
+                self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def ages(self) -> dict[str, Marks]:
         """Load what `keep_ages` stored, skipping damaged rows. Raises DocumentFileError."""
@@ -231,7 +239,8 @@ class DocumentFile:
 
     def safe(self, hashes: Iterable[bytes]) -> None:
         """Remove operations from the outbox, because enough members have stored them."""
-        with self._transaction() as db:
+        # If a power cut loses this write, the client merely asks for the receipts again.
+        with self._transaction(is_synced=False) as db:
             db.executemany("DELETE FROM waiting WHERE hash = ?", [(digest,) for digest in hashes])
 
     def close(self) -> None:
@@ -242,8 +251,11 @@ class DocumentFile:
         os.close(self._lock)
 
     @contextmanager
-    def _transaction(self) -> Iterator[sqlite3.Connection]:
+    def _transaction(self, *, is_synced: bool = True) -> Iterator[sqlite3.Connection]:
         with self._write_lock, _as_file_errors(self.path):
+            if is_synced != self._is_synced:
+                self._db.execute(f"PRAGMA synchronous={'FULL' if is_synced else 'NORMAL'}")
+                self._is_synced = is_synced
             self._db.execute("BEGIN IMMEDIATE")
             try:
                 yield self._db
