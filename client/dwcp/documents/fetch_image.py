@@ -42,7 +42,6 @@ async def compute_image(document: Document, heads: Collection[bytes], *, forgets
 
 async def _run(document: Document, compute: Callable[[], _Result]) -> _Result:
     if document.size_bytes < SMALL_BYTES:
-        await asyncio.sleep(0)
         return compute()
     return await asyncio.to_thread(compute)
 

@@ -658,6 +658,7 @@ class Synchronizer:
         image = document.image if frontier.number else None
         if frontier.number and not is_deleted and image_digest(image or b"") != frontier.image:
             async with self._fetching:
+                await asyncio.sleep(0)  # let the application run between two images
                 image = await self._fetcher.obtain(self.connected_members(), document, frontier)
         await self.edits.until_none()
         if self._find_open(name) is not tracked:  # deleted or closed in the meantime

@@ -45,7 +45,7 @@ from dwcp_replica.api.host import DocumentsBusyError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.node.documents.frontier_voter import FrontierVoter, FrontierVotes
-from dwcp_replica.node.documents.job_queue import Job, JobQueue
+from dwcp_replica.node.documents.job_queue import TURN_S, Job, JobQueue
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store.backup.documents import Holding, holdings_of, witness_of
@@ -61,9 +61,7 @@ READY_BYTES: Final = 65_536
 """Up to this many bytes of frames are prepared in advance for each connection."""
 RECEIPTS_MAX: Final = 4096
 """If this many frames are queued for a client, we drop new receipts. The client will ask again."""
-TURN_S: Final = 0.01
-"""An owner's jobs run in a row for this long, so that they share disk syncs and wake-ups."""
-GATHER_S_PER_CLIENT: Final = 0.0002
+GATHER_S_PER_CLIENT: Final = 0.0005
 GATHER_S_MAX: Final = 0.1
 GATHER_CLIENTS_MIN: Final = 50
 """With this many clients, the thread lets jobs gather, so that their edits share disk syncs."""
@@ -469,15 +467,22 @@ class DocumentThread:
             began_s = time.thread_time()
             while (taken := self.queue.take()) is not None:
                 owner, job = taken
-                self._supervisor.guard("documents", job)()
-                if time.thread_time() - began_s < TURN_S and self.queue.is_next(owner):
-                    continue
+                self._run_turn(owner, job)
                 await asyncio.sleep(0)  # let the jobs' new tasks run, so that we time them too
-                self.queue.charge(owner, time.thread_time() - began_s)
-                began_s = time.thread_time()
+                ended_s = time.thread_time()
+                self.queue.charge(owner, ended_s - began_s)
+                began_s = ended_s
             if len(self._clients) >= GATHER_CLIENTS_MIN:
                 await asyncio.sleep(min(GATHER_S_MAX, GATHER_S_PER_CLIENT * len(self._clients)))
             await self._queued.wait()
+
+    def _run_turn(self, owner: Hashable, first: Job) -> None:
+        # `thread_time` is a system call, during which a busy kernel often switches to another task.
+        end_s = time.monotonic() + TURN_S
+        job: Job | None = first
+        while job is not None:
+            self._supervisor.guard("documents", job)()
+            job = self.queue.take_from(owner) if time.monotonic() < end_s else None
 
     async def _agreed(self, names: Collection[str] | None = None) -> FrontierVotes | None:
         """Call `_read_agreed` on the main loop, which owns the key-value store."""

@@ -46,6 +46,7 @@ from dwcp.wire.envelope import Envelope
 from dwcp.wire.operations import ADDED_IN
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import compaction
+from dwcp_replica.node.documents.job_queue import TURN_S
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.store.kv.frontiers import Votes
 from dwcp_replica.store.kv.keystore import KeyStore
@@ -64,7 +65,6 @@ DOCUMENTS_AT_ONCE: Final = FRONTIER_VOTES_MAX // 4
 
 That leaves room in the store for two votes per document.
 """
-SCANNED_AT_ONCE: Final = 64
 STEPS_PER_ROUND_MAX: Final = 50
 STEPS_PER_ROUND_MIN: Final = 5
 """Without progress, the pause between steps doubles until only this many fit into a round."""
@@ -267,6 +267,7 @@ class FrontierVoter:
         """Our votes that wait for the log, by their request's stamp."""
         self._unsent: list[tuple[str, Frontier]] = []
         self._stamp_at_round = 0
+        self._turn_end_s = 0.0
         self._fetcher = ImageFetcher(documents.gossip.send_control)
         documents.gossip.on_image(self._fetcher.take)
 
@@ -347,6 +348,13 @@ class FrontierVoter:
         await self._vote_on_attempts(now_s)
         return bool(won) or self._counter > counter_before
 
+    async def _end_turn_if_due(self) -> None:
+        # Our turns are as long as those of the edits. If we paused after each image, a busy member
+        # would accept edits faster than it compacts them.
+        if time.monotonic() >= self._turn_end_s:
+            await asyncio.sleep(0)
+            self._turn_end_s = time.monotonic() + TURN_S
+
     # --- choosing documents ---------------------------------------------------------------------
 
     async def _scan(self, now_s: float) -> list[Document]:
@@ -355,14 +363,13 @@ class FrontierVoter:
         self._ages.keep(store.names())
         backlog = []
         marked: dict[Document, Marks] = {}
-        for count, document in enumerate(store, 1):
+        for document in store:
             if self._due(document, now_s) is not None:
                 backlog.append(document)
             marks = self._ages.mark(document, now_s, self._retention_s)
             if marks is not None:
                 marked[document] = marks
-            if count % SCANNED_AT_ONCE == 0:
-                await asyncio.sleep(0)
+            await self._end_turn_if_due()
         ages = {document.name: marked[document] for document in marked if self._exists(document)}
         if ages:
             await self._documents.writer.keep_ages(ages)
@@ -433,6 +440,7 @@ class FrontierVoter:
         for document, attempt in turns:
             if len(self._in_flight) >= REQUESTS_IN_FLIGHT:
                 break
+            await self._end_turn_if_due()
             rounds_passed = max(0, attempt.rounds - 1)
             due = self._due(document, now_s, rounds_passed)
             if due is None:
@@ -497,6 +505,7 @@ class FrontierVoter:
         group: dict[Document, bytes] = {}
         size_bytes = 0
         for name, frontier in frontiers:
+            await self._end_turn_if_due()
             if not self._lacks(name, frontier):
                 continue
             document = self._documents.store.find(name)

@@ -18,6 +18,8 @@ from dwcp.limits import FairQueue
 
 JOB_BYTES: Final = 256
 """The approximate memory overhead of a job, which is added to the size of its message."""
+TURN_S: Final = 0.03
+"""An owner's jobs run in a row for this long, so that they share disk syncs and wake-ups."""
 
 Job = Callable[[], None]
 
@@ -46,19 +48,23 @@ class JobQueue:
             self.bytes += size_bytes + JOB_BYTES
         return was_empty
 
-    def is_next(self, owner: Hashable) -> bool:
-        """True if the next job belongs to this owner."""
-        with self._lock:
-            return bool(self._jobs) and self._jobs.peek()[0] == owner
-
     def take(self) -> tuple[Hashable, Job] | None:
         """Remove the next job and return it with its owner, or None if there is none."""
         with self._lock:
-            if not self._jobs:
+            return self._pop() if self._jobs else None
+
+    def take_from(self, owner: Hashable) -> Job | None:
+        """Remove and return the next job, if it belongs to this owner."""
+        with self._lock:
+            if not self._jobs or self._jobs.peek()[0] != owner:
                 return None
-            owner, (job, size_bytes) = self._jobs.pop(0)
-            self._held_bytes[owner] -= size_bytes
-            self.bytes -= size_bytes
+            _, job = self._pop()
+        return job
+
+    def _pop(self) -> tuple[Hashable, Job]:
+        owner, (job, size_bytes) = self._jobs.pop(0)
+        self._held_bytes[owner] -= size_bytes
+        self.bytes -= size_bytes
         return owner, job
 
     def charge(self, owner: Hashable, cost_s: float) -> None:
