@@ -47,7 +47,8 @@ from support.cli.local import Local, local_cluster
 from support.sandbox.host.delay import delayed_loopback
 
 KEYS = 10
-PROCESSES = 2
+PROCESSES = 4
+"""While a device waits for its disk, all devices in its process wait too."""
 REPORT_BYTES = 2000
 PERIOD_S = 10
 CYCLE_REPORTS = 60
