@@ -187,6 +187,8 @@ class Ed25519Verifier:
 
     def verify(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
         """True only when the signature is valid; False for anything malformed."""
+        if not self._remembered_max:
+            return self.check(public_key, message, signature)
         key = _cache_key(public_key, message, signature)
         if key in self._valid:
             return True

@@ -271,6 +271,8 @@ class DocumentState:
 
 def without_undone_discards(edits: Sequence[Edit]) -> list[Edit]:
     """Leave out the discards that store nothing, because the operation then removes their key."""
+    if Discard not in map(type, edits):
+        return list(edits)
     removals = _Removals()
     remaining = []
     for edit in reversed(edits):

@@ -17,6 +17,7 @@ This module also has the decoder for all frames between members.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
@@ -95,6 +96,7 @@ PeerFrame = Frame | GossipMessage | StateSamples
 """Everything that can arrive on a connection between members."""
 
 
+@lru_cache(maxsize=4096)
 def part_of(document: str) -> int:
     """The number of the part that contains a document."""
     return digest("document-part", document.encode())[0] % PARTS

@@ -272,7 +272,8 @@ class Exchanges:
         if not self.store.keep(document) and result.applied:
             self.counts["store-full"] += 1
             return DocumentUpdate(message.document, (), (*refused, "store-full"))
-        self.counts.update(refused)
+        for reason in refused:
+            self.counts[reason] += 1
         if not isinstance(message, Push):
             self._update_timers(outflow, message.document, document, exchange, now_ms)
             self._schedule(link, outflow, message.document)

@@ -253,6 +253,8 @@ def _needs_summary(document: Document, state: SyncState) -> bool:
 
 def _need(document: Document, state: SyncState) -> tuple[bytes, ...]:
     """The hashes of the operations that we know to be missing."""
+    if not state.their_unknown and not document.held:
+        return ()
     names = dict.fromkeys((*state.their_unknown, *document.held.missing()))
     missing = [name for name in names if name not in document.graph and name not in document.held]
     return tuple(missing[:MAX_NEEDED])

@@ -20,6 +20,7 @@ so a replica needs only the predecessors to validate an operation.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cached_property
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -193,7 +194,7 @@ class OperationBody(OperationHeader, frozen=True, array_like=True):
     edits: Annotated[tuple[Edit, ...], Meta(max_length=MAX_EDITS)]
 
 
-class Operation(Struct, frozen=True, array_like=True, tag="operation"):
+class Operation(Struct, frozen=True, array_like=True, tag="operation", dict=True):
     """A signed operation.
 
     `body` is an `OperationBody` encoded as MessagePack, exactly as it was signed.
@@ -209,6 +210,10 @@ class Operation(Struct, frozen=True, array_like=True, tag="operation"):
         The hash covers the author and the body, but not the signature. An author can produce two
         valid signatures for one body, and must not get two identifiers that way.
         """
+        return self._hash
+
+    @cached_property
+    def _hash(self) -> bytes:
         return digest("document-operation", self.author, self.body)
 
 

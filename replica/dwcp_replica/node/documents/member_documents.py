@@ -449,9 +449,10 @@ class MemberDocuments:
         new = [operation for operation in operations if not stored.has(operation)]
         sender = self._key_of(link) if link < CLIENTS else b""
         fitting = self.quotas.fitting(new, from_member=link < CLIENTS, sender=sender)
+        if len(fitting) == len(new):
+            return tuple(operations)
         refused = set(new).difference(fitting)
-        if refused:
-            self._metrics.document_refused.labels("full").inc(len(refused))
+        self._metrics.document_refused.labels("full").inc(len(refused))
         return tuple(operation for operation in operations if operation not in refused)
 
     def make_room(self) -> None:
