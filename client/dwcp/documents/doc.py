@@ -17,6 +17,7 @@ from dwcp import errors
 from dwcp._arguments import checked
 from dwcp.crdt import Conflict, Document, Transaction, conflict_at, conflicts, settle, show
 from dwcp.crdt.values import Value
+from dwcp.documents._sync.edit_sender import now_ms
 from dwcp.documents._sync.synchronizer import FOLLOW_MS, Synchronizer
 from dwcp.documents.unsent import UnsentEdit, describe
 from dwcp.net import place
@@ -102,7 +103,7 @@ class Doc:
             >>> doc.view()
             {'settings': {'colour': 'blue'}}
         """
-        return show(self.document, self._owner.resolutions, self._owner.now_ms())
+        return show(self.document, self._owner.resolutions, now_ms())
 
     def get(self, path: str | tuple[str, ...], kind: Kind) -> Value:
         """Read one object of the document. Unlike `view`, this applies no conflict strategy.

@@ -12,6 +12,7 @@ import pytest
 
 from dwcp import errors
 from dwcp.documents._sync import log_route
+from dwcp.documents._sync.edit_sender import now_ms
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp.wire.records import Protocol, scope_of
@@ -184,7 +185,10 @@ async def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> No
         documents = synchronizer_of(mine)
         assert documents is not None
         await until(lambda: not is_sending_to_log(documents), what="the log answers", timeout_s=15)
-        assert (documents.log_route.confirmed_count, documents.log_route.missed_count) == (1, 0)
+        assert (
+            documents.sender.log_route.confirmed_count,
+            documents.sender.log_route.missed_count,
+        ) == (1, 0)
         place = here.tasks.places[0]
         mode = 'dwcp_sync_mode{mode="Datacenter"}'
         assert await here.tasks.http.metric(place, mode) == 1
@@ -205,10 +209,13 @@ async def test_edits_are_gossiped_while_the_log_has_no_quorum(tmp_path: Path) ->
         documents = synchronizer_of(mine)
         assert documents is not None
         await until(lambda: not is_sending_to_log(documents), what="the log misses its deadline")
-        assert (documents.log_route.confirmed_count, documents.log_route.missed_count) == (0, 1)
-        assert documents.log_route.missed_in_a_row == 1
+        assert (
+            documents.sender.log_route.confirmed_count,
+            documents.sender.log_route.missed_count,
+        ) == (0, 1)
+        assert documents.sender.log_route.missed_in_a_row == 1
         for _ in range(4):  # more misses make the client avoid the log for longer
-            documents.log_route.missed(documents.now_ms())
+            documents.sender.log_route.missed(now_ms())
         typed(mine, ", at once")
         assert not is_sending_to_log(documents), "the log is left alone"
         await mine.safe()
@@ -233,7 +240,7 @@ async def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_p
         documents = synchronizer_of(mine)
         assert documents is not None
         await until(lambda: not is_sending_to_log(documents), what="the log answers", timeout_s=15)
-        assert documents.log_route.confirmed_count == 1
+        assert documents.sender.log_route.confirmed_count == 1
         member, place = here.documents()[0], here.tasks.places[0]
         await until(lambda: member.member.store.find("notes").heads == mine.heads, what="level")
         before = time.time()

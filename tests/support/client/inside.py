@@ -84,7 +84,7 @@ def offline_synchronizer(client: Client, *opened: str) -> Synchronizer:
 
 
 def is_sending_to_log(synchronizer: Synchronizer) -> bool:
-    return bool(synchronizer._sending)
+    return bool(synchronizer.sender._sending)
 
 
 def database_of(file: DocumentFile) -> sqlite3.Connection:

@@ -49,8 +49,6 @@ class TrackedDocument:
     """
     refusing: set[int] = field(default_factory=set)
     """The members that have denied this client read access to the document."""
-    sends_to_log: int = 0
-    """How many tasks are sending edits of this document through the log."""
     _oldest: Operation | None = None
     _checks: int = 0
 

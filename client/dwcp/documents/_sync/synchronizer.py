@@ -51,15 +51,15 @@ from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.exchanges import Exchanges
 from dwcp.crdt.resign import resign
 from dwcp.documents._sync.client_file import ClientFile
+from dwcp.documents._sync.edit_sender import EditSender, now_ms
 from dwcp.documents._sync.hooks import Hooks
-from dwcp.documents._sync.log_route import LogRoute
+from dwcp.documents._sync.member_connections import MemberConnections
 from dwcp.documents._sync.push_source import PushSource
 from dwcp.documents._sync.state import Denials, EditsInProgress, Handle, TrackedDocument
 from dwcp.documents._sync.strategy_follower import StrategyFollower
 from dwcp.documents.errors import DocumentFileFull, log_failure
 from dwcp.documents.fetch_image import ImageFetcher
 from dwcp.documents.unsent import discardable
-from dwcp.net.connection import Connection
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.frontiers import (
     Frontier,
@@ -68,11 +68,9 @@ from dwcp.wire.documents.frontiers import (
     image_digest,
 )
 from dwcp.wire.documents.gossip import (
-    CLAIMS_MAX,
     OPENED_MAX,
     PUSH_VERSION,
     READ_DENIED,
-    Claim,
     Close,
     Denied,
     Heads,
@@ -80,7 +78,6 @@ from dwcp.wire.documents.gossip import (
     Open,
     Processed,
     ReplicaGossip,
-    decode_replica_gossip,
     encode_gossip,
 )
 from dwcp.wire.documents.names import DocumentCreateRequest
@@ -89,28 +86,14 @@ from dwcp.wire.documents.operations import (
     Receipt,
     SyncMessage,
     decode_operation_header,
-    encode_document,
 )
-from dwcp.wire.operations import DocumentRequest, DocumentResponse
 from dwcp.wire.quorum import agreed_values
-from dwcp.wire.records import Member, scope_of
+from dwcp.wire.records import scope_of
 from dwcp.wire.signing import Signer
 
-PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
 CHECK_S: Final = 1.0
 """How often we look for edits that still wait for receipts."""
-BUSY_CHECKS: Final = 5
-"""While other edits get their receipts, a waiting edit is repeated only at every fifth check.
-
-The members are then probably just busy, and repeating all edits would slow them down further.
-"""
-CLAIMED_AGAIN_MAX: Final = 64
-"""When receipts are missing, we ask again for at most this many operations, oldest first.
-
-A request for receipts is called a *claim*. Repeating all claims could saturate a slow link. It is
-also unnecessary, because members remember the claims that they have not answered yet.
-"""
 FLUSH_S: Final = 3.0
 FOLLOW_MS: Final = 2_000
 """The timeout for reading from the log. A request that times out is retried later."""
@@ -137,11 +120,12 @@ class Synchronizer:
             # The client's directory may be read-only, and then has only the records of its export.
             hooks.learn(self._file.records(hooks.genesis.hash()))
         self.strategies = StrategyFollower(self.resolutions, hooks, self._file, self._all_changed)
-        self._fetcher = ImageFetcher(lambda member, ask: self._send(member, encode_gossip(ask)))
+        self._fetcher = ImageFetcher(
+            lambda member, ask: self.members.send(member, encode_gossip(ask))
+        )
         self._fetching = asyncio.Lock()  # a member sends one image at a time
         self._wakeup = asyncio.Event()
         self.denials = Denials()
-        self.log_route = LogRoute()
         self._authors = EpochAuthors(hooks.checker.records.records)
         # A session is a sequence of our operations, each building on the previous one. Each run of
         # the program starts a new session. To continue the old session, we would need its last
@@ -153,20 +137,22 @@ class Synchronizer:
         loaded = None if self._file is None else self._file.load(rules)
         self.store = DocumentStore(rules) if loaded is None else loaded.store
         self.exchanges = Exchanges(self.store, self._send_pending)
-        self.source = PushSource(self._send)
-        self._has_new_receipts = False
-        self._via = via
-        self._connections: dict[int, Connection[ReplicaGossip]] = {}
-        self._frames: dict[int, list[bytes]] = {}
-        self._connecting: dict[int, asyncio.Task[None]] = {}
+        self.edits = EditsInProgress()
+        self.members = MemberConnections(
+            hooks,
+            via,
+            on_change=self._on_change,
+            on_message=self.on_message,
+            until_ready=self.edits.until_none,
+        )
+        self.source = PushSource(self.members.send)
+        self.sender = EditSender(hooks, self.members, self.exchanges, self.source, self._may_send)
         self._tracked: dict[str, TrackedDocument] = {}
         # Listeners are kept outside `_tracked`. A deleted document is removed from `_tracked`, but
         # its listeners must still be notified.
         self._listeners: dict[str, set[asyncio.Event]] = {}
-        self._sending: set[asyncio.Task[None]] = set()
         self._loops: tuple[asyncio.Task[None], ...] = ()
         self.is_stopped = False
-        self.edits = EditsInProgress()
         if self._file is not None and loaded is not None:
             current_authors = CurrentAuthors(self._authors, hooks.author)
             names = (document.name for document in self.store)
@@ -228,8 +214,8 @@ class Synchronizer:
 
     def _end_exchanges(self, name: str) -> None:
         self.exchanges.reset(name)
-        for member in self._connections:
-            self._send(member, encode_gossip(Close(name)))
+        for member in self.members:
+            self.members.send(member, encode_gossip(Close(name)))
 
     def _start_syncing(self, name: str) -> None:
         tracked = self._track(name)
@@ -243,7 +229,7 @@ class Synchronizer:
                 self._hooks.start(self._follow_forever(), "dwcp-document-strategies"),
             )
         self._wakeup.set()
-        for member in self.connected_members():
+        for member in self.members.connected():
             self._begin_sync(member, name)
 
     def update_members(self) -> None:
@@ -259,18 +245,9 @@ class Synchronizer:
             outbox = tracked.outbox
             if outbox.voters.epoch != records.current.epoch:
                 outbox.change_epoch(self._voters())
-                self._request_receipts(name, outbox.unsafe())
-        checker = self._hooks.checker
-        for former in self._connections.keys() - checker.members:
-            self._disconnect(former)
-        for member in checker.current:
-            peer = checker.peers[member]
-            chosen = self._via is None or peer.name in self._via
-            if member in self._connections:
-                self._connections[member].url = peer.client
-            elif chosen:
-                self._connections[member] = self._connection(member, peer)
-        for member in self.connected_members():
+                self.sender.request_receipts(name, outbox.unsafe())
+        self.members.update()
+        for member in self.members.connected():
             self._subscribe(member)
 
     def _subscribe(self, member: int) -> None:
@@ -295,13 +272,8 @@ class Synchronizer:
         Pending edits keep their old signatures, which members still accept. If we signed an edit
         again, a member that already has the original would apply the edit twice.
         """
-        for member in list(self._connections):
-            self._disconnect(member)
+        self.members.disconnect_all()
         self.update_members()
-
-    def _disconnect(self, member: int) -> None:
-        self._connecting.pop(member).cancel()
-        self._connections.pop(member).mark_closed("closed by this client")
 
     async def conflict_report(self, name: str) -> dict[str, Any]:
         """See Doc.conflict_report."""
@@ -309,12 +281,13 @@ class Synchronizer:
             conflict_report,  # imports aiohttp, which is slow
         )
 
-        return await conflict_report(self._hooks, name, self._via)
+        return await conflict_report(self._hooks, name, self.members.via)
 
     def stop(self) -> None:
         """Stop syncing, and end all `Doc.changes` iterators. The client itself keeps running."""
         self.is_stopped = True
-        for task in (*self._loops, *self._connecting.values()):
+        self.members.stop()
+        for task in self._loops:
             task.cancel()
         self._all_changed()
         self.close()
@@ -329,7 +302,7 @@ class Synchronizer:
 
     def _is_sending_in_background(self) -> bool:
         """True if saved edits are on their way. Short programs would otherwise never send them."""
-        return bool(self.connected_members()) and any(
+        return bool(self.members.connected()) and any(
             self._tracked[name].is_in_background and self.may_write(name)
             for name in self.unsent_names()
         )
@@ -343,8 +316,7 @@ class Synchronizer:
         """Save any unsaved operations, and close the file."""
         for name in self._only_in_memory():
             _log.warning("edits of %r were not safe when the client closed, and may be lost", name)
-        for task in self._sending:
-            task.cancel()
+        self.sender.stop()
         if self._file is not None:
             self._file.close()
 
@@ -360,11 +332,6 @@ class Synchronizer:
         """The newest epoch known here."""
         return self._hooks.checker.epoch
 
-    @staticmethod
-    def now_ms() -> int:
-        """A monotonic clock in milliseconds."""
-        return int(time.monotonic() * 1000)
-
     @property
     def sync_quorum(self) -> int:
         """How many members `Doc.synced` waits for: a quorum, unless `via` names fewer.
@@ -372,9 +339,8 @@ class Synchronizer:
         A safe edit may have reached only d+1 members so far. A group that is smaller than a quorum
         might include none of them.
         """
-        checker = self._hooks.checker
-        chosen = len(checker.counted(self._connections))
-        return max(self.faulty_max + 1, min(checker.quorum, chosen))
+        quorum = self._hooks.checker.quorum
+        return max(self.faulty_max + 1, min(quorum, self.members.chosen_count))
 
     def members_in_sync(self, name: str) -> Iterator[int]:
         """The members that have nothing of the document that we lack.
@@ -384,7 +350,7 @@ class Synchronizer:
         is unavailable, because we need the log to verify a newer image.
         """
         document = self.store.find(name)
-        for member in self.connected_members():
+        for member in self.members.connected():
             exchange = self.exchanges.find(member, name)
             if exchange is not None and sync.has_all_of_peer(document, exchange.state):
                 has_image = exchange.state.their_compactions <= document.compactions
@@ -402,13 +368,13 @@ class Synchronizer:
         tracked = self._find_open(name)
         if tracked is None:
             return
-        refusing = tracked.refusing.intersection(self.connected_members())
+        refusing = tracked.refusing.intersection(self.members.connected())
         tracked.refusing.clear()
-        for member in self.connected_members():
+        for member in self.members.connected():
             if member in refusing:
                 self._begin_sync(member, name)
             elif member in self.source and not tracked.is_foreign:
-                self.exchanges.begin(member, name, self.now_ms())
+                self.exchanges.begin(member, name, now_ms())
 
     def may_write(self, name: str) -> bool:
         """True if this client may edit the document in the newest known epoch."""
@@ -427,8 +393,7 @@ class Synchronizer:
         """Say how many members are connected, or why the client cannot connect."""
         if problem := self._hooks.key_problem():
             return problem
-        members = self._hooks.checker.counted(self._connections)
-        text = f"{len(self.connected_members())} of {len(members)} members connected"
+        text = f"{len(self.members.connected())} of {self.members.chosen_count} members connected"
         return "; ".join([text, *self.denials.describe()])
 
     def outbox(self, name: str) -> Outbox:
@@ -462,16 +427,7 @@ class Synchronizer:
         if self._is_draft(name):
             self._ask_log(name)
         else:
-            self._route(name, operations)
-
-    def _route(self, name: str, operations: list[Operation]) -> None:
-        protocol = self._hooks.checker.records.current.protocol
-        if protocol == "raft" and self.log_route.is_open(self.now_ms()):
-            task = asyncio.create_task(self._send_by_log(name, self._track(name), operations))
-            self._sending.add(task)
-            task.add_done_callback(self._sending.discard)
-        else:
-            self._gossip(name, operations)
+            self.sender.send(name, operations)
 
     @contextmanager
     def editing(self, name: str) -> Iterator[None]:
@@ -489,11 +445,6 @@ class Synchronizer:
         finally:
             self.edits.end(name)
             self._retry_held(name)
-
-    def connected_members(self) -> list[int]:
-        """The members that are connected."""
-        connections = self._hooks.checker.counted(self._connections)
-        return [member for member, connection in connections.items() if connection.up]
 
     def discard(self, name: str) -> None:
         """Remove the local copy of a deleted document. Using its `Doc` then raises an error."""
@@ -545,7 +496,7 @@ class Synchronizer:
         # fork, and an image with one branch would claim to contain the other.
         document.rules = _with_new_session(document.rules)
         self._end_exchanges(name)  # the members must forget which operations we had
-        for member in self.connected_members():
+        for member in self.members.connected():
             self._begin_sync(member, name)
         self._changed(name)
         return len(operations)
@@ -622,9 +573,12 @@ class Synchronizer:
         """
         return self._track(name).is_foreign or not self.store.find(name).incarnation
 
+    def _may_send(self, name: str) -> bool:
+        return name in self._tracked and not self._is_draft(name)
+
     def _ask_log(self, name: str) -> None:
         tracked = self._track(name)
-        if not tracked.is_behind:  # if it is already set, `_repeat_requests` will soon retry
+        if not tracked.is_behind:  # if it is already set, `_run` will soon retry
             tracked.is_behind = True
             self._wakeup.set()
 
@@ -659,7 +613,7 @@ class Synchronizer:
         if frontier.number and not is_deleted and image_digest(image or b"") != frontier.image:
             async with self._fetching:
                 await asyncio.sleep(0)  # let the application run between two images
-                image = await self._fetcher.obtain(self.connected_members(), document, frontier)
+                image = await self._fetcher.obtain(self.members.connected(), document, frontier)
         await self.edits.until_none()
         if self._find_open(name) is not tracked:  # deleted or closed in the meantime
             return
@@ -678,7 +632,7 @@ class Synchronizer:
         self._changed(name)
         if self.store.find(name).incarnation:
             return
-        exchanges = (self.exchanges.find(member, name) for member in self.connected_members())
+        exchanges = (self.exchanges.find(member, name) for member in self.members.connected())
         reported = (exchange.their_incarnation for exchange in exchanges if exchange)
         if incarnation := max(agreed_values(reported, self.faulty_max), default=0):
             self._adopt(name, incarnation, None)
@@ -709,11 +663,11 @@ class Synchronizer:
         if is_draft:
             self._track(name).is_foreign = False
             self.exchanges.reset(name)
-            for member in self.connected_members():
+            for member in self.members.connected():
                 self._begin_sync(member, name)
-            self._route(name, outbox.unsafe())
+            self.sender.send(name, outbox.unsafe())
         elif unsafe or document.heads != known_heads or self.source.member is None:
-            self._repair(name, outbox.unsafe())
+            self.sender.repair(name, outbox.unsafe())
 
     def _sign_again(self, draft: Document, document: Document) -> None:
         """Repeat a draft's unconfirmed edits in the document that replaces the draft."""
@@ -757,24 +711,6 @@ class Synchronizer:
             self._file.replace(self.store.find(name).parts(), gone, waiting_hashes)
         self._changed(name)
 
-    def _connection(self, number: int, peer: Member) -> Connection[ReplicaGossip]:
-        hooks = self._hooks
-        connection = Connection(
-            member=number,
-            identity=peer.identity,
-            url=peer.client,
-            certificate=peer.certificate,
-            authority=hooks.authority,
-            answer=hooks.answer,
-            on_change=self._on_change,
-            on_message=self.on_message,
-            path=PATH,
-            decode=decode_replica_gossip,
-            until_ready=self.edits.until_none,
-        )
-        self._connecting[number] = hooks.start(connection.run(), f"dwcp-documents-{number}")
-        return connection
-
     def _voters(self) -> Voters:
         record = self._hooks.checker.records.current
         keys = [member.identity for member in record.members]
@@ -790,85 +726,7 @@ class Synchronizer:
                 if operation is not None:
                     self.outbox(document.name).add(operation)
 
-    async def _send_by_log(
-        self, name: str, tracked: TrackedDocument, operations: list[Operation]
-    ) -> None:
-        """Send edits through the log, or by gossip if the log does not accept them."""
-        tracked.sends_to_log += 1
-        try:
-            await self._log_each(name, operations)
-        finally:
-            tracked.sends_to_log -= 1
-
-    async def _log_each(self, name: str, operations: list[Operation]) -> None:
-        # Members keep a claim until they have the operation, so it need not wait for the log.
-        self._request_receipts(name, operations, *self._first_to_ask())
-        for operation in operations:  # send each separately: one operation can fill a request
-            if not self.store.find(name).has(operation):  # the application has discarded it
-                return
-            request = DocumentRequest(name, (encode_document(operation),))
-            began_ms = self.now_ms()
-            self.log_route.sent(began_ms)
-            deadline_ms = self.log_route.deadline_ms
-            try:
-                await self._hooks.ask(request, DocumentResponse, deadline_ms)
-            except errors.DWCPError:
-                self.log_route.missed(self.now_ms())
-                self._gossip(name, operations)
-                return
-            self.log_route.confirmed(self.now_ms() - began_ms)
-        if self._needs_relay:  # but they don't keep a claim that another member has forwarded
-            self._request_receipts(name, operations)
-
-    def _gossip(self, name: str, operations: Sequence[Operation]) -> None:
-        """Push our new operations to the members, and ask for receipts."""
-        if name not in self._tracked or self._is_draft(name):
-            return
-        hashes = [operation.hash() for operation in operations]
-        members = self.connected_members()
-        reaches_all = len(members) == len(self._hooks.checker.current)
-        for member in members:
-            pass_on = member == self.source.member and not reaches_all
-            self.exchanges.push(member, name, hashes, pass_on=pass_on)
-        self._request_receipts(name, operations, *self._first_to_ask())
-
-    def _first_to_ask(self) -> list[int]:
-        """The 2d+1 nearest members. They give d+1 receipts even if d of them fail."""
-
-        def distance(member: int) -> tuple[bool, float]:
-            # The source must be asked. It would otherwise push our edits from the log back to us.
-            return member != self.source.member, self._connections[member].round_trip_ms
-
-        return sorted(self.connected_members(), key=distance)[: 2 * self.faulty_max + 1]
-
-    def _repair(self, name: str, operations: Sequence[Operation]) -> None:
-        """Let the members fetch what they lack, and ask for these operations' receipts again."""
-        if name in self._tracked and not self._is_draft(name):
-            for member in self.connected_members():
-                if member in self.source:
-                    self.exchanges.begin(member, name, self.now_ms())
-                else:
-                    self.exchanges.announce(name, [member])
-            self._request_receipts(name, operations)
-
-    @property
-    def _needs_relay(self) -> bool:
-        """True if we are connected to too few members to get d+1 receipts directly.
-
-        The connected members must then fetch the other members' receipts for us.
-        """
-        return len(self.connected_members()) <= self.faulty_max
-
-    def _request_receipts(self, name: str, operations: Sequence[Operation], *only: int) -> None:
-        """Ask for receipts from the members in `only`, or from all members if none is given."""
-        hashes = tuple(operation.hash() for operation in operations)
-        for at in range(0, len(hashes), CLAIMS_MAX):
-            frame = encode_gossip(Claim(name, hashes[at : at + CLAIMS_MAX], self._needs_relay))
-            for member in only or self._connections:
-                self._send(member, frame)
-
     def _on_change(self, member: int, up: bool) -> None:
-        self._frames.pop(member, None)  # they were meant for the previous connection
         if not up:
             self.exchanges.remove(member)
             self.source.remove(member)
@@ -881,25 +739,12 @@ class Synchronizer:
             self._wakeup.set()
         for name in names:
             self._begin_sync(member, name)
-            self._request_receipts(name, self.outbox(name).unsafe(), member)
-
-    def _send(self, member: int, frame: bytes) -> None:
-        """Send a frame in the loop's next turn, together with those of other documents."""
-        if member in self._connections:
-            if not self._frames:
-                asyncio.get_running_loop().call_soon(self._write_frames)
-            self._frames.setdefault(member, []).append(frame)
-
-    def _write_frames(self) -> None:
-        for member, frames in self._frames.items():
-            if member in self._connections:
-                self._connections[member].send(*frames)
-        self._frames.clear()
+            self.sender.request_receipts(name, self.outbox(name).unsafe(), member)
 
     def _begin_sync(self, member: int, name: str) -> None:
         if not self._track(name).is_foreign:
-            self._send(member, encode_gossip(Open(name)))
-            self.exchanges.begin(member, name, self.now_ms())
+            self.members.send(member, encode_gossip(Open(name)))
+            self.exchanges.begin(member, name, now_ms())
 
     def on_message(self, member: int, message: ReplicaGossip) -> None:
         """Process a message from a member."""
@@ -925,7 +770,7 @@ class Synchronizer:
         for name in self.exchanges.behind(message):
             if self._find_open(name) is not None and not self._is_draft(name):
                 self.source.note_ahead(member)
-                self.exchanges.begin(member, name, self.now_ms())
+                self.exchanges.begin(member, name, now_ms())
 
     def _on_sync_message(self, member: int, message: SyncMessage) -> None:
         name = message.document
@@ -948,7 +793,7 @@ class Synchronizer:
             message = msgspec.structs.replace(message, operations=())
         if self._authors.policy is not None:
             message = msgspec.structs.replace(message, operations=self._vouched(member, message))
-        heard = self.exchanges.receive(member, message, size_bytes, self.now_ms())
+        heard = self.exchanges.receive(member, message, size_bytes, now_ms())
         if heard.applied:
             self.source.note_delivery(member)
         self._store_received(name, heard.applied)
@@ -1003,7 +848,7 @@ class Synchronizer:
         if receipt.epoch > outbox.voters.epoch:
             self._hooks.heard_of(receipt.epoch)
         elif outbox.receive(receipt):
-            self._has_new_receipts = True
+            self.sender.note_safe()
             if self._file is not None:
                 self._file.safe([receipt.operation])
             self._changed(receipt.document)
@@ -1017,38 +862,23 @@ class Synchronizer:
             event.set()
 
     def _send_pending(self, member: int) -> None:
-        while (frame := self.exchanges.next_frame(member, self.now_ms())) is not None:
-            self._send(member, frame)
+        while (frame := self.exchanges.next_frame(member, now_ms())) is not None:
+            self.members.send(member, frame)
 
     async def _run(self) -> None:
         """Detect lost messages, request receipts again, and save received operations."""
         checked_s = time.monotonic()
         while True:
             await asyncio.sleep(TICK_S if self.exchanges.is_waiting else CHECK_S)
-            self.exchanges.tick(self.now_ms())
+            self.exchanges.tick(now_ms())
             if time.monotonic() - checked_s > CHECK_S - TICK_S:
                 checked_s = time.monotonic()
                 self._sync_in_background()
-                self._repeat_requests()
+                self.sender.repeat_overdue(self._tracked)
+                if any(tracked.is_behind for tracked in self._tracked.values()):
+                    self._wakeup.set()
             if self._file is not None:
                 await self._file.save_queued()
-
-    def _repeat_requests(self) -> None:
-        count = CLAIMS_MAX if self._needs_relay else CLAIMED_AGAIN_MAX
-        period = BUSY_CHECKS if self._has_new_receipts else 1
-        self._has_new_receipts = False
-        for name, tracked in self._tracked.items():
-            if tracked.is_behind:
-                self._wakeup.set()
-            oldest = tracked.outbox.unsafe()[:count]
-            if not oldest:
-                continue
-            checks = tracked.count_check(oldest[0])
-            is_overdue = checks > 1 and checks % period == 0
-            if is_overdue and not tracked.sends_to_log:  # `_log_each` pushes if the log fails
-                self._repair(name, oldest)
-            elif is_overdue or self._needs_relay:
-                self._request_receipts(name, oldest)
 
 
 def _with_new_session(rules: Rules) -> Rules:

@@ -1,0 +1,174 @@
+"""Sends a client's own edits to the members, and asks for receipts until the edits are safe."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from dwcp import errors
+from dwcp.crdt import Operation
+from dwcp.crdt.replication.exchanges import Exchanges
+from dwcp.documents._sync.hooks import Hooks
+from dwcp.documents._sync.log_route import LogRoute
+from dwcp.documents._sync.member_connections import MemberConnections
+from dwcp.documents._sync.push_source import PushSource
+from dwcp.documents._sync.state import TrackedDocument
+from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim, encode_gossip
+from dwcp.wire.documents.operations import encode_document
+from dwcp.wire.operations import DocumentRequest, DocumentResponse
+
+BUSY_CHECKS: Final = 5
+"""While other edits get their receipts, a waiting edit is repeated only at every fifth check.
+
+The members are then probably just busy, and repeating all edits would slow them down further.
+"""
+CLAIMED_AGAIN_MAX: Final = 64
+"""When receipts are missing, we ask again for at most this many operations, oldest first.
+
+A request for receipts is called a *claim*. Repeating all claims could saturate a slow link. It is
+also unnecessary, because members remember the claims that they have not answered yet.
+"""
+
+
+def now_ms() -> int:
+    """A monotonic clock in milliseconds."""
+    return int(time.monotonic() * 1000)
+
+
+class EditSender:
+    """Chooses each edit's route. `may_send` is false for a draft or a deleted document."""
+
+    def __init__(
+        self,
+        hooks: Hooks,
+        members: MemberConnections,
+        exchanges: Exchanges,
+        source: PushSource,
+        may_send: Callable[[str], bool],
+    ) -> None:
+        self.log_route = LogRoute()
+        self._hooks = hooks
+        self._members = members
+        self._exchanges = exchanges
+        self._source = source
+        self._may_send = may_send
+        self._sending: dict[str, set[asyncio.Task[None]]] = {}
+        """The tasks that send edits through the log, by document."""
+        self._has_new_receipts = False
+
+    def send(self, name: str, operations: list[Operation]) -> None:
+        """Send new operations through the log, or push them."""
+        if self._uses_log():
+            task = asyncio.create_task(self._log_each(name, operations))
+            self._sending.setdefault(name, set()).add(task)
+            task.add_done_callback(lambda _: self._forget(name, task))
+        else:
+            self._gossip(name, operations)
+
+    def _uses_log(self) -> bool:
+        is_raft = self._hooks.checker.records.current.protocol == "raft"
+        return is_raft and self.log_route.is_open(now_ms())
+
+    def _forget(self, name: str, task: asyncio.Task[None]) -> None:
+        self._sending[name].remove(task)
+        if not self._sending[name]:
+            del self._sending[name]
+
+    def stop(self) -> None:
+        """Stop waiting for the log."""
+        for tasks in self._sending.values():
+            for task in tasks:
+                task.cancel()
+
+    def note_safe(self) -> None:
+        """Note that an edit has got enough receipts."""
+        self._has_new_receipts = True
+
+    def repeat_overdue(self, documents: Mapping[str, TrackedDocument]) -> None:
+        """Ask again for the receipts that were missing at the last call too."""
+        count = CLAIMS_MAX if self._needs_relay else CLAIMED_AGAIN_MAX
+        period = BUSY_CHECKS if self._has_new_receipts else 1
+        self._has_new_receipts = False
+        for name, tracked in documents.items():
+            oldest = tracked.outbox.unsafe()[:count]
+            if not oldest:
+                continue
+            checks = tracked.count_check(oldest[0])
+            is_overdue = checks > 1 and checks % period == 0
+            if is_overdue and name not in self._sending:  # `_log_each` pushes if the log fails
+                self.repair(name, oldest)
+            elif is_overdue or self._needs_relay:
+                self.request_receipts(name, oldest)
+
+    async def _log_each(self, name: str, operations: list[Operation]) -> None:
+        # Members keep a claim until they have the operation, so it need not wait for the log.
+        self.request_receipts(name, operations, *self._first_to_ask())
+        for operation in operations:  # send each separately: one operation can fill a request
+            if not self._exchanges.store.find(name).has(
+                operation
+            ):  # the application has discarded it
+                return
+            request = DocumentRequest(name, (encode_document(operation),))
+            began_ms = now_ms()
+            self.log_route.sent(began_ms)
+            deadline_ms = self.log_route.deadline_ms
+            try:
+                await self._hooks.ask(request, DocumentResponse, deadline_ms)
+            except errors.DWCPError:
+                self.log_route.missed(now_ms())
+                self._gossip(name, operations)
+                return
+            self.log_route.confirmed(now_ms() - began_ms)
+        if self._needs_relay:  # but they don't keep a claim that another member has forwarded
+            self.request_receipts(name, operations)
+
+    def _gossip(self, name: str, operations: Sequence[Operation]) -> None:
+        """Push our new operations to the members, and ask for receipts."""
+        if not self._may_send(name):
+            return
+        hashes = [operation.hash() for operation in operations]
+        members = self._members.connected()
+        reaches_all = len(members) == len(self._hooks.checker.current)
+        for member in members:
+            pass_on = member == self._source.member and not reaches_all
+            self._exchanges.push(member, name, hashes, pass_on=pass_on)
+        self.request_receipts(name, operations, *self._first_to_ask())
+
+    def _first_to_ask(self) -> list[int]:
+        """The 2d+1 nearest members. They give d+1 receipts even if d of them fail."""
+
+        def distance(member: int) -> tuple[bool, float]:
+            # The source must be asked. It would otherwise push our edits from the log back to us.
+            return member != self._source.member, self._members.round_trip_ms(member)
+
+        return sorted(self._members.connected(), key=distance)[
+            : 2 * self._hooks.checker.faulty_max + 1
+        ]
+
+    def repair(self, name: str, operations: Sequence[Operation]) -> None:
+        """Let the members fetch what they lack, and ask for these operations' receipts again."""
+        if self._may_send(name):
+            for member in self._members.connected():
+                if member in self._source:
+                    self._exchanges.begin(member, name, now_ms())
+                else:
+                    self._exchanges.announce(name, [member])
+            self.request_receipts(name, operations)
+
+    @property
+    def _needs_relay(self) -> bool:
+        """True if we are connected to too few members to get d+1 receipts directly.
+
+        The connected members must then fetch the other members' receipts for us.
+        """
+        return len(self._members.connected()) <= self._hooks.checker.faulty_max
+
+    def request_receipts(self, name: str, operations: Sequence[Operation], *only: int) -> None:
+        """Ask for receipts from the members in `only`, or from all members if none is given."""
+        hashes = tuple(operation.hash() for operation in operations)
+        for at in range(0, len(hashes), CLAIMS_MAX):
+            frame = encode_gossip(Claim(name, hashes[at : at + CLAIMS_MAX], self._needs_relay))
+            for member in only or self._members:
+                self._members.send(member, frame)
