@@ -12,7 +12,7 @@ import pytest
 
 from dwcp import errors
 from dwcp.documents._sync import log_route
-from dwcp.documents._sync.edit_sender import now_ms
+from dwcp.documents._sync.edit_sender import LOGGED_DOCUMENTS_MAX, now_ms
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp.wire.records import Protocol, scope_of
@@ -192,6 +192,23 @@ async def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> No
         place = here.tasks.places[0]
         mode = 'dwcp_sync_mode{mode="Datacenter"}'
         assert await here.tasks.http.metric(place, mode) == 1
+
+
+@pytest.mark.usefixtures("long_log_deadline")
+@pytest.mark.thorough
+async def test_a_burst_over_many_documents_does_not_queue_for_the_log(tmp_path: Path) -> None:
+    names = [f"host/{number}" for number in range(LOGGED_DOCUMENTS_MAX + 3)]
+    async with cluster(tmp_path, "raft") as here, here.client(0) as ann:
+        await asyncio.gather(*map(here.create, names))
+        docs = [ann.doc(name) for name in names]
+        await asyncio.gather(*(doc.synced() for doc in docs))
+        for doc in docs:
+            typed(doc, "first")
+        typed(docs[0], "keeps its route")
+        await asyncio.gather(*(doc.safe() for doc in docs))
+        documents = synchronizer_of(docs[0])
+        await until(lambda: not is_sending_to_log(documents), what="the log answers")
+        assert documents.sender.log_route.confirmed_count == LOGGED_DOCUMENTS_MAX + 1
 
 
 @pytest.mark.thorough

@@ -19,6 +19,11 @@ from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim, encode_gossip
 from dwcp.wire.documents.operations import encode_document
 from dwcp.wire.operations import DocumentRequest, DocumentResponse
 
+LOGGED_DOCUMENTS_MAX: Final = 8
+"""While this many documents wait for the log, the edits of others are pushed.
+
+In a longer queue, edits miss their deadline and are then sent twice. They also delay keys.
+"""
 BUSY_CHECKS: Final = 5
 """While other edits get their receipts, a waiting edit is repeated only at every fifth check.
 
@@ -60,16 +65,18 @@ class EditSender:
 
     def send(self, name: str, operations: list[Operation]) -> None:
         """Send new operations through the log, or push them."""
-        if self._uses_log():
+        if self._uses_log(name):
             task = asyncio.create_task(self._log_each(name, operations))
             self._sending.setdefault(name, set()).add(task)
             task.add_done_callback(lambda _: self._forget(name, task))
         else:
             self._gossip(name, operations)
 
-    def _uses_log(self) -> bool:
+    def _uses_log(self, name: str) -> bool:
         is_raft = self._hooks.checker.records.current.protocol == "raft"
-        return is_raft and self.log_route.is_open(now_ms())
+        # A document keeps its route, so that its edits arrive in order.
+        has_room = name in self._sending or len(self._sending) < LOGGED_DOCUMENTS_MAX
+        return is_raft and has_room and self.log_route.is_open(now_ms())
 
     def _forget(self, name: str, task: asyncio.Task[None]) -> None:
         self._sending[name].remove(task)
