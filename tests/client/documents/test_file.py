@@ -226,3 +226,13 @@ def test_documents_are_foreign_until_they_are_replaced(tmp_path: Path) -> None:
         file.replace(Dump("notes", None, (), ()))
         assert file.enter(b"restored", ["notes", "plan", "later"]) == {"plan"}
         assert file.enter(b"old", ["notes", "plan", "later"]) == {"notes", "later"}
+
+
+def test_an_edit_is_synced_to_disk_although_a_confirmation_is_not(tmp_path: Path) -> None:
+    file = DocumentFile(tmp_path / "documents.db")
+    operation = write(document("notes"), "text")
+    file.safe([operation.hash()])
+    assert database_of(file).execute("PRAGMA synchronous").fetchone() == (1,)  # NORMAL
+    file.append([("notes", operation)])
+    assert database_of(file).execute("PRAGMA synchronous").fetchone() == (2,)  # FULL
+    file.close()

@@ -15,6 +15,7 @@ from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.compaction import RETENTION_S, STALLED_ROUNDS
 from dwcp_replica.documents.quotas import share_bytes
 from dwcp_replica.limits import NodeLimits
+from dwcp_replica.node.documents import frontier_voter
 from dwcp_replica.node.documents.frontier_voter import (
     DOCUMENTS_AT_ONCE,
     REQUESTS_IN_FLIGHT,
@@ -164,6 +165,37 @@ async def test_few_votes_wait_for_a_stopped_log_and_lost_ones_are_repeated(here:
     here.is_log_running = True
     await here.round()
     assert {frontier.number for _, frontier in here.table.all()} == {1}
+
+
+async def test_a_lost_batch_of_votes_is_repeated(here: Voters) -> None:
+    for me, member in enumerate(here.members):
+        member.enter(replace(KEYS.genesis, epoch=1, version=2), me, KEYS.signers[me])
+    for number in range(5):
+        here.add(f"host/{number}")
+    here.is_log_running = False
+    await here.round()
+    assert here.request_count == 3
+    here.is_log_running = True
+    await here.round()
+    assert {frontier.number for _, frontier in here.table.all()} == {1}
+
+
+@pytest.mark.parametrize(("turn_s", "has_many_pauses"), [(60, False), (0, True)])
+async def test_compaction_pauses_for_other_work_only_at_the_end_of_its_turn(
+    here: Voters, monkeypatch: pytest.MonkeyPatch, turn_s: float, has_many_pauses: bool
+) -> None:
+    monkeypatch.setattr(frontier_voter, "TURN_S", turn_s)
+    for number in range(REQUESTS_IN_FLIGHT):
+        here.add(f"host/{number}")
+    agreed = await here.read(None)
+    await here.voters[0].round(agreed, 0)
+    joining = asyncio.create_task(here.voters[1].step(await here.read(None), 0))
+    pauses = 0
+    while not joining.done():
+        pauses += 1
+        await asyncio.sleep(0)
+    assert len(here.sent) == 2 * REQUESTS_IN_FLIGHT
+    assert (pauses >= REQUESTS_IN_FLIGHT) == has_many_pauses
 
 
 async def test_only_rounds_count_towards_a_stall(here: Voters) -> None:
