@@ -19,6 +19,7 @@ import argparse
 import asyncio
 import json
 import math
+import os
 import secrets
 import ssl
 import subprocess
@@ -314,6 +315,8 @@ def main() -> int:
     if psutil.net_if_stats()["lo"].isup:
         parser.error("this delays all packets: run it with `unshare --net`")
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    # All our processes inherit this policy. Otherwise each packet would interrupt one of them.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     say(
         f"{options.devices:,} devices on {clients:,} clients, {options.round_trip_ms:g} ms round "
         f"trips. Commit {commit()}, {psutil.cpu_count()} cores, Python {python_build()}.\n"
