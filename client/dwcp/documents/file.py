@@ -38,8 +38,8 @@ from dwcp.documents.errors import DocumentFileBusy, DocumentFileError, DocumentF
 from dwcp.wire.documents.operations import decode_operation
 
 _WAL_BYTES: Final = 1_048_576
-_SPARE_BYTES_MAX: Final = _WAL_BYTES * 5 // 4
-"""Shrinking takes several disk syncs, so it is skipped if it frees little more than the WAL."""
+_SHRINK_BYTES_MIN: Final = 131_072
+"""Shrinking takes several disk syncs. Smaller changes wait for SQLite's own next checkpoint."""
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS documents(
     name TEXT PRIMARY KEY, image BLOB, incarnation INTEGER NOT NULL, crc INTEGER NOT NULL);
@@ -193,30 +193,29 @@ class DocumentFile:
         The hashes in `gone` are removed from the outbox, and the hashes in `waiting` are added.
         If the document is empty and its incarnation is 0, it is removed from the file.
         """
-        with self._transaction() as db:
+        with self._shrinking_transaction() as db:
             _replace(db, dump)
             db.executemany("DELETE FROM waiting WHERE hash = ?", [(digest,) for digest in gone])
             db.executemany(
                 "INSERT OR IGNORE INTO waiting VALUES (?)", [(digest,) for digest in waiting]
             )
-        self._shrink()
 
     def replace_all(self, dumps: Iterable[Dump]) -> None:
         """Replace all rows of several documents in one transaction."""
-        with self._transaction() as db:
+        with self._shrinking_transaction() as db:
             for dump in dumps:
                 _replace(db, dump)
-        self._shrink()
 
-    def _shrink(self) -> None:
-        # Run a WAL checkpoint to shrink the file. Errors such as a full disk can be ignored,
-        # because a later checkpoint will shrink the file too.
-        with self._write_lock, suppress(sqlite3.Error, OSError):
-            query = "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
-            [(used_bytes,)] = self._db.execute(query).fetchall()
-            files = (self.path, Path(f"{self.path}-wal"))
-            spare_bytes = sum(file.stat().st_size for file in files) - used_bytes
-            if spare_bytes > _SPARE_BYTES_MAX:
+    @contextmanager
+    def _shrinking_transaction(self) -> Iterator[sqlite3.Connection]:
+        with self._transaction() as db:
+            before_bytes = _used_bytes(db)
+            yield db
+            changed_bytes = abs(before_bytes - _used_bytes(db))
+        if changed_bytes > _SHRINK_BYTES_MIN:
+            # Run a WAL checkpoint to shrink the file. Errors such as a full disk can be ignored,
+            # because a later checkpoint will shrink the file too.
+            with self._write_lock, suppress(sqlite3.Error):
                 self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def ages(self) -> dict[str, Marks]:
@@ -264,6 +263,13 @@ class DocumentFile:
                 if self._db.in_transaction:
                     self._db.execute("ROLLBACK")
                 raise
+
+
+def _used_bytes(db: sqlite3.Connection) -> int:
+    [(pages,)] = db.execute("PRAGMA page_count")
+    [(free_pages,)] = db.execute("PRAGMA freelist_count")
+    [(page_bytes,)] = db.execute("PRAGMA page_size")
+    return int((pages - free_pages) * page_bytes)
 
 
 def _replace(db: sqlite3.Connection, dump: Dump) -> None:
