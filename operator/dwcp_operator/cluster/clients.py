@@ -34,17 +34,12 @@ from dwcp_operator.plan.desired_state import rollout
 from dwcp_operator.plan.differences import setting_changes
 from dwcp_operator.plan.settings import protocol_for, settings_of
 from dwcp_operator.platform import Platform
-from dwcp_operator.resource.access import ClientStatus, rotation_annotation
+from dwcp_operator.resource.access import ClientStatus, replacement_request, rotation_annotation
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.phrases import listed
 
 RIGHTS_LENGTH_MAX: Final = 1024
-
-
-def _replacement(lost: bytes) -> str:
-    """Return the annotation value that a user must set to confirm the replacement of a lost key."""
-    return f"lost-{lost.hex()[:8]}"
 
 
 class Clients:
@@ -93,7 +88,7 @@ class Clients:
         self._removed -= {*cluster.spec.client_names}
         for name in cluster.spec.client_names:
             asked = cluster.metadata.annotations.get(rotation_annotation(name))
-            if name in lost and asked != _replacement(lost[name]):
+            if name in lost and asked != replacement_request(lost[name]):
                 continue  # a new key would cut off the applications that still have the old one
             if not self._genesis.usable_key(name):
                 await self._keyring.replace_client(name)
@@ -128,7 +123,8 @@ class Clients:
                 yield Concern(EventReason.SECRET_MISSING, "Secret missing", message)
         elif lost := self._lost():
             asked = (
-                f"{rotation_annotation(name)}={_replacement(key)}" for name, key in lost.items()
+                f"{rotation_annotation(name)}={replacement_request(key)}"
+                for name, key in lost.items()
             )
             yield Concern(
                 EventReason.SECRET_MISSING,

@@ -49,7 +49,7 @@ from dwcp_operator.local.layout import (
 )
 from dwcp_operator.local.processes import find_outdated, find_supervisor
 from dwcp_operator.local.status_file import read_status
-from dwcp_operator.resource.access import rotation_annotation
+from dwcp_operator.resource.access import replacement_request, rotation_annotation
 from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION, DWCPCluster
 from dwcp_operator.resource.rules import FIRST_CLIENT
 
@@ -166,8 +166,11 @@ class RotateClientKey(ClusterChange):
         super().check(now)
         control.check_client(self.name, _client_names(now))
 
-    def patch(self, _now: Resource) -> Tree:
-        """Ask for a new key."""
+    def patch(self, now: Resource) -> Tree:
+        """Ask for a new key. The supervisor replaces a lost key only if the request names it."""
+        file = self.layout.client_key(_client_names(now).index(self.name), self.name)
+        if not file.exists() and (lost := control.own_clients(self.layout).get(self.name)):
+            return annotation(rotation_annotation(self.name), replacement_request(lost))
         return annotation(rotation_annotation(self.name))
 
     def is_done(self, _before: Resource, now: Resource) -> bool:

@@ -27,18 +27,29 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from pydantic import ValidationError
 
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.records import Origin
+from dwcp.wire.epoch_chain import read_records
+from dwcp.wire.records import Origin, decode_genesis, is_complete
 from dwcp_operator.cluster.keys import Keyring, site_public_key
 from dwcp_operator.errors import ActionError, UnreadableError
-from dwcp_operator.local import ports
+from dwcp_operator.local import merge, ports
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.gateway import GatewaySettings, gateway_settings
-from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, open_layout, store_cluster
+from dwcp_operator.local.layout import (
+    ClusterFile,
+    Layout,
+    MemberPorts,
+    changing,
+    open_layout,
+    replace_manifest,
+    store_cluster,
+)
 from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.processes import member_command
+from dwcp_operator.local.site_clients import with_listed_clients
 from dwcp_operator.local.status_file import read_status, write_status
 from dwcp_operator.plan.change import never_joined
 from dwcp_operator.plan.history import HISTORY_FILE
@@ -53,6 +64,7 @@ from dwcp_operator.platform import (
 from dwcp_operator.resource import applicability
 from dwcp_operator.resource.applicability import Environment
 from dwcp_operator.resource.cluster import (
+    ClusterSpec,
     ClusterStatus,
     DWCPCluster,
 )
@@ -475,10 +487,36 @@ class LocalPlatform:
 
     async def store_genesis(self, record: bytes, epochs: bytes | None) -> None:
         """Store the genesis. Raises ActionError if a genesis is already stored."""
+        # Do this first. Once the genesis is stored, the site acts on the clients in its manifest.
+        if self._cluster.spec.site is not None:
+            self._restore_clients(record, epochs)
         if not write_once(self._layout.record, record):
             raise ActionError(f"{self._layout.record} exists: a genesis is created only once")
         if epochs is not None:
             replace_file(self._layout.epochs, epochs, mode=PUBLIC)
+
+    def _restore_clients(self, genesis: bytes, epochs: bytes | None) -> None:
+        """If this site has lost its directory, add its listed clients to the stored manifest."""
+        signed = decode_genesis(genesis)
+        has_run = any(self.genesis_on_volume(member.name) for member in self._file.members)
+        if has_run or not is_complete(signed):
+            return  # the stored manifest is at least as new as the records
+        later = read_records(epochs) if epochs is not None else ()
+        records = [signed.record, *(certified.record for certified in later)]
+        site_key = site_public_key(self.secret(SITE), self.status)
+        with changing(self._layout):
+            before = open_layout(self._layout.root).manifest
+            spec = with_listed_clients(before.spec, records, site_key)
+            try:
+                spec = ClusterSpec.model_validate(spec.manifest())
+                replace_manifest(self._layout, before.model_copy(update={"spec": spec}))
+            except (LocalError, ValidationError) as error:
+                raise ActionError(
+                    f"the manifest does not fit this site's clients in the cluster ({error}): "
+                    "remove the new clients from spec.clients, and add them later"
+                ) from None
+        for sentence in merge.kept_clients(before.spec.manifest(), spec.manifest()):
+            self._emit(f"restored from the cluster's records: {sentence}")
 
     async def store_history(self, history: bytes) -> None:
         """Store how far the cluster's log has got, so that lost history can be detected later."""

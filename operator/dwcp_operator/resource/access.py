@@ -194,6 +194,11 @@ def rotation_annotation(client: str) -> str:
     return f"rotate-client.dwcp.dev/{client}"
 
 
+def replacement_request(lost: bytes) -> str:
+    """Return the annotation value that a user must set to confirm the replacement of a lost key."""
+    return f"lost-{lost.hex()[:8]}"
+
+
 class ClientStatus(Model):
     """A client in the cluster's current configuration."""
 

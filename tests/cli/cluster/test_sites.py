@@ -182,6 +182,33 @@ def test_a_site_manages_its_own_members_and_clients(sites: Sites, tmp_path: Path
 
 
 @pytest.mark.slow
+def test_a_restored_site_keeps_what_commands_did_to_its_clients(
+    sites: Sites, tmp_path: Path
+) -> None:
+    clients = [{"name": name, "read": [""]} for name in ("default", "revoked", "narrowed")]
+    paris = sites.add("paris", clients=clients)
+    four = [paris, *map(sites.add, NAMES[1:])]
+    agree(four, policy_of(four))
+    for name in ("revoked", "narrowed"):
+        paris.here("admin client revoke", name)
+    for name in ("narrowed", "web"):
+        paris.here("admin client add", name, "--read", "shared/")
+    paris.here("admin client export", "web", str(tmp_path / "web"))
+    rights = paris.status()["clients"]
+
+    paris.keep_only_key()
+    paris.apply()
+    paris.wait_for_policy(1)
+    paris.apply()
+
+    assert paris.status()["clients"] == rights
+    Local(tmp_path / "web").here("get", "shared/", "--prefix")
+    assert "no key for the client web" in paris.condition("Degraded")["message"]
+    paris.here("admin client rotate-key", "web")
+    paris.wait("it is healthy", lambda: paris.status()["summary"] == "Healthy")
+
+
+@pytest.mark.slow
 def test_sites_join_grow_and_get_new_keys(sites: Sites) -> None:
     paris, ohio, tokyo, perth = sites.found()
     paris.here("put", "shared/a", "hello")

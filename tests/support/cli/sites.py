@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -64,6 +65,14 @@ class Site(Local):
         """Change the spec. Returns once that is done, or waits for other sites."""
         self.spec |= fields
         return self.ok("up", "-f", self.manifest(), "--detach", "--gateway", self.gateway)
+
+    def keep_only_key(self) -> None:
+        """Lose the disk, and put a copy of the site's key on a new one."""
+        self.here("down")
+        copy = (self.root / "site.key").rename(self.root.with_suffix(".key"))
+        shutil.rmtree(self.root)
+        self.root.mkdir(mode=0o700)
+        copy.rename(self.root / "site.key")
 
     def wait_for_policy(self, version: int) -> None:
         def is_done() -> bool:
