@@ -464,6 +464,12 @@ def restore(
     metavar="SOURCE",
     help="Fail if this source has more data than the served backup.",
 )
+@click.option(
+    "--accept-loss",
+    "accepts_loss",
+    is_flag=True,
+    help="With --compare: describe the missing data in the loss instead of failing.",
+)
 @data_option(
     default=None,
     show_default=False,
@@ -508,6 +514,7 @@ def serve(
     data_dir: Path | None,
     machines: tuple[str, ...],
     accepts_unproven: bool,
+    accepts_loss: bool,
 ) -> None:
     """Check a backup, then serve it to the members of a new cluster during a restore.
 
@@ -531,9 +538,11 @@ def serve(
         key = encryption.read_key(key_file)
         sources = Sources(trusted, warn, key, at, revision, tls, accepts_unproven=accepts_unproven)
         file = Path(scratch, "backup")
-        origin = prepare_backup(sources, names, compare, file)
+        origin, loss = prepare_backup(sources, names, compare, file, accepts_loss=accepts_loss)
         click.echo(f"serving entry {origin.index} on {join_address(*listen)}")
-        asyncio.run(serve_backup(file, origin, *listen, origin_port, TlsFiles.in_directory(tls)))
+        asyncio.run(
+            serve_backup(file, origin, loss, *listen, origin_port, TlsFiles.in_directory(tls))
+        )
 
 
 def _print_removed(url: str) -> None:

@@ -163,16 +163,20 @@ class Verified:
         `own` is a backup made from this site's volumes. The site may have seen newer
         configurations than its volumes contain. Pass those configurations as `known`.
         """
+        if problem := self.missing_from(own, known):
+            raise BackupError(
+                f"compared with this site's volumes, the backup {problem}: join the backups of "
+                "all sites with `dwcp backup export`"
+            )
+
+    def missing_from(self, own: Verified, known: RecordChain | None = None) -> str:
+        """Describe the writes and edits of `own` that this backup lacks. Empty if it has all."""
         held = own.importer.documents
         chain = known if known and known.current.epoch > own.origin.epoch else held.chain
         log = self.lacking(own.origin, chain, own.importer.checkpoint)
         edits = self.importer.documents.lacking(holdings_of(held.store))
         # Report missing entries and missing edits together, so that the user sees the whole loss.
-        if problem := " and ".join(filter(None, (log, edits))):
-            raise BackupError(
-                f"compared with this site's volumes, the backup {problem}: join the backups of "
-                "all sites with `dwcp backup export`"
-            )
+        return " and ".join(filter(None, (log, edits)))
 
     def row(self, file: str, size_bytes: int) -> dict[str, object]:
         """Summarize this backup for a command's output."""

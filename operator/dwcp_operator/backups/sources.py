@@ -50,6 +50,7 @@ class Sources:
       shared cluster, because all of them must start at the same revision.
     - `tls`: a directory with the certificates for connecting to a backup server
     - `accepts_unproven`: whether the user accepts data that was signed only by former members
+    - `entry_s_max`: the time limit for executing one log entry of a volume
     """
 
     trusted: TrustedHistory
@@ -59,6 +60,7 @@ class Sources:
     revision: int | None = None
     tls: Path | None = None
     accepts_unproven: bool = False
+    entry_s_max: float = ENTRY_S_MAX
 
     def assemble(self, names: Sequence[str], path: Path) -> Verified:
         """Write one verified, unencrypted backup. Raises AdminError, BackupError, OSError."""
@@ -69,6 +71,52 @@ class Sources:
             path.unlink()
             raise
         return verified
+
+    def recover(self, volumes: Sequence[str], backups: Sequence[str], path: Path) -> Verified:
+        """Write the backup from which a recovery starts, and describe what it loses.
+
+        The data comes from `backups`, or from `volumes` if there are no backups. A directory or
+        bucket stands for its newest backup. Raises AdminError, BackupError, OSError.
+        """
+        if not backups:
+            verified = self._recover_volumes(volumes, path)
+            verified.check_consent(self.warn, accepts_unproven=self.accepts_unproven)
+            return verified
+        verified = self.assemble([self._newest(name) for name in backups], path)
+        if not volumes:
+            return verified
+        return replace(verified, losses=(*verified.losses, *self._left_behind(verified, volumes)))
+
+    def _newest(self, name: str) -> str:
+        catalog, chains, is_named = Catalog.find(name, self.key)
+        if is_named or self.at is not None:
+            return name
+        return catalog.storage.url(chains[-1].last.name)
+
+    def _left_behind(self, backup: Verified, volumes: Sequence[str]) -> Iterator[Loss]:
+        """Describe the data that the volumes have and the backup lacks."""
+        try:
+            with TemporaryDirectory() as scratch:
+                own = self._recover_volumes(volumes, Path(scratch, "own"))
+        except BackupError as error:
+            text = f"the backup cannot be compared with the volumes: {error}"
+            yield Loss("unused-volumes", len(volumes), text)
+            return
+        if problem := backup.missing_from(own):
+            text = f"compared with the volumes, the backup {problem}"
+            yield Loss("volumes-have-more", own.origin.index, text)
+
+    def _recover_volumes(self, names: Sequence[str], path: Path) -> Verified:
+        if len(names) > 1 or names[0].startswith("https://"):
+            return replace(self, accepts_unproven=True, at=None).assemble(names, path)
+        folder = Path(names[0])
+        genesis = load_genesis(folder if (folder / MEMBER).exists() else folder.parent).record
+        volumes = Volumes(folder, None, self.entry_s_max, "--until", self.warn)
+        with TemporaryDirectory() as scratch, self._replay(path) as replay:
+            file = Path(scratch, "backup")
+            losses = volumes.recover(genesis, self.trusted, file).losses
+            replay.take_stored(names[0], pieces_of(file))
+            return replace(replay.finish(), losses=losses)
 
     def _join(self, names: Sequence[str], path: Path) -> Verified:
         # Keep the sources' documents in files, because together they may not fit in memory.

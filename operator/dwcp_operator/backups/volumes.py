@@ -30,6 +30,7 @@ from dwcp_operator.backups.replay import Replay, Verified, keep_newest
 from dwcp_replica.node.stopped_member import backup_of, documents_of, has_key, volumes_in
 from dwcp_replica.store.backup.documents import Holding, document_parts, holdings_of, witness_of
 from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.backup.loss import Loss
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_runtime.files import replacing
 from dwcp_runtime.wire.backup import BackupEntries, BackupHead, BackupLinks, BackupPart
@@ -109,6 +110,24 @@ class Volumes:
                     f"machine is not deterministic. {self._way_around(stuck)}"
                 )
         return best
+
+    def recover(self, genesis: EpochRecord, trusted: TrustedHistory, file: Path) -> Verified:
+        """Like `take`, but leave out what cannot be executed, and add that to the losses."""
+        losses: tuple[Loss, ...] = ()
+        while True:
+            self._stuck = None
+            try:
+                verified = self.take(genesis, trusted, file)
+                return replace(verified, losses=(*losses, *verified.losses))
+            except BackupError:
+                stuck = self._stuck
+                if stuck is None:
+                    raise
+                losses = (Loss("stuck-entry", stuck.index, str(stuck)),)
+                if stuck.has_machine:
+                    self.skip_commands_from = stuck.index
+                else:
+                    self.until = stuck.index - 1
 
     @property
     def _how_to_end(self) -> str:

@@ -38,7 +38,7 @@ async def served(tls: Path) -> AsyncIterator[tuple[int, int]]:
     file, ports = tls / "backup", (free_port(), free_port())
     file.write_bytes(DATA)
     files = TlsFiles.in_directory(tls)
-    task = asyncio.create_task(serve_backup(file, ORIGIN, "127.0.0.1", *ports, files))
+    task = asyncio.create_task(serve_backup(file, ORIGIN, "", "127.0.0.1", *ports, files))
     try:
         async with asyncio.timeout(10):
             while not await is_open(ports[1]):

@@ -152,6 +152,21 @@ def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
         Sources(TrustedHistory(bytes(32)), print).assemble(names, tmp_path / "c")
 
 
+@pytest.mark.thorough
+def test_a_recovery_from_a_backup_names_what_only_the_volumes_have(
+    stopped: Stopped, tmp_path: Path
+) -> None:
+    folder, genesis = stopped
+    old = tmp_path / "old"
+    take(volumes_in(folder)[3], genesis, old)
+    sources = Sources(TrustedHistory(genesis.hash()), print)
+    newest = [str(volumes_in(folder)[1])]
+    last = sources.recover(newest, [], tmp_path / "whole").origin.index
+    recovered = sources.recover(newest, [str(old)], tmp_path / "backup")
+    assert recovered.accepted_loss.endswith(f" volumes-have-more={last}")
+    assert f"ends at entry {recovered.origin.index} instead of {last}" in recovered.loss
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
