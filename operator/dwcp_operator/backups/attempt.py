@@ -12,7 +12,7 @@ are listed in the epoch's signed *record*. We try three methods, starting with t
    that signed the old chain have left the cluster.
 
 Members may lie. If a download fails its checks, we download again from another member. Old backups
-are deleted only after a successful test.
+are deleted only after a successful test, and only if the new backup continues them (retention.py).
 
 The key-value state comes from a single member. Shared *documents* come from all members, because
 document edits bypass the replicated log. Several organizations (*sites*) can share a cluster. A
@@ -57,6 +57,7 @@ from dwcp_operator.backups.chain_tip import ChainTip, LogEnd, TipFile
 from dwcp_operator.backups.download import Downloader, NotTakenError
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
+from dwcp_operator.backups.retention import Retention, has_history_alarm
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_operator.resource.sites import inside_url
 from dwcp_replica.store.backup.documents import LOST_DOCUMENTS
@@ -83,6 +84,11 @@ class BackupPolicy:
     keep: int | None
     keep_days: int
 
+    @property
+    def deletes(self) -> bool:
+        """True if old backups are to be deleted."""
+        return bool(self.keep or self.keep_days)
+
 
 class Attempt:
     """One attempt to back up the cluster in `data_dir`."""
@@ -107,6 +113,7 @@ class Attempt:
         self._permit_file = permit_file
         self._catalog = catalog
         self._tip_file = TipFile(catalog, self._name)
+        self._retention = Retention(catalog, self._name, self._genesis, data_dir)
         self._warn = warn
         self.file = scratch / "download"
         self._record = self._genesis
@@ -137,15 +144,20 @@ class Attempt:
         `on_removed` gets the URL of each old backup that is deleted. Raises NotTakenError,
         BadCluster, BackupError, OSError, and AdminError if the admin key is missing.
         """
+        if policy.deletes:
+            self._retention.check_alarm()
+        with suppress(BackupError):  # a damaged file of the operator must not prevent a backup
+            if has_history_alarm(self._data_dir):
+                self._warnings.append("the history went back, so this backup may lack writes")
         row = self._take_untested(policy.incremental if volumes is None else 0)
         if row is None:
             if volumes is None:
-                row = self._take_tested(policy.incremental, timeout_s)
+                row = self._take_tested(policy, timeout_s)
             else:
                 self._tip_file.discard()
                 verified = volumes.take(self._genesis, self._trusted, self.file)
                 row = self._store(self._catalog.next_name(self._name, time.time()), verified)
-            if policy.keep or policy.keep_days:
+            if policy.deletes:
                 self._prune(policy, on_removed)
         if volumes is None:
             self._note_for_console(row)
@@ -249,14 +261,17 @@ class Attempt:
         except OSError as error:
             self._warnings.append(f"the next backup must read its whole chain: {error}")
 
-    def _take_tested(self, incremental: int, timeout_s: float) -> dict[str, object]:
+    def _take_tested(self, policy: BackupPolicy, timeout_s: float) -> dict[str, object]:
+        incremental = policy.incremental
         chains = self._catalog.chains(self._name)
         # Discard the tip first. If the test fails, later attempts must not extend this chain
         # without testing it.
         self._tip_file.discard()
         has_increments = bool(chains) and max(chains[-1].files) > 0
         if not chains or not (incremental or has_increments):
-            return self._full(timeout_s)
+            return self._full(policy, timeout_s)
+        if self._catalog.genesis(chains[-1]) not in (None, self._genesis):  # as after a recovery
+            return self._full(policy, timeout_s)
         if max(chains[-1].files) < incremental:
             # Try an incremental backup. If that fails, fall back to a full backup.
             with suppress(BackupError, NotTakenError, OSError):
@@ -265,7 +280,7 @@ class Attempt:
                     row = self._extend(chains[-1], verified)
                     self._note_test(chains[-1], verified, incremental)
                     return row
-        row = self._full(timeout_s)
+        row = self._full(policy, timeout_s)
         try:
             # Extend the old chain once more, so that it covers the time up to the new full backup.
             self._extend(chains[-1], self._fetch(chains[-1]))
@@ -298,8 +313,12 @@ class Attempt:
                     raise
                 time.sleep(RETRY_S)
 
-    def _full(self, timeout_s: float) -> dict[str, object]:
+    def _full(self, policy: BackupPolicy, timeout_s: float) -> dict[str, object]:
         verified = self.download(timeout_s)
+        if policy.deletes:
+            self._retention.check_next(
+                self.file, self._trusted, time.monotonic() + self._chain_s_max
+            )
         return self._store(self._catalog.next_name(self._name, time.time()), verified)
 
     def _extend(self, chain: Chain, verified: Verified) -> dict[str, object]:
@@ -394,10 +413,14 @@ class Attempt:
         replay.take("the members' documents", map(framed, (*parts, replay.end)))
         return replay.finish()
 
+    @property
+    def _chain_s_max(self) -> float:
+        return CHAIN_S_MAX + self._quota_bytes / 1024**2
+
     def _replay(self, chain: Chain | None) -> Replay:
         if chain is None:
             return Replay(self._trusted)
-        ends_s = self._began_s + CHAIN_S_MAX + self._quota_bytes / 1024**2
+        ends_s = self._began_s + self._chain_s_max
         return Replay(self._trusted, ends_s=ends_s).read(self._catalog, chain)
 
     async def _follow(self) -> RecordChain:
@@ -483,17 +506,6 @@ class Attempt:
             expired = self._catalog.expired(
                 self._name, policy.keep or 1, policy.keep_days, time.time(), policy.incremental
             )
-            for chain in self._catalog.chains(self._name):
-                # After a disaster, a new, empty cluster may have the same name as the lost cluster.
-                # It must not delete the lost cluster's backups.
-                if chain.name(0) in expired and self._catalog.genesis(chain) != self._genesis:
-                    expired = [name for name in expired if not name.startswith(chain.stem)]
-                    self._warnings.append(
-                        f"{chain.name(0)} is unreadable or belongs to another cluster, so it is "
-                        "kept: move or delete it yourself"
-                    )
-            for name in expired:
-                self._catalog.storage.delete(name)
-                on_removed(self._catalog.storage.url(name))
+            self._warnings += self._retention.prune(expired, self._trusted, on_removed)
         except OSError as error:
             self._warnings.append(f"old backups were not deleted: {error}")

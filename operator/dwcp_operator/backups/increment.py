@@ -86,6 +86,10 @@ def check_log(file: Path, after: LogEnd, genesis: EpochRecord, record: EpochReco
                 index = header.index
                 top = header.hash()
     if index == after.index:
+        # A member whose history went back has no later entries either.
+        has_same_end = end.certificate is not None and end.certificate.header.hash() == top
+        if not has_same_end and index != record.start_index:
+            raise BackupError(f"the member's log does not end with the stored entry {index}")
         return after
     membership = Membership(record, scope_of(genesis, record), SHARED_VERIFIER)
     if end.certificate is None or not proves_final(end.certificate, membership, index, top):

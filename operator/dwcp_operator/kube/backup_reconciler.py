@@ -51,6 +51,7 @@ from dwcp_operator.kube.platform import KubeSettings
 from dwcp_operator.kube.retained import check_format, controller_of
 from dwcp_operator.kube.snapshot import is_ours, subject_of
 from dwcp_operator.kube.writer import TakenError, Writer
+from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.plan.observation import Cause, CauseReason
 from dwcp_operator.resource.access import ClientSpec
 from dwcp_operator.resource.backups import (
@@ -73,6 +74,11 @@ FAILURES_STALLED: Final = 3
 MESSAGE_LENGTH_MAX: Final = 4096
 _REASONS_WITHOUT_RESULT: Final = frozenset({"Waiting", "Running", *CauseReason})
 _STARTED: Final = "an attempt has started"
+_WENT_BACK: Final = (
+    "the cluster's history went back, so a stored backup may have the only copy of acknowledged "
+    "writes. No backup is taken or deleted until the cluster is recovered. To back it up as it is "
+    "now, create a DWCPBackup without a schedule: docs/how-to/backup.md#if-the-history-went-back"
+)
 
 
 class BackupReconciler:
@@ -265,6 +271,9 @@ class BackupReconciler:
             else:
                 await self._write_status(raw, before)
             return min(due_s, IDLE_S)
+        if await self._endangers_backups(spec):
+            await self._write_stalled(raw, InconsistencyReason.HISTORY_WENT_BACK, _WENT_BACK)
+            return IDLE_S / 6
         problem = await self._start(raw, wanted, schedule.runs_per_day if schedule else 1)
         if problem is not None:
             await self._write_status(raw, before, Verdict("False", "Waiting", problem))
@@ -272,6 +281,15 @@ class BackupReconciler:
         if any(condition.reason == "InvalidSchedule" for condition in before.conditions):
             await self._write_status(raw, before, Verdict("Unknown", "Running", _STARTED))
         return POLL_S
+
+    async def _endangers_backups(self, spec: BackupSpec) -> bool:
+        """True for a schedule of backups whose cluster reports that its history went back."""
+        if spec.schedule is None or spec.audit_client is not None:
+            return False
+        cluster = await self._writer.api.get(CLUSTER, self._namespace, spec.cluster) or {}
+        status = cluster.get("status") or {}
+        reasons = [condition.get("reason") for condition in status.get("conditions", [])]
+        return InconsistencyReason.HISTORY_WENT_BACK in reasons
 
     async def _lost_secret(self, spec: BackupSpec) -> str | None:
         """An error message if a Secret that the next attempt needs is missing or incomplete."""

@@ -630,3 +630,20 @@ async def test_a_pod_whose_two_volumes_fit_no_node_is_not_called_running() -> No
         complete = status(server)["conditions"][0]
         assert complete["status"] == "Unknown"
         assert "spec.claim is in another zone" in complete["message"]
+
+
+async def test_a_schedule_waits_while_the_history_went_back() -> None:
+    async with serving() as (server, api):
+        begun(server)
+        cluster_status = server.objects["dwcpclusters", "shop", "demo"]["status"]
+        cluster_status["conditions"] = [{"type": "Consistent", "reason": "HistoryWentBack"}]
+        server.put("dwcpbackups", backup(schedule=RARELY))
+        work = loop(api)
+        await work.round()
+        assert not server.names("pods")
+        _, ready, stalled = status(server)["conditions"]
+        assert ready["reason"] == "HistoryWentBack"
+        assert stalled["status"] == "True"
+        del cluster_status["conditions"]
+        await work.round()
+        assert server.names("pods")
