@@ -52,6 +52,7 @@ _HEADINGS: Final = {
     State.UNDONE: "Undone",
     State.SAME: "Already as before",
     State.CHANGED: "Changed since the mistake, left alone (see --overwrite)",
+    State.LEASED: "Leased by a running program, left alone",
     State.LEASE_ENDED: "Lease has ended, left alone (see --without-lease)",
     State.REFUSED: "Refused",
 }
@@ -79,6 +80,11 @@ def _revisions(text: str) -> Revisions:
 @click.option(
     "--overwrite", is_flag=True, help="Also undo keys that have changed since the mistake."
 )
+@click.option(
+    "--include-leased",
+    is_flag=True,
+    help="Also undo keys with a live lease. This can give a lock two holders.",
+)
 @click.option("--without-lease", is_flag=True, help="Also put back keys whose lease has ended.")
 @click.option("--yes", is_flag=True, help="Do not ask before writing.")
 @SOURCE
@@ -95,6 +101,7 @@ def undo(
     key_file: Path | None,
     accepts_unproven: bool,
     overwrite: bool,
+    include_leased: bool,
     without_lease: bool,
     yes: bool,
     source: Source,
@@ -121,7 +128,12 @@ def undo(
             with progress(lambda: f"saving the old values, {plan.added_rows:,} keys"):
                 old_values.save(plan, target, connected)
         try:
-            run = Undo(plan, overwrite=overwrite, without_lease=without_lease)
+            run = Undo(
+                plan,
+                overwrite=overwrite,
+                without_lease=without_lease,
+                include_leased=include_leased,
+            )
             _carry_out(run, plan, connected, is_confirmed=yes)
         finally:
             if plan.is_needed:

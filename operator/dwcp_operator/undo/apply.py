@@ -8,6 +8,10 @@ up each key's latest change in the store's history. The key's current state woul
 Suppose that the mistake deleted a key, and that somebody later created the key and deleted it
 again. The key now looks untouched. The history shows both changes, unless it has been compacted.
 
+We also skip keys that have a lease, or would get one back. They belong to running programs. If we
+deleted the key of a held lock, a second program would get the lock. If we put back the key of a
+released lock, nobody could take the lock until the lease ends.
+
 `write` sends one transaction for each batch of keys. If a key has changed since `compare`, the
 transaction fails, and we send the batch again without that key. The cluster may also refuse a
 batch, without saying which key is the cause. We then send each key of that batch separately.
@@ -51,13 +55,17 @@ class Undo:
     """Applies a fully saved plan to the cluster. Methods raise DWCPError and UndoError.
 
     With `overwrite`, a key is restored even if it has changed since the mistake. With
-    `without_lease`, a key is restored even if its lease has ended. That key then has no lease.
+    `without_lease`, a key is restored even if its lease has ended. That key then has no lease. With
+    `include_leased`, keys with a live lease are treated like other keys.
     """
 
-    def __init__(self, plan: Plan, *, overwrite: bool, without_lease: bool) -> None:
+    def __init__(
+        self, plan: Plan, *, overwrite: bool, without_lease: bool, include_leased: bool
+    ) -> None:
         self._plan = plan
         self._overwrite = overwrite
         self._without_lease = without_lease
+        self._include_leased = include_leased
         self._leases: frozenset[int] = frozenset()
         self._done_rows = 0
         self._all_rows = 0
@@ -98,10 +106,13 @@ class Undo:
             # because a compaction may erase the key's history before the undo is run again.
             row.mod_revision = NO_REVISION
         has_changed = row.seen_revision != row.mod_revision
+        is_leased = last.lease != 0 or row.lease in self._leases
         row.reason = ""
         if self._is_as_before(row, last):
             row.state = State.SAME
             row.mod_revision = NO_REVISION
+        elif is_leased and not self._include_leased:
+            row.state = State.LEASED
         elif has_changed and not self._overwrite:
             row.state = State.CHANGED
         elif self._lease_of(row) != row.lease and not self._without_lease:

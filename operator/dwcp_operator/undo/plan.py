@@ -63,12 +63,14 @@ class State(StrEnum):
     """The key has its old value already, perhaps because an earlier run has undone it."""
     CHANGED = "changed"
     """The key was changed again after the mistake, so the undo leaves it alone."""
+    LEASED = "leased"
+    """The key has a live lease, or would get one back, so it belongs to a running program."""
     LEASE_ENDED = "lease_ended"
     REFUSED = "refused"
 
 
 TO_WRITE: Final = (State.PUT, State.DELETE, State.OVERWRITE)
-LEFT_ALONE: Final = (State.CHANGED, State.LEASE_ENDED, State.REFUSED)
+LEFT_ALONE: Final = (State.CHANGED, State.LEASED, State.LEASE_ENDED, State.REFUSED)
 NO_REVISION: Final = -1
 """A `mod_revision` that matches no real revision. It marks a key as changed since the mistake."""
 

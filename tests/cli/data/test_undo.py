@@ -61,6 +61,13 @@ def put_and_delete(client: SyncClient, *keys: str) -> int:
     return client.delete(prefix="u/").revision
 
 
+def back_up(local: Local, folder: Path) -> Path:
+    """Write a backup to the file `latest`, which may exist already."""
+    local.here("backup create", f"--to={folder}")
+    (file,) = folder.glob("*.dwcpbackup")
+    return file.replace(folder / "latest")
+
+
 def start(cluster: Local, spec: str = "") -> SyncClient:
     manifest = cluster.root.with_name("manifest.yaml")
     manifest.write_text(MANIFEST.read_text() + spec)
@@ -107,7 +114,7 @@ def test_a_write_after_the_question_is_kept(shared: Local, client: SyncClient) -
     with open_plan("race") as plan:
         target = connected(partial(find_target, prefix=b""))
         Revisions(revision, revision).save(plan, target, connected)
-        run = Undo(plan, overwrite=True, without_lease=False)
+        run = Undo(plan, overwrite=True, without_lease=False, include_leased=False)
         connected(run.compare)
         client.put("u/b", "new")
         connected(run.write)
@@ -129,12 +136,33 @@ def test_a_range_takes_a_prefix_back(shared: Local, client: SyncClient) -> None:
 def test_a_key_gets_its_lease_back_unless_that_has_ended(shared: Local, client: SyncClient) -> None:
     lease = client.lease_grant(600).id
     client.put("u/a", "old", lease=lease)
-    undo(shared, client.delete("u/a").revision, "--yes")
+    undo(shared, client.delete("u/a").revision, "--yes", "--include-leased")
     assert [kv.lease for kv in client.get(prefix="u/")] == [lease]
     revision = client.lease_revoke(lease).revision
     assert undo(shared, revision, "--yes", code=6)["left"] == {b"u/a": "lease_ended"}
     undo(shared, revision, "--yes", "--without-lease")
     assert [kv.lease for kv in client.get(prefix="u/")] == [0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["history", "backup"])
+def test_a_held_lock_stays_held_and_a_released_lock_stays_free(
+    shared: Local, client: SyncClient, tmp_path: Path, source: str
+) -> None:
+    lease = client.lease_grant(600).id
+    released = f"u/released/{lease:x}"
+    client.put(released, "", lease=lease)
+    old_values = f"--from={back_up(shared, tmp_path)}"
+    mistake = client.put("u/typo", "oops").revision
+    if source == "history":
+        old_values = f"{mistake}.."
+    client.delete(released)  # like a session of etcd, which keeps its lease
+    with client.lock("u/held"):
+        holders = list(client.get(prefix="u/held/"))
+        done = undo(shared, old_values, "--prefix=u/", "--overwrite", "--yes", code=6)
+        assert list(client.get(prefix="u/")) == holders
+    assert done["left"] == {released.encode(): "leased", holders[0].key: "leased"}
+    client.lease_revoke(lease)
 
 
 @pytest.mark.parametrize("line", ["", "0", "9..7", "7 --from=a", "7 --prefix=", "7 --key-file=a"])
