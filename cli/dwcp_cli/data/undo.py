@@ -2,7 +2,7 @@
 
 The old values come from the cluster's history or from a backup. The command has three steps:
 
-1. Save the old values in a local file, the *plan*. An interrupted undo continues from that file.
+1. Save the old values in a local file, the *plan*. A compaction cannot destroy them there.
 2. Compare the old values with the current values, show the differences, and ask the user.
 3. Write the old values. By default, skip the keys that somebody has changed since the mistake.
 
@@ -35,8 +35,16 @@ from dwcp_cli.common.trust import (
 from dwcp_cli.data.keys import Source, with_client
 from dwcp_operator.undo.apply import Undo
 from dwcp_operator.undo.errors import UndoError
-from dwcp_operator.undo.plan import LEFT_ALONE, TO_WRITE, Plan, State, open_plan
-from dwcp_operator.undo.sources import Backup, Revisions, Target, WithClient, find_target
+from dwcp_operator.undo.plan import LEFT_ALONE, SUFFIX, TO_WRITE, Plan, State, open_plan
+from dwcp_operator.undo.sources import (
+    Backup,
+    OldValues,
+    Revisions,
+    SavedValues,
+    Target,
+    WithClient,
+    find_target,
+)
 
 EXIT_KEYS_LEFT: Final = 6
 EXIT_HELP: Final = (
@@ -71,7 +79,12 @@ def _revisions(text: str) -> Revisions:
 @click.command(epilog=EXIT_HELP)
 @click.argument("revisions", metavar="[REVISION]", type=_revisions, required=False)
 @click.option("--prefix", type=os.fsencode, metavar="PREFIX", help="Only keys with this prefix.")
-@click.option("--from", "backup", metavar="BACKUP", help="Instead of REVISION: use this backup.")
+@click.option(
+    "--from",
+    "backup",
+    metavar="BACKUP",
+    help="Instead of REVISION: use this backup, or the file that an earlier undo has saved.",
+)
 @click.option(
     "--at", type=TIME, metavar="TIME", help="With --from: a point in time in the backups."
 )
@@ -122,12 +135,8 @@ def undo(
     if target.prefixes != (prefix,):
         warn(f"this undo covers only what this client may read: {target}")
     with open_plan(target.plan_name(old_values)) as plan:
-        if plan.is_complete:
-            _resume(old_values, plan, target, connected)
-        else:
-            with progress(lambda: f"saving the old values, {plan.added_rows:,} keys"):
-                old_values.save(plan, target, connected)
         try:
+            _save(old_values, plan, target, connected)
             run = Undo(
                 plan,
                 overwrite=overwrite,
@@ -139,7 +148,8 @@ def undo(
             if plan.is_needed:
                 click.echo(
                     f"The old values stay in {plan.path}. To continue, run the command again. "
-                    "Otherwise, delete that file.",
+                    "If their source is gone, give that file to --from. Delete the file when you "
+                    "no longer need it.",
                     err=True,
                 )
 
@@ -151,8 +161,10 @@ def _choose_source(
     key_file: Path | None,
     *,
     accepts_unproven: bool,
-) -> Revisions | Backup:
+) -> OldValues:
     if backup and not revisions:
+        if backup.endswith(SUFFIX):
+            return SavedValues(Path(backup))
         return Backup(backup, at, key_file, warn, accepts_unproven)
     if backup is None and (at or key_file):
         raise click.UsageError(
@@ -164,20 +176,27 @@ def _choose_source(
     raise click.UsageError("give either a REVISION or --from")
 
 
-def _resume(
-    old_values: Revisions | Backup, plan: Plan, target: Target, connected: WithClient
-) -> None:
-    if isinstance(old_values, Backup):
-        with progress("looking for newer keys"):
-            old_values.resume(plan, target, connected)
-    elif old_values.last is None and target.revision > plan.revision:
-        # For an open range such as `7..`, keep the end revision that the first run chose. Otherwise
-        # a second run would also undo what others have written in the meantime.
+def _save(old_values: OldValues, plan: Plan, target: Target, connected: WithClient) -> None:
+    was_unfinished = plan.is_unfinished
+    with progress(lambda: f"saving the old values, {plan.added_rows:,} keys"):
+        kept = old_values.save(plan, target, connected)
+    if kept and was_unfinished:
+        # A scheduled backup may have replaced the one that the user has seen in the preview.
+        raise UndoError(
+            f"{old_values} has changed since an earlier run, which did not finish. To use the "
+            f"present values, run the command again. For the earlier values, use --from {kept}"
+        )
+    if kept:
+        warn(
+            f"an earlier undo has saved other values, and did not restore them. They are in {kept}"
+        )
+    if not isinstance(old_values, Revisions):
+        return
+    if old_values.last is None and target.revision > plan.revision:
         warn(
             f"this undo ends at revision {plan.revision}, the newest when you first ran it. "
             f"To undo later writes too, give the range {old_values.first}..{target.revision}"
         )
-    say("Continuing with the old values that an earlier run has saved.")
 
 
 def _carry_out(run: Undo, plan: Plan, connected: WithClient, *, is_confirmed: bool) -> None:

@@ -84,6 +84,7 @@ class Undo:
         self._leases = frozenset(leases.ids)
         batches = self._begin(*State)
         await _in_parallel(batches, lambda rows: self._compare_batch(client, rows))
+        self._plan.sync()  # after a crash, the next run must see that this undo is unfinished
 
     async def _compare_batch(self, client: Client, rows: list[Row]) -> None:
         changes: list[LastChange] = []
@@ -121,6 +122,8 @@ class Undo:
             row.state = State.OVERWRITE
         else:
             row.state = State.DELETE if row.value is None else State.PUT
+        if row.value is None and row.state in (State.CHANGED, State.OVERWRITE):
+            row.reason = "has no old value, so --overwrite deletes it"
 
     def _is_as_before(self, row: Row, last: LastChange) -> bool:
         if row.value is None:

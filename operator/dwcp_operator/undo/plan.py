@@ -5,14 +5,16 @@ from the cluster's history, which may be compacted while the undo runs. So sourc
 all old values in the plan, and apply.py then writes them back to the cluster.
 
 The file is kept until every key is restored. After a crash, the user can run the same command again
-to continue.
+to continue. A new run replaces the plan. Old values that the new plan lacks may have no other copy,
+so they move to a file of their own.
 """
 
 from __future__ import annotations
 
 import os
+import secrets
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
@@ -25,6 +27,7 @@ from dwcp_operator.undo.errors import UndoError
 from dwcp_runtime.files import make_directory, write_once
 from dwcp_runtime.gitignore import ignore_data_directory
 
+SUFFIX: Final = ".plan"
 BATCH_BYTES_MAX: Final = 256 * 1024
 """The size limit for one transaction's keys and values. A larger key-value pair is sent alone."""
 UNSAVED_ROWS_MAX: Final = 4096
@@ -41,8 +44,15 @@ CREATE TABLE IF NOT EXISTS old (key BLOB PRIMARY KEY, value BLOB, lease INTEGER)
 CREATE TABLE IF NOT EXISTS states (
     key BLOB PRIMARY KEY, mod_revision INTEGER, seen_revision INTEGER, state TEXT, reason TEXT
 ) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS complete (revision INTEGER, source_version TEXT);
+CREATE TABLE IF NOT EXISTS complete (revision INTEGER);
 COMMIT;
+"""
+_COPY_NEEDED_VALUES: Final = """
+CREATE TABLE former AS SELECT key, value, lease FROM states JOIN old USING (key)
+WHERE value IS NOT NULL AND state NOT IN (?, ?)
+"""
+_FIND_DROPPED_VALUE: Final = """
+SELECT 1 FROM former LEFT JOIN old USING (key) WHERE old.value IS NOT former.value LIMIT 1
 """
 _ROWS_AFTER: Final = """
 SELECT key, value, lease, mod_revision, seen_revision, state, reason
@@ -81,7 +91,7 @@ class Row:
 
     - `mod_revision`: the revision that we expect the key to have now. 0 means "no such key".
     - `seen_revision`: the key's actual revision at the last comparison with the cluster.
-    - `reason`: why the cluster has refused the write.
+    - `reason`: a remark for the user, such as why the write is refused.
     """
 
     key: bytes
@@ -101,14 +111,9 @@ class Plan:
         self._database = database
         self._unsaved_rows = 0
         self.added_rows = 0
-        saved = database.execute("SELECT revision, source_version FROM complete").fetchone()
+        saved = database.execute("SELECT revision FROM complete").fetchone()
         self.revision: int = saved[0] if saved else 0
         """The last revision to undo. Later changes are only overwritten if the user asks."""
-        self.source_version: str = saved[1] if saved else ""
-        """The version of the backup file that supplied the old values, if there was such a file.
-
-        A later run uses this version to notice that the backup file has been replaced.
-        """
 
     @property
     def is_complete(self) -> bool:
@@ -119,6 +124,37 @@ class Plan:
     def is_needed(self) -> bool:
         """True if the plan is complete, and some keys have not been restored yet."""
         return self.is_complete and self.count(*TO_WRITE, *LEFT_ALONE) > 0
+
+    @property
+    def is_unfinished(self) -> bool:
+        """True if a run has chosen keys to write, and has not written them all."""
+        return self.count(*TO_WRITE) > 0
+
+    def fill(self, revision: int, add_rows: Callable[[], None]) -> Path | None:
+        """Replace all rows with those that `add_rows` adds, atomically and durably.
+
+        If that drops old values that were never restored, returns the new file that keeps them.
+        """
+        kept = None
+        with self._database as database:
+            database.execute("DELETE FROM complete")
+            database.execute(_COPY_NEEDED_VALUES, (State.UNDONE, State.SAME))
+            database.execute("DELETE FROM old")
+            database.execute("DELETE FROM states")
+            add_rows()
+            if database.execute(_FIND_DROPPED_VALUE).fetchall():
+                kept = self._keep_former_values()
+            database.execute("DROP TABLE former")
+            database.execute("INSERT INTO complete (revision) VALUES (?)", (revision,))
+        self.revision = revision
+        return kept
+
+    def _keep_former_values(self) -> Path:
+        former = self._database.execute("SELECT key, value, lease FROM former")
+        changes = (KeyChange(key, value, lease) for key, value, lease in former)
+        with open_plan(secrets.token_hex(16)) as kept:
+            kept.fill(self.revision, lambda: kept.add(changes))
+        return kept.path
 
     def add(self, changes: Iterable[KeyChange]) -> None:
         """Add changes to the plan. They must be ordered from oldest to newest.
@@ -134,12 +170,10 @@ class Plan:
             state = (change.key, change.mod_revision, State.CHANGED.value)
             self._database.execute("REPLACE INTO states VALUES (?, ?, 0, ?, '')", state)
 
-    def complete(self, revision: int, source_version: str = "") -> None:
-        """Make all added rows durable, in one transaction."""
-        self._database.execute("INSERT INTO complete VALUES (?, ?)", (revision, source_version))
+    def sync(self) -> None:
+        """Make all updates durable."""
         self._database.commit()
-        self.revision = revision
-        self.source_version = source_version
+        self._unsaved_rows = 0
 
     def update(self, rows: list[Row]) -> None:
         """Store the new states of these rows. A crash may lose the most recent updates."""
@@ -152,8 +186,7 @@ class Plan:
         )
         self._unsaved_rows += len(rows)
         if self._unsaved_rows >= UNSAVED_ROWS_MAX:
-            self._database.commit()
-            self._unsaved_rows = 0
+            self.sync()
 
     def counts(self) -> dict[State, int]:
         """The number of keys in each state."""
@@ -224,12 +257,27 @@ def open_plan(name: str) -> Iterator[Plan]:
         ) from None
 
 
+def saved_values(path: Path) -> Iterator[KeyChange]:
+    """The old values in another plan's file. Raises UndoError."""
+    # Not read-only, because SQLite must roll back what a killed run has left unfinished.
+    uri = f"{path.resolve().as_uri()}?mode=rw"
+    try:
+        with closing(sqlite3.connect(uri, uri=True, timeout=0)) as database:
+            found = database.execute("SELECT key, value, lease FROM old WHERE value IS NOT NULL")
+            for key, value, lease in found:
+                yield KeyChange(key, value, lease)
+    except sqlite3.Error as error:
+        raise UndoError(
+            f"cannot read {path}: {error}. Name a file that an undo has saved"
+        ) from None
+
+
 def _create_file(name: str) -> Path:
     # We cannot store the plan in the cluster's directory. That directory may be read-only, and
     # users of the kubectl plugin do not have one.
     state_home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
     folder = Path(state_home, "dwcp", "undo")
-    path = folder / f"{name}.plan"
+    path = folder / f"{name}{SUFFIX}"
     try:
         missing_parents = [parent for parent in folder.parents if not parent.is_dir()]
         for directory in (*reversed(missing_parents), folder):

@@ -1,7 +1,7 @@
 """Finds the old values that `dwcp undo` needs to revert a user's mistaken writes.
 
-There are two sources. The class `Revisions` reads the running cluster's history, and the class
-`Backup` reads a backup. Both save the values in a local file, called the *plan*.
+The class `Revisions` reads the running cluster's history, and the class `Backup` reads a backup.
+Both save the values in a local file, called the *plan*. `SavedValues` reads an earlier undo's plan.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups.encryption import read_key
 from dwcp_operator.backups.storage import is_bucket
 from dwcp_operator.undo.errors import UndoError
-from dwcp_operator.undo.plan import Plan
+from dwcp_operator.undo.plan import Plan, saved_values
 
 WithClient = Callable[[Callable[[Client], Coroutine[Any, Any, Any]]], Any]
 """A function that connects a client, passes it to a callback, and returns the callback's result."""
@@ -36,17 +36,19 @@ WithClient = Callable[[Callable[[Client], Coroutine[Any, Any, Any]]], Any]
 class Target:
     """The cluster and the key prefixes that an undo may change.
 
-    `revision` is the store's revision at the start of the undo.
+    `revision` is the store's revision at the start of the undo. `compact_revision` is the revision
+    of its last compaction.
     """
 
     trusted: TrustedHistory
     prefixes: tuple[bytes, ...]
     revision: int
+    compact_revision: int
 
     def __str__(self) -> str:
         return " and ".join(keys_text(*key_range(None, b"", prefix)) for prefix in self.prefixes)
 
-    def plan_name(self, source: Revisions | Backup) -> str:
+    def plan_name(self, source: OldValues) -> str:
         """The plan's file name. Repeating the same undo on the same cluster gives the same name."""
         request = msgspec.msgpack.encode((self.trusted.genesis, self.prefixes, str(source)))
         return digest("undo", request)[:16].hex()
@@ -62,7 +64,12 @@ async def find_target(client: Client, prefix: bytes) -> Target:
     if not prefixes:
         raise denied(f"to read {keys_text(*key_range(None, b'', prefix))}", client.record)
     store = await client.store_status()
-    return Target(TrustedHistory.of(chain_of(client)), prefixes, store.header.revision)
+    return Target(
+        TrustedHistory.of(chain_of(client)),
+        prefixes,
+        store.header.revision,
+        store.status.compact_revision,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +84,18 @@ class Revisions:
             return f"revision {self.first}"
         return f"revisions {self.first}..{self.last or ''}"
 
-    def save(self, plan: Plan, target: Target, with_client: WithClient) -> None:
-        """Fill the plan with the values from before these revisions. Raises UndoError."""
-        last = self.last or target.revision
+    def save(self, plan: Plan, target: Target, with_client: WithClient) -> Path | None:
+        """Fill the plan with the values from before these revisions. Raises UndoError.
+
+        Returns the result of `Plan.fill`.
+        """
+        if plan.is_complete and self.first <= target.compact_revision:
+            return None
+        newest = target.revision
+        if plan.is_unfinished:
+            # Otherwise this run would also undo what others have written since the first run.
+            newest = min(newest, plan.revision)
+        last = self.last or newest
         highest = max(self.first, last)
         if highest > target.revision:
             raise UndoError(f"there is no revision {highest}: the newest is {target.revision}")
@@ -93,11 +109,12 @@ class Revisions:
                     request = replace(
                         request, revision=page.next_revision, position=page.next_position
                     )
+            if not plan.added_rows:
+                raise UndoError(
+                    f"{self} changed nothing in {target}: check the revision in the audit"
+                )
 
-        with_client(add_changes)
-        if not plan.added_rows:
-            raise UndoError(f"{self} changed nothing in {target}: check the revision in the audit")
-        plan.complete(last)
+        return plan.fill(last, lambda: with_client(add_changes))
 
     async def _read_page(self, client: Client, request: ChangesRequest) -> ChangesResponse:
         answer = await client.execute(request)
@@ -133,13 +150,16 @@ class Backup:
         name = self.name if is_bucket(self.name) else str(Path(self.name).resolve())
         return name if self.at is None else f"{name} at {self.at.isoformat()}"
 
-    def save(self, plan: Plan, target: Target, with_client: WithClient) -> None:
+    def save(self, plan: Plan, target: Target, with_client: WithClient) -> Path | None:
         """Fill the plan with the backup's keys and values. Raises BackupError, OSError, UndoError.
 
         We cannot know which of the changes since the backup were mistakes. So by default, an undo
         restores only keys that are missing. To revert existing keys too, the user must pass
-        `--overwrite`.
+        `--overwrite`. Returns the result of `Plan.fill`.
         """
+        return plan.fill(target.revision, lambda: self._add_rows(plan, target, with_client))
+
+    def _add_rows(self, plan: Plan, target: Target, with_client: WithClient) -> None:
         # Imported here because it is slow to load: it pulls in most of the replica's code.
         from dwcp_operator.backups.sources import Sources
 
@@ -150,7 +170,6 @@ class Backup:
             self.at,
             accepts_unproven=self.accepts_unproven,
         )
-        file_version = self._file_version()
         stored = sources.read_keys(self.name, target.prefixes)
         plan.add(KeyChange(kv.key, kv.value, kv.lease) for kv in stored)
         # A backup with no matching keys is probably the wrong backup. If we continued, every key
@@ -161,28 +180,29 @@ class Backup:
                 "the mistake"
             )
         with_client(partial(_add_newer_keys, plan, target))
-        plan.complete(target.revision, file_version)
 
-    def resume(self, plan: Plan, target: Target, with_client: WithClient) -> None:
-        """Update an earlier run's plan with the keys created since that run. Raises UndoError."""
-        if self._file_version() not in ("", plan.source_version):
-            raise UndoError(
-                f"{self.name} has changed since an earlier run saved its values. To use the "
-                f"present file, delete {plan.path}. To use the saved values, move the backup away"
-            )
-        with_client(partial(_add_newer_keys, plan, target))
 
-    def _file_version(self) -> str:
-        """The size and modification time of a local backup file, to detect its replacement.
+@dataclass(frozen=True, slots=True)
+class SavedValues:
+    """An earlier undo's plan as the source. It works like a backup, but never deletes keys."""
 
-        Returns "" if the backup is not a local file. Such backups have unique names, so they need
-        no check.
-        """
-        path = Path(self.name)
-        if not path.is_file():
-            return ""
-        found = path.stat()
-        return f"{found.st_size}:{found.st_mtime_ns}"
+    path: Path
+
+    def __str__(self) -> str:
+        return str(self.path.resolve())
+
+    def save(self, plan: Plan, target: Target, _with_client: WithClient) -> Path | None:
+        """Fill the plan, and return the result of `Plan.fill`. Raises UndoError."""
+
+        def add_rows() -> None:
+            plan.add(old for old in saved_values(self.path) if old.key.startswith(target.prefixes))
+            if not plan.added_rows:
+                raise UndoError(f"{self} has nothing in {target}: check the prefix")
+
+        return plan.fill(target.revision, add_rows)
+
+
+OldValues = Revisions | Backup | SavedValues
 
 
 async def _add_newer_keys(plan: Plan, target: Target, client: Client) -> None:

@@ -305,24 +305,49 @@ def test_an_open_range_says_where_its_saved_plan_ends(shared: Local, client: Syn
 def test_a_saved_plan_notices_new_keys_and_another_backup(
     shared: Local, client: SyncClient, tmp_path: Path
 ) -> None:
-    latest = tmp_path / "latest"
-
-    def back_up(value: str) -> None:
-        client.put("u/a", value)
-        shared.here("backup create", f"--to={tmp_path}")
-        (file,) = tmp_path.glob("*.dwcpbackup")
-        file.replace(latest)
-        client.delete("u/a")
-
-    back_up("monday")
+    client.put("u/a", "monday")
+    latest = back_up(shared, tmp_path)
+    client.delete("u/a")
     words = ("--prefix=u/", f"--from={latest}", "--overwrite")
     undo(shared, *words, code=1)
     client.put("u/later", "x")
-    left = undo(shared, *words, code=1)["left"]
+    assert undo(shared, *words, code=1)["left"] == {b"u/a": "put", b"u/later": "overwrite"}
 
-    back_up("tuesday")
-    assert "has changed" in shared.refused("undo", *words, "--yes")
-    assert left == {b"u/a": "put", b"u/later": "overwrite"}
+    client.put("u/a", "tuesday")
+    back_up(shared, tmp_path)
+    client.delete("u/a")
+    (monday,) = re.findall(r"use --from (.*\.plan)", shared.refused("undo", *words, "--yes"))
+    undo(shared, f"--from={monday}", "--overwrite", "--yes")
+    assert values(client) == {b"u/a": b"monday", b"u/later": b"x"}
+
     latest.unlink()
-    undo(shared, *words, "--yes")
-    assert values(client) == {b"u/a": b"monday"}
+    (tuesday,) = re.findall(r"stay in (.*\.plan)", shared.refused("undo", *words, "--yes"))
+    undo(shared, f"--from={tuesday}", "--overwrite", "--yes")
+    assert values(client) == {b"u/a": b"tuesday", b"u/later": b"x"}
+
+
+@pytest.mark.slow
+def test_a_second_undo_from_a_backup_does_not_depend_on_the_first(
+    shared: Local, client: SyncClient, tmp_path: Path
+) -> None:
+    client.execute(Put("u/a", "old"), Put("u/b", "old"))
+    words = ("--prefix=u/", f"--from={back_up(shared, tmp_path)}", "--yes")
+    client.put("u/good", "new")
+    before = values(client)
+    for key in ("u/a", "u/b", "u/a"):
+        client.delete(key)
+        assert undo(shared, *words, code=6)["left"] == {b"u/good": "changed"}
+        assert values(client) == before
+
+
+@pytest.mark.slow
+def test_a_finished_undo_does_not_fix_the_end_of_a_later_range(
+    shared: Local, client: SyncClient
+) -> None:
+    lease = client.lease_grant(600).id
+    first = client.put("u/leased", "", lease=lease).revision
+    for key in ("u/a", "u/b"):
+        client.put(key, "wrong")
+        undo(shared, f"{first}..", "--prefix=u/", "--yes", code=6)
+        assert values(client) == {b"u/leased": b""}
+    client.lease_revoke(lease)
