@@ -99,7 +99,7 @@ NOT_FOLLOWED = {
         "operator/local/changes.py: status",
         "operator/local/control.py: status",
         "operator/local/upgrade.py: up",
-        "operator/undo/apply.py: status",
+        "operator/undo/room.py: status",
     },
     KUBERNETES: {
         "cli/plugin/changes.py: kubectl status",
@@ -122,7 +122,7 @@ NOT_FOLLOWED = {
         "cli/data/doc.py: doc list",
         "replica/api/documents.py: doc token",
     },
-    "tests/cli/data/test_undo.py": {"operator/undo/apply.py: compact"},
+    "tests/cli/data/test_undo.py": {"operator/undo/room.py: compact"},
     "tests/cli/cluster/test_archive.py": {
         "cli/cluster/archive.py: archive list",
         "operator/audit/location.py: archive create",

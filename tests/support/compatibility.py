@@ -26,6 +26,7 @@ SKIP_UNKNOWN_FIELDS: Final = frozenset(
         "ModesView",
         "NetworkView",
         "PeerView",
+        "RoomView",
         "ServerHello",
         "StatusView",
         "StoreView",

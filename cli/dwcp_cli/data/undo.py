@@ -3,7 +3,7 @@
 The old values come from the cluster's history or from a backup. The command has three steps:
 
 1. Save the old values in a local file, the *plan*. A compaction cannot destroy them there.
-2. Compare the old values with the current values, show the differences, and ask the user.
+2. Compare the old values with the current values, check rights and room, and ask the user.
 3. Write the old values. By default, skip the keys that somebody has changed since the mistake.
 
 The implementation is in dwcp_operator/undo. This module handles the options, prompts and output.
@@ -36,6 +36,7 @@ from dwcp_cli.data.keys import Source, with_client
 from dwcp_operator.undo.apply import Undo
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import LEFT_ALONE, SUFFIX, TO_WRITE, Plan, State, open_plan
+from dwcp_operator.undo.room import require_room
 from dwcp_operator.undo.sources import (
     Backup,
     OldValues,
@@ -204,11 +205,13 @@ def _carry_out(run: Undo, plan: Plan, connected: WithClient, *, is_confirmed: bo
         connected(run.compare)
     _print_summary(plan)
     if plan.count(*TO_WRITE):
+        with progress("checking the room"), exit_on(EXIT_REFUSED, UndoError):
+            deletes_first = connected(partial(require_room, plan=plan, warn=warn))
         if not (is_confirmed or _ask()):
             _print_data(plan, None)
             fail(EXIT_REFUSED, "nothing was changed. To make these changes, add --yes")
         with progress(lambda: f"writing, {run.progress()}"), exit_on(EXIT_REFUSED, UndoError):
-            connected(run.write)
+            connected(partial(run.write, deletes_first=deletes_first))
         say(f"\nWrote {run.written or 'nothing'}.")
         _print_summary(plan)
     _print_data(plan, run.written)

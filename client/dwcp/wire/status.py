@@ -187,6 +187,24 @@ def agreed_store(reported: Iterable[StoreView | None], f: int) -> StoreView | No
     return StoreView(*fields) if len(rows) > f else None
 
 
+class RoomView(Struct, frozen=True, rename="camel"):
+    """How many bytes clients can still write. A negative number says how much they must delete.
+
+    - `store_bytes`: the room in the store's quota. Null in a cluster of sites.
+    - `prefix_bytes`: the room in each prefix of the sites' policy, in the policy's order
+    - `site_bytes`: what each site may write now, in the policy's order. Empty without
+      `keepHistory`, because a site's further writes then only wait.
+    - `is_blocked`: puts fail because of low disks or an administrator's alarm
+    - `is_freeing`: a compaction or a large delete is unfinished, so the room may still grow
+    """
+
+    store_bytes: int | None = None
+    prefix_bytes: tuple[int, ...] = ()
+    site_bytes: tuple[int, ...] = ()
+    is_blocked: bool = False
+    is_freeing: bool = False
+
+
 class DiskView(Struct, frozen=True, rename="camel"):
     """A member's disk usage, in bytes.
 
@@ -311,6 +329,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     state_transfer_left: int = 0
     revision: Count = 0
     store: StoreView | None = None
+    room: RoomView | None = None
     pending_requests: int = 0
     refusing: tuple[str, ...] = ()
     ready: bool = False

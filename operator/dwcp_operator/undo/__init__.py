@@ -6,7 +6,8 @@ an undo saves all old values before it writes anything:
 
 1. sources.py reads the old values from the history or from a backup. It saves them atomically in
    a local file, the *plan* (plan.py).
-2. apply.py compares each key's old value with its current value. The user sees the result.
+2. apply.py compares each key's old value with its current value. It also checks the client's
+   rights, and room.py checks that the writes fit. The user sees the result.
 3. apply.py writes the keys, each on the condition that it has not changed since step 2.
 
 After a crash, the user runs the same command again. Step 2 then detects which keys already have

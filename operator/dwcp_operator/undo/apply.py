@@ -26,7 +26,7 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.rights import refusal
+from dwcp.rights import denied, keys_text, refusal
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     Compare,
@@ -39,14 +39,13 @@ from dwcp.wire.operations import (
     RangeRequest,
     RangeResponse,
 )
-from dwcp.wire.reasons import Reason
+from dwcp.wire.reasons import Reason, sentence
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import NO_REVISION, TO_WRITE, Plan, Row, State
 from dwcp_operator.undo.sources import Revisions
 
 IN_FLIGHT_MAX: Final = 16
-FREEING_POLL_S: Final = 0.25
-FREEING_POLLS_MAX: Final = 1200
+_NO_ROOM: Final = (Reason.NO_SPACE, Reason.PREFIX_FULL, Reason.HISTORY_SHARE_USED)
 _ABOUT_ONE_KEY: Final = (Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION, Code.NOT_FOUND)
 """Errors that a single key can cause: no permission, an append-only prefix, or an expired lease."""
 
@@ -67,6 +66,8 @@ class Undo:
         self._without_lease = without_lease
         self._include_leased = include_leased
         self._leases: frozenset[int] = frozenset()
+        self._writable: tuple[bytes, ...] = ()
+        self._append_only: tuple[bytes, ...] = ()
         self._done_rows = 0
         self._all_rows = 0
         self.written: Revisions | None = None
@@ -82,6 +83,9 @@ class Undo:
         """Decide what to do with each key. This changes nothing in the cluster."""
         leases = await client.leases()
         self._leases = frozenset(leases.ids)
+        rights = await client.rights()
+        self._writable = tuple(prefix.encode() for prefix in rights.write)
+        self._append_only = tuple(prefix.encode() for prefix in client.record.settings.append_only)
         batches = self._begin(*State)
         await _in_parallel(batches, lambda rows: self._compare_batch(client, rows))
         self._plan.sync()  # after a crash, the next run must see that this undo is unfinished
@@ -98,7 +102,27 @@ class Undo:
             changes += result.changes
         for row, change in zip(rows, changes, strict=True):
             self._compare_row(row, change)
+            if row.state in TO_WRITE and (reason := await self._why_refused(client, row)):
+                row.state = State.REFUSED
+                row.reason = reason
         self._record(rows)
+
+    async def _why_refused(self, client: Client, row: Row) -> str | None:
+        """The reason for which the cluster would refuse to write this key, if there is one."""
+        if not row.key.startswith(self._writable):
+            return str(denied(f"to write {keys_text(row.key, b'')}", client.record))
+        lease = self._lease_of(row)
+        protected = next(filter(row.key.startswith, self._append_only), None)
+        if protected is not None and (row.seen_revision or lease):
+            return sentence(Reason.APPEND_ONLY, (protected.decode(),))
+        if lease:
+            # Only the members know who may use a lease. They check the rights for both branches of
+            # a transaction, so we ask with a branch that never runs.
+            try:
+                await client.txn(otherwise=[PutRequest(row.key, lease=lease)])
+            except errors.Refused as refused:
+                return str(refused)
+        return None
 
     def _compare_row(self, row: Row, last: LastChange) -> None:
         row.seen_revision = last.revision if last.value_hash else 0
@@ -135,28 +159,22 @@ class Undo:
 
     # --- writing ---------------------------------------------------------------------------------
 
-    async def write(self, client: Client) -> None:
-        """Write the keys that `compare` has chosen."""
-        before = await client.store_status()
-        compacted = before.status.compact_revision
-        is_freeing = compacted > 0 and before.status.freed_revision < compacted
-        try:
-            await self._write_all(client)
-        except UndoError:
-            if not is_freeing:
-                raise
-            # The store is full, but a recent compaction is still freeing space. Wait, then retry.
-            await _wait_until_freed(client, compacted)
-            await self._write_all(client)
-
-    async def _write_all(self, client: Client) -> None:
+    async def write(self, client: Client, *, deletes_first: bool = False) -> None:
+        """Write the keys that `compare` has chosen. With `deletes_first`, deletions make room."""
         batches = self._begin(*TO_WRITE)
         try:
+            if deletes_first:
+                await _in_parallel(self._deletions(), lambda rows: self._write_batch(client, rows))
             await _in_parallel(batches, lambda rows: self._write_batch(client, rows))
         except errors.Refused as refused:
-            if refused.reason != Reason.NO_SPACE:
+            if refused.reason not in _NO_ROOM:
                 raise
-            raise UndoError(await _no_room_text(client)) from None
+            raise UndoError(f"there is no room for the remaining keys: {refused}") from None
+
+    def _deletions(self) -> Iterator[list[Row]]:
+        for rows in self._plan.batches(*TO_WRITE):
+            if deletions := [row for row in rows if row.value is None]:
+                yield deletions
 
     async def _write_batch(self, client: Client, rows: list[Row]) -> None:
         try:
@@ -259,25 +277,3 @@ async def _in_parallel(
     await asyncio.gather(*(work() for _ in range(IN_FLIGHT_MAX)))
     if failures:
         raise failures[0]
-
-
-async def _wait_until_freed(client: Client, revision: int) -> None:
-    for _ in range(FREEING_POLLS_MAX):
-        store = await client.store_status()
-        if store.status.freed_revision >= revision:
-            return
-        await asyncio.sleep(FREEING_POLL_S)
-
-
-async def _no_room_text(client: Client) -> str:
-    store = await client.store_status()
-    revision = store.header.revision
-    problem = "the store has no room for the remaining keys"
-    # Don't suggest compaction if it would free nothing. Don't suggest it either if several
-    # organizations (sites) share the cluster, because their clients are not allowed to compact.
-    if client.record.has_sites or store.status.compact_revision == revision:
-        return f"{problem}. Delete other keys, or raise the quota: see `dwcp status`"
-    return (
-        f"{problem}. This undo no longer needs the history, so an administrator can discard it "
-        f"with `dwcp compact {revision}`. To keep the history, raise the quota instead"
-    )

@@ -272,6 +272,9 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "state_transfer_left": status.transfer_left,
         "revision": running.store.revision,
         "store": running.store.key_store.quota.view(),
+        "room": running.store.key_store.quota.room(
+            running.engine.core.clock_ms, is_freeing=running.store.has_garbage
+        ),
         "pending_requests": status.pending,
         "refusing": running.metrics.refusals.lasting(),
         "commit_age_ms": running.health.commit_age_ms,

@@ -25,6 +25,7 @@ from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import State, open_plan
 from dwcp_operator.undo.sources import Revisions, find_target
 from support.cli.local import MANIFEST, Local
+from support.cli.sites import NAMES, local_sites
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -203,6 +204,8 @@ def test_the_largest_value_comes_back(shared: Local, client: SyncClient) -> None
 def test_rights_and_append_only_rules_apply(cluster: Local, tmp_path: Path) -> None:
     with start(cluster, "  appendOnly: [log/]\n") as client:
         mistake = client.txn(then=[Put("log/1", "x"), Put("u/a", "x")])
+        shown = undo(cluster, mistake.revision, code=1)["left"]
+        assert shown == {b"log/1": "refused", b"u/a": "delete"}
         assert undo(cluster, mistake.revision, "--yes", code=6)["left"] == {b"log/1": "refused"}
         assert not values(client)
 
@@ -212,8 +215,14 @@ def test_rights_and_append_only_rules_apply(cluster: Local, tmp_path: Path) -> N
         revision = put_and_delete(client, "u/secret", "u/web/other", "u/web/own/a")
         assert "covers only" in web.refused("undo", str(revision))
         assert "right to read" in web.refused("undo", str(revision), "--prefix=u/secret")
+        shown = undo(web, revision, code=1)["left"]
+        assert shown == {b"u/web/other": "refused", b"u/web/own/a": "put"}
         assert undo(web, revision, "--yes", code=6)["left"] == {b"u/web/other": "refused"}
         assert undo(cluster, revision, "--yes")["undone"] == 2
+
+        client.put("u/web/own/a", "", lease=client.lease_grant(600).id)
+        revision = client.delete("u/web/own/a").revision
+        assert undo(web, revision, "--include-leased", code=6)["refused"] == 1
 
 
 @pytest.mark.slow
@@ -271,10 +280,8 @@ def test_without_room_it_says_what_to_run_and_continues(cluster: Local) -> None:
     with start(cluster) as client:
         revision = put_and_delete(client, "u/a")
         client.execute(AlarmRequest("ACTIVATE", "NOSPACE"))
-        refusal = cluster.refused("undo", str(revision), "--yes")
-        (newest,) = re.findall(r"`dwcp compact (\d+) --data", refusal)
-        cluster.here("compact", newest)
         assert "`dwcp status" in cluster.refused("undo", str(revision), "--yes")
+        client.compact(revision)
         client.execute(AlarmRequest("DEACTIVATE", "NOSPACE"))
         undo(cluster, revision, "--yes")
         assert values(client) == {b"u/a": b"old"}
@@ -288,6 +295,8 @@ def test_with_a_retention_it_continues_right_after_a_compaction(cluster: Local) 
         before = values(client)
         revision = client.delete(prefix="u/").revision
         refusal = cluster.refused("undo", str(revision), "--yes")
+        assert not values(client)
+        assert not client.store_status().status.alarms
         (newest,) = re.findall(r"`dwcp compact (\d+) --data", refusal)
         cluster.here("compact", newest)
         undo(cluster, revision, "--yes")
@@ -351,3 +360,52 @@ def test_a_finished_undo_does_not_fix_the_end_of_a_later_range(
         undo(shared, f"{first}..", "--prefix=u/", "--yes", code=6)
         assert values(client) == {b"u/leased": b""}
     client.lease_revoke(lease)
+
+
+def fill(client: SyncClient, prefix: str, megabytes: int) -> None:
+    for number in range(2 * megabytes):
+        client.put(f"{prefix}{number}", bytes(500_000))
+
+
+@pytest.mark.slow
+def test_the_keys_that_an_undo_deletes_count_as_room(cluster: Local, tmp_path: Path) -> None:
+    with start(cluster, "  quota: 32Mi\n") as client:
+        fill(client, "u/good/", megabytes=4)
+        backup = back_up(cluster, tmp_path)
+        before = values(client)
+        revision = client.delete(prefix="u/").revision
+        undo(cluster, revision, code=1)
+        fill(client, "u/wrong/", megabytes=29)
+        assert "the store lacks" in cluster.refused("undo", str(revision), "--yes")
+        assert not client.get(prefix="u/good/")
+
+        undo(cluster, f"--from={backup}", "--overwrite", "--yes")
+        assert values(client) == before
+
+
+@pytest.mark.slow
+def test_an_undo_does_not_use_up_the_writes_of_its_site(tmp_path: Path) -> None:
+    prefixes = [
+        {"prefix": "u/", "quota": "32Mi", "write": NAMES},
+        {"prefix": "small/", "quota": "1Mi", "write": NAMES},
+    ]
+    with local_sites(tmp_path) as world:
+        sites = world.found(keepHistory="7d", prefixes=prefixes)
+        for site in sites:
+            with SyncClient.from_directory(site.root) as client:
+                fill(client, f"u/{site.name}/", megabytes=2)
+        paris = sites[0]
+        with SyncClient.from_directory(paris.root) as client:
+            before = values(client)
+            revision = client.delete(prefix="u/").revision
+            assert "a part with --prefix" in paris.refused("undo", str(revision), "--yes")
+            assert not values(client)
+            for site in sites:
+                undo(site, revision, f"--prefix=u/{site.name}/", "--yes")
+            assert values(client) == before
+
+            fill(client, "small/old/", megabytes=1)
+            revision = client.delete(prefix="small/").revision
+            client.put("small/new", bytes(100_000))
+            assert "'small/' lacks" in paris.refused("undo", str(revision), "--yes")
+            assert not client.get(prefix="small/old/")

@@ -40,7 +40,7 @@ from dwcp.wire.operations import Failure
 from dwcp.wire.records import Settings
 from dwcp.wire.rights import MACHINE_KEY
 from dwcp.wire.sites import Sites
-from dwcp.wire.status import StoreView
+from dwcp.wire.status import RoomView, StoreView
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.mvcc import Mvcc
@@ -205,6 +205,19 @@ class Quota:
             compact_revision=max(0, self.head.compacted),
             corrupt="CORRUPT" in self.alarms,
             retained_bytes=self.retained_bytes,
+        )
+
+    def room(self, now_ms: int, *, is_freeing: bool) -> RoomView:
+        """Return how much clients can write at this time of the cluster's clock."""
+        if self.sites is None:
+            is_blocked = self.head.disks_low or bool(self.head.raised)
+            free_bytes = self._used_bytes_max(is_full=self.is_full) - self._used_bytes
+            return RoomView(store_bytes=free_bytes, is_blocked=is_blocked, is_freeing=is_freeing)
+        return RoomView(
+            prefix_bytes=self.sites.room_of_prefixes(),
+            site_bytes=self.sites.room_of_sites(now_ms),
+            is_blocked=self.head.disks_low,  # the next entry clears an administrator's alarms
+            is_freeing=is_freeing,
         )
 
     def _used_bytes_max(self, *, is_full: bool) -> int:

@@ -43,6 +43,7 @@ class SiteQuota:
         self._quotas = {rule.prefix.encode(): rule.quota_bytes for rule in sites.policy.prefixes}
         self._site_of = {key: site.encode() for key, site in sites.owners()}
         self._sites = set(self._site_of.values())
+        self._policy = sites.policy
         sites_bytes = sites.policy.quota_bytes * SITES_SIXTEENTHS // SIXTEENTHS
         room_bytes = sites_bytes - sum(self._quotas.values())
         self._burst_bytes = room_bytes // len(sites.lists) // SITE_BURST_PART
@@ -64,6 +65,24 @@ class SiteQuota:
             prefix.decode(): (self._size_bytes(prefix), self._quotas[prefix]) for prefix in known
         }
 
+    def room_of_prefixes(self) -> tuple[int, ...]:
+        """The free bytes of each prefix, in the policy's order."""
+        counted = self._usage.state.prefixes
+        return tuple(
+            quota_bytes - (self._size_bytes(prefix) if prefix in counted else 0)
+            for prefix, quota_bytes in self._quotas.items()
+        )
+
+    def room_of_sites(self, now_ms: int) -> tuple[int, ...]:
+        """The bytes that each site may write, in the policy's order. Empty if writes only wait."""
+        if self._window_ms == SITE_WINDOW_MS:
+            return ()
+        now_ms = max(now_ms, self._stamp_ms)
+        return tuple(
+            self._burst_bytes - self._written_bytes(site.name.encode(), now_ms)
+            for site in self._policy.sites
+        )
+
     def overflow(self, key: bytes) -> Failure | None:
         """Return a failure if this key's prefix exceeds its quota, and None otherwise."""
         prefix = self._usage.prefix_of(key)
@@ -83,16 +102,17 @@ class SiteQuota:
                 return failure
         if added_bytes > self._burst_bytes:
             return failures.OVER_BUDGET
-        if added_bytes > max(0, self._burst_bytes - self._written_bytes(client)):
+        site = self._site_of[client]
+        written_bytes = self._written_bytes(site, self._stamp_ms)
+        if added_bytes > max(0, self._burst_bytes - written_bytes):
             return Deferred() if self._window_ms == SITE_WINDOW_MS else failures.HISTORY_SHARE_USED
         if added_bytes > 0:
-            size_bytes = self._written_bytes(client) + added_bytes
-            self._usage.set_written(self._site_of[client], size_bytes, self._stamp_ms)
+            self._usage.set_written(site, written_bytes + added_bytes, self._stamp_ms)
         return None
 
-    def _written_bytes(self, client: bytes) -> int:
-        size_bytes, stamp_ms = self._usage.state.written[self._site_of[client]]
-        regained_bytes = (self._stamp_ms - stamp_ms) * self._burst_bytes // self._window_ms
+    def _written_bytes(self, site: bytes, now_ms: int) -> int:
+        size_bytes, stamp_ms = self._usage.state.written.get(site, (0, 0))
+        regained_bytes = (now_ms - stamp_ms) * self._burst_bytes // self._window_ms
         return max(0, size_bytes - regained_bytes)
 
     def _size_bytes(self, prefix: bytes) -> int:
