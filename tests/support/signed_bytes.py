@@ -54,8 +54,9 @@ def _functions(module: ModuleType) -> Iterator[tuple[Callable[..., Any], list[ty
     for value in vars(module).values():
         if getattr(value, "__module__", None) != module.__name__:
             continue
-        if isinstance(value, FunctionType):
-            yield value, []
+        uncached = getattr(value, "__wrapped__", value)
+        if isinstance(uncached, FunctionType):
+            yield uncached, []
         elif isinstance(value, type):
             for method in vars(value).values():
                 if isinstance(method, FunctionType):
