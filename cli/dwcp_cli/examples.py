@@ -106,7 +106,10 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     ],
     "backup serve": ["demo.dwcpbackup --genesis $GENESIS_HASH --tls ./certificates"],
     "backup verify": ["demo.dwcpbackup", "s3://backups/demo --max-age 7200"],
-    "recover": ["--to ./new  # only shows what would be lost", "--to ./new --lose-above 1042"],
+    "recover": [
+        "--data .dwcp  # shows the loss, and asks",
+        "--backup backups --key-file backup.key",
+    ],
     "evidence": ["--export proofs.json"],
     "evidence verify": ["proofs.json --anchor anchor.json"],
     "links": ["-o json"],

@@ -63,6 +63,8 @@ class ClusterState:
     """Replicas that will become members."""
     orphans: tuple[str, ...]
     """Running replicas that are neither in `members` nor in `joining`."""
+    how_to_recover: str
+    """Advice for messages, such as "run" and the command that recovers this cluster."""
     retained: Mapping[str, str] = field(default_factory=dict)
     """The volumes of replicas that are neither in `members` nor in `joining`, by replica name."""
     is_adopted: bool = False

@@ -28,7 +28,6 @@ import click
 from dwcp.errors import BadCluster
 from dwcp.trust_sources import load_history
 from dwcp_cli.cluster.lifecycle import up
-from dwcp_cli.cluster.recover import OLD_EXPORTS_WARNING
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
     EXIT_NO_ANSWER,
@@ -84,6 +83,10 @@ _data = data_option(help="The local cluster's directory, or a client's mounted S
 
 
 _sources = click.argument("names", metavar="SOURCE...", nargs=-1, required=True)
+OLD_EXPORTS_WARNING: Final = (
+    "exported clients need new files, because the files that you exported work only with the old "
+    "cluster. Once the new cluster runs, export the clients again with `dwcp admin client export`"
+)
 KEY_FILE: Final = click.option("--key-file", type=_FILE, help="The encryption key, from `keygen`.")
 TIME: Final = click.DateTime(["%Y-%m-%dT%H:%M:%S%z", "%Y-%m-%dT%H:%M:%S.%f%z"])
 _at = click.option(

@@ -110,14 +110,18 @@ def up(
     """
     from dwcp_operator.local.control import check_machine
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
-    from dwcp_operator.local.layout import check_format
+    from dwcp_operator.local.layout import Layout, check_format
     from dwcp_operator.local.optional_cel import check_cel
+    from dwcp_operator.local.switch import finish_interrupted
     from dwcp_operator.local.up import choose_gateway_port, implied_manifest
 
     # Check the data format before the manifest. Otherwise the user might fix an outdated manifest,
     # and only then learn that this version cannot read the data.
     with exit_on(EXIT_NO_CLUSTER, LocalError):
         check_format(data_dir)
+    if not dry_run:
+        with exit_on(EXIT_REFUSED, LocalError):
+            finish_interrupted(Layout(data_dir.absolute()))
     if file is None:
         file = implied_manifest(data_dir, DEFAULT_MANIFEST, create=create)
     wanted = _load_manifest(file, data_dir)
@@ -130,7 +134,7 @@ def up(
         return
     port_source = click.get_current_context().get_parameter_source("gateway_port")
     try:
-        layout, lock = _prepare(wanted, data_dir)
+        layout, lock = _prepare(None if file is None else wanted, data_dir)
     except AlreadyRunningError as running:
         is_port_named = port_source is click.core.ParameterSource.COMMANDLINE
         if file is not None:
@@ -147,7 +151,7 @@ def up(
     is_default_port = port_source is click.core.ParameterSource.DEFAULT
     gateway_port = choose_gateway_port(layout, gateway_port, is_default=is_default_port)
     # A new site cannot start before it has a policy.
-    if not layout.genesis.exists() and _print_policy_lines(layout):
+    if not layout.genesis.exists() and print_policy_lines(layout):
         lock.release()
         return
     if file is DEFAULT_MANIFEST:
@@ -174,7 +178,7 @@ def _run_in_foreground(layout: Layout, lock: SupervisorLock, timeout_s: float) -
             run_here(
                 layout,
                 emit=emit,
-                on_available=lambda status: _print_up(layout, status),
+                on_available=lambda status: print_up(layout, status),
                 timeout_s=timeout_s,
             )
         )
@@ -184,7 +188,7 @@ def _run_in_foreground(layout: Layout, lock: SupervisorLock, timeout_s: float) -
         lock.release()
 
 
-def _prepare(wanted: DWCPCluster, data_dir: Path) -> tuple[Layout, SupervisorLock]:
+def _prepare(wanted: DWCPCluster | None, data_dir: Path) -> tuple[Layout, SupervisorLock]:
     """Create or open the cluster's directory, and lock it. Raises AlreadyRunningError."""
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
     from dwcp_operator.local.layout import prepare
@@ -234,11 +238,11 @@ def _apply(
             status.manifest(),
             f"{file} is saved, but its policy has no effect: the sites agreed on another policy.",
         )
-    elif not _print_policy_lines(layout):
+    elif not print_policy_lines(layout):
         show(status.manifest(), f"{file} is applied. Mode {status.mode_reason}.")
 
 
-def _print_policy_lines(layout: Layout) -> bool:
+def print_policy_lines(layout: Layout) -> bool:
     """If this site has no policy yet, print the site's entry for `spec.policy`, and return True."""
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.up import missing_policy_lines
@@ -264,7 +268,7 @@ def _move_gateway(data_dir: Path, port: int | None) -> None:
     else:
         with exit_on(EXIT_REFUSED, LocalError):
             move_gateway(layout, port)
-        is_done = _await_gateway(layout, port)
+        is_done = await_gateway(layout, port)
     if not is_done:
         fail(EXIT_REFUSED, f"the gateway has not changed yet: see {layout.supervisor_log}")
 
@@ -276,7 +280,7 @@ def _print_gateway_client(layout: Layout) -> None:
         say(sentence)
 
 
-def _await_gateway(layout: Layout, port: int) -> bool:
+def await_gateway(layout: Layout, port: int) -> bool:
     """Wait for the gateway and print its addresses. If it stays down, warn and return False."""
     from dwcp_operator.local.control import wait_gateway
     from dwcp_operator.local.up import why_no_gateway
@@ -359,9 +363,9 @@ def _detach(
             click.echo("\nStopping the members. The data stays.", err=True)
             cancel_start(layout, supervisor)
         raise
-    _print_up(layout, status)
+    print_up(layout, status)
     if gateway_port is not None and not waits_for_sites(status):
-        _await_gateway(layout, gateway_port)
+        await_gateway(layout, gateway_port)
     say(f"The supervisor runs in the background (pid {supervisor.pid}).")
     if status.pending_clients:
         fail(EXIT_REFUSED, f"the manifest is not applied yet: see `dwcp status {layout.flag}`")
@@ -371,7 +375,8 @@ def _print_event(line: str) -> None:
     say(f"{datetime.now().astimezone():%H:%M:%S}  {cell_text(line)}")
 
 
-def _print_up(layout: Layout, status: ClusterStatus) -> None:
+def print_up(layout: Layout, status: ClusterStatus) -> None:
+    """Print the members of a cluster that has started, and its problems."""
     from dwcp.directory import data_flag
     from dwcp_operator.local.control import printable, waits_for_sites
     from dwcp_operator.status.cluster_status import is_available

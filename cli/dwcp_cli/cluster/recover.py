@@ -1,62 +1,55 @@
-"""`dwcp recover`: creates a new cluster from the disks of a cluster that has lost its quorum.
+"""`dwcp recover`: replaces a cluster that cannot go on with a new one, in the same directory.
 
 If too many members are lost, the survivors cannot agree on anything. They cannot even replace the
 lost members. The way out is a new cluster that starts from the survivors' data directories (their
-volumes). The newest writes may be missing there, so the user must accept the loss with
---lose-above. The implementation is in dwcp_operator/backups/recovery.py.
+volumes), or from a backup. The newest writes may be missing there, so the user must accept the
+loss. The implementation is in dwcp_operator/local/recovery.py.
 """
 
 from __future__ import annotations
 
+import sys
+from contextlib import suppress
+from functools import cache, partial
 from pathlib import Path
-from shlex import quote
-from typing import Final
+from typing import TYPE_CHECKING
 
 import click
 
+from dwcp.errors import BadCluster
+from dwcp_cli.cluster.backup import KEY_FILE, OLD_EXPORTS_WARNING
+from dwcp_cli.cluster.lifecycle import await_gateway, print_policy_lines, print_up
 from dwcp_cli.common.exit_codes import (
+    EXIT_BAD_INPUT,
     EXIT_NO_ANSWER,
     EXIT_NO_CLUSTER,
     EXIT_REFUSED,
     exit_on,
     exit_on_admin_errors,
 )
-from dwcp_cli.common.options import (
-    EXISTING_FILE,
-    NEW_DIR,
-    SKIP_COMMANDS,
-    data_option,
-    timeout_option,
-)
-from dwcp_cli.common.output import RESULT, show, warn
-from dwcp_cli.common.progress import progress
-from dwcp_cli.common.trust import (
-    ACCEPT_UNPROVEN,
-    MACHINES,
-    exit_on_backup_errors,
-)
+from dwcp_cli.common.interrupt import if_interrupted
+from dwcp_cli.common.options import data_option, timeout_option
+from dwcp_cli.common.output import RESULT, say, warn
+from dwcp_cli.common.trust import ACCEPT_UNPROVEN, MACHINES, exit_on_backup_errors
 
-OLD_EXPORTS_WARNING: Final = (
-    "exported clients need new files, because the files that you exported work only with the old "
-    "cluster. Once the new cluster runs, export the clients again with `dwcp admin client export`"
-)
+if TYPE_CHECKING:
+    from dwcp_operator.backups.replay import Verified
+    from dwcp_operator.local.layout import Layout
+    from dwcp_operator.local.recovery import Stop
 
 
 @click.command()
-@data_option(callback=None, help="The directory of the cluster to recover.")
-@NEW_DIR
-@click.option(
-    "--lose-above",
-    type=click.IntRange(min=0),
-    metavar="INDEX",
-    help="The last log entry to keep. All later ones are lost.",
-)
-@SKIP_COMMANDS
+@data_option(help="The directory of the cluster to recover.")
 @click.option(
     "--backup",
-    type=EXISTING_FILE,
-    help="If several sites share the cluster: the backup from which all sites recover.",
+    "backups",
+    multiple=True,
+    metavar="FILE|DIR|URL",
+    help="Recover from this backup instead of the volumes. A folder or bucket means its newest "
+    "backup. Several backups are joined.",
 )
+@KEY_FILE
+@click.option("--yes", is_flag=True, help="Accept the loss without being asked.")
 @MACHINES
 @ACCEPT_UNPROVEN
 @timeout_option(60.0, "The time limit for replaying one log entry.")
@@ -64,55 +57,84 @@ OLD_EXPORTS_WARNING: Final = (
 @exit_on_admin_errors()
 def recover(
     data_dir: Path,
-    new_dir: Path,
-    lose_above: int | None,
-    skip_commands_from: int | None,
-    backup: Path | None,
+    backups: tuple[str, ...],
+    key_file: Path | None,
     timeout_s: float,
     *,
+    yes: bool,
     machines: tuple[str, ...],
     accepts_unproven: bool,
 ) -> None:
     """Recover a cluster that has permanently lost its quorum.
 
-    The command reads the members' volumes, and prepares the directory of a new cluster with the
-    same admin and client keys. Start that cluster with `dwcp up`. Never start the old members
-    again. Without --lose-above, the command only says what would be lost.
+    The command reads the volumes that are left, shows what would be lost, and asks. Then it stops
+    the old members, and starts a new cluster in the background, with the same directory, ports and
+    client keys. The old volumes are kept in DIR/former. If the command is interrupted, run it
+    again.
 
-    You can also use this command if a log entry makes every member crash, or if the members' states
-    have diverged.
+    Also use this command if the members' states differ, if a log entry stops every member, or if
+    the history went back. It refuses with exit code 4 while a quorum works correctly.
 
-    If several organizations (sites) share the cluster, all sites must pass the same backup with
-    --backup. A site needs --lose-above only if its own volumes have more data than the backup.
+    If several organizations (sites) share the cluster, all sites must pass the same backup.
     """
-    from dwcp.directory import data_flag
-    from dwcp_operator.backups.recovery import QuorumAliveError, prepare_recovery
-    from dwcp_operator.backups.volumes import Volumes
-    from dwcp_operator.local.control import wanted_key_files
+    from dwcp_operator.backups.encryption import read_key
+    from dwcp_operator.local import recovery, switch
     from dwcp_operator.local.errors import LocalError
+    from dwcp_operator.local.layout import Layout, check_format, read_cluster
+    from dwcp_operator.local.ports import NoFreePortsError
+    from dwcp_operator.resource.manifest import ManifestError
 
     with exit_on(EXIT_NO_CLUSTER, LocalError):
-        client_keys = wanted_key_files(data_dir)
-    volumes = Volumes(
-        data_dir / "members", lose_above, timeout_s, "--lose-above", warn, skip_commands_from
-    )
+        read_cluster(data_dir)
+        check_format(data_dir)
+    layout = Layout(data_dir.absolute())
     with (
-        exit_on(EXIT_REFUSED, OSError),
+        exit_on(EXIT_REFUSED, OSError, LocalError, NoFreePortsError),
+        exit_on(EXIT_BAD_INPUT, ManifestError),
+        exit_on(EXIT_NO_CLUSTER, BadCluster),
         exit_on_backup_errors(),
-        exit_on(EXIT_NO_ANSWER, QuorumAliveError),
-        progress("reading the members' volumes"),
+        exit_on(EXIT_NO_ANSWER, recovery.QuorumAliveError),
+        if_interrupted("To continue, run the same command again."),
+        switch.claim(layout) as draft,
     ):
-        verified, manifest = prepare_recovery(
-            data_dir,
-            new_dir,
-            volumes,
-            backup,
-            client_keys,
+        request = recovery.Request(
+            consents=partial(_consents, yes=yes),
+            warn=cache(warn),  # the volumes may be read twice, but each warning is shown once
+            backups=backups,
+            key=read_key(key_file),
             machines=machines,
             accepts_unproven=accepts_unproven,
+            entry_s_max=timeout_s,
         )
-    warn(verified.loss)
-    warn(OLD_EXPORTS_WARNING)
-    start = f"Start the new cluster with `dwcp up {data_flag(new_dir)} -f {quote(str(manifest))}`"
-    row = {"index": verified.origin.index, "directory": str(new_dir), "loss": verified.loss}
-    show(row | {"verdict": verified.finding.verdict.value}, start)
+        click.echo("Reading what is left of the cluster.", err=True)
+        stop = recovery.replace_cluster(layout, draft, request)
+        say(f"The old volumes are kept in {data_dir / layout.former.name}.")
+        warn(OLD_EXPORTS_WARNING)
+        if not print_policy_lines(layout):
+            _start(layout, stop)
+
+
+def _consents(verified: Verified, *, yes: bool) -> bool:
+    from dwcp_operator.backups.catalog import time_text
+
+    when = time_text(verified.wall_ms / 1000)
+    click.echo(f"The data ends at revision {verified.revision}, at {when}.", err=True)
+    click.echo(f"Loss: {verified.loss}.", err=True)
+    if yes:
+        return True
+    question = "Accept this loss, and replace the cluster?"
+    return sys.stdin.isatty() and click.confirm(question, err=True)
+
+
+def _start(layout: Layout, stop: Stop) -> None:
+    from dwcp_operator.local import recovery
+    from dwcp_operator.local.control import waits_for_sites
+    from dwcp_operator.local.gateway import requested_port
+
+    status = recovery.start(layout, stop, partial(click.echo, err=True))
+    print_up(layout, status)
+    port = None
+    with suppress(OSError, ValueError):  # the supervisor starts no gateway then
+        port = requested_port(layout)
+    if port is not None and not waits_for_sites(status):
+        await_gateway(layout, port)

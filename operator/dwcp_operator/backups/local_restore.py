@@ -2,7 +2,7 @@
 
 First, `claim` locks the directory and provides the path of a draft file. The backup is verified and
 written to that file. Then `commit` renames the draft, and writes a manifest that tells the new
-cluster to load the backup. recovery.py also uses `claim` and `commit`.
+cluster to load the backup.
 """
 
 from __future__ import annotations
@@ -105,21 +105,28 @@ def commit(
     trusted: TrustedHistory,
     tree: dict[str, Any],
     manifest: Path,
-    loss: str = "",
 ) -> None:
     """Rename the draft to `BACKUP_FILE`, and write a manifest that points to that file.
 
     `tree` holds the manifest's metadata and spec. `manifest` is the path to write to.
     """
-    machine = _machine_of(verified, trusted)
-    ignore_data_directory(draft.parent.parent)
-    file = draft.replace(draft.parent.with_name(BACKUP_FILE)).absolute()
-    backup = {"file": str(file), "genesisHash": verified.origin.genesis.hex(), "acceptedLoss": loss}
-    if machine is not None:
-        backup["machine"] = machine
-    tree["spec"]["bootstrap"] = {"backup": backup}
+    file = draft.parent.with_name(BACKUP_FILE).absolute()
+    tree["spec"]["bootstrap"] = bootstrap_of(file, verified, trusted)
+    ignore_data_directory(file.parent)
+    draft.replace(file)
     text = yaml.safe_dump({"apiVersion": API_VERSION, "kind": KIND, **tree}, sort_keys=False)
     replace_file(manifest, text.encode())
+
+
+def bootstrap_of(
+    file: Path, verified: Verified, trusted: TrustedHistory, loss: str = ""
+) -> dict[str, Any]:
+    """The `spec.bootstrap` of a cluster that starts from this backup. Raises BackupError."""
+    backup = {"file": str(file), "genesisHash": verified.origin.genesis.hex(), "acceptedLoss": loss}
+    machine = _machine_of(verified, trusted)
+    if machine is not None:
+        backup["machine"] = machine
+    return {"backup": backup}
 
 
 def _machine_of(verified: Verified, trusted: TrustedHistory) -> str | None:

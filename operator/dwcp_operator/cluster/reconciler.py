@@ -473,6 +473,7 @@ class Reconciler:
         state = self._platform.state
         adopt = state.is_adopted or (chain is None and known is not None)
         asked = replace(asked, adopt=adopt, restore=asked.restore or state.is_recovered)
+        asked = replace(asked, how_to_recover=state.how_to_recover)
         if (standing := self._genesis.standing) is not None:
             asked = standing.desired(asked)
         replicas = self._observer.replicas()

@@ -90,7 +90,7 @@ from dwcp_operator.platform import (
 )
 from dwcp_operator.resource import applicability
 from dwcp_operator.resource.applicability import Environment
-from dwcp_operator.resource.cluster import ClusterStatus, StatusCondition
+from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster, StatusCondition
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.resource.secret_ids import SecretId
 from dwcp_operator.secret_store import Secret
@@ -192,6 +192,7 @@ class KubePlatform:
             orphans=snapshot.orphans,
             retained=snapshot.retained,
             is_adopted=snapshot.subject.adopted_id is not None,
+            how_to_recover=_how_to_recover(snapshot.subject.cluster),
             is_recovered=is_recovered(snapshot),
             concerns=snapshot.concerns,
             storage_size=storage_size(snapshot),
@@ -760,3 +761,9 @@ class KubePlatform:
     async def drop_backup(self) -> None:
         """Delete the Pods that serve the backup. Their Service is deleted with the DWCPCluster."""
         await recovery.stop(self._writer, self._current)
+
+
+def _how_to_recover(cluster: DWCPCluster) -> str:
+    if cluster.spec.site is not None:
+        return "see docs/how-to/sites-on-kubernetes.md#recover-from-a-lost-quorum"
+    return f"run `kubectl dwcp recover {cluster.metadata.name} -n {cluster.metadata.namespace}`"

@@ -59,7 +59,6 @@ from dwcp_operator.plan.desired_state import machine_problem, rollout
 from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.plan.observation import CauseReason
 from dwcp_operator.plan.steps import WaitReason
-from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.conditions import Reason
@@ -164,21 +163,6 @@ def own_clients(layout: Layout, record: EpochRecord | None = None) -> dict[str, 
         for client in record.clients
         if client.name.endswith(suffix)
     }
-
-
-def wanted_key_files(data_dir: Path) -> list[Path]:
-    """List the clients' key files that `dwcp recover` reuses, relative to `data_dir`.
-
-    A key is left out if the user's request to replace that key is still pending.
-    """
-    layout, cluster_file, cluster = open_layout(data_dir)
-    files = []
-    for number, name in enumerate(cluster.spec.client_names):
-        annotation = rotation_annotation(name)
-        asked = cluster.metadata.annotations.get(annotation)
-        if asked in (None, cluster_file.key_requests.get(annotation)):
-            files.append(layout.client_key(number, name).relative_to(layout.root))
-    return files
 
 
 def waits_for_sites(status: ClusterStatus) -> str | None:
@@ -444,7 +428,7 @@ def start_detached(layout: Layout, lock: SupervisorLock) -> subprocess.Popen[byt
 
 def wait_available(
     layout: Layout,
-    supervisor: subprocess.Popen[bytes],
+    supervisor: subprocess.Popen[bytes] | None,
     timeout_s: float,
     emit: Emit = lambda _: None,
     *,
@@ -453,6 +437,7 @@ def wait_available(
     """Wait until the cluster serves requests. Raises StartFailedError.
 
     After a timeout, a new or temporary cluster is stopped. Any other cluster keeps running.
+    `supervisor` is None if somebody else starts it. Such a supervisor is never stopped.
     """
     start = _Start(timeout_s)
     report_at = time.monotonic() + PROGRESS_S
@@ -467,12 +452,12 @@ def wait_available(
         if time.monotonic() >= report_at:
             report_at = time.monotonic() + PROGRESS_S
             emit(start.progress())
-        if supervisor.poll() is not None:
+        if supervisor is not None and supervisor.poll() is not None:
             raise StartFailedError(_with_logs(layout, "the supervisor ended", supervisor=True))
         time.sleep(POLL_S)
-    stops = is_temporary or _is_new(layout)
+    stops = supervisor is not None and (is_temporary or _is_new(layout))
     problem = start.too_slow(layout, stops=stops)
-    if stops:
+    if supervisor is not None and stops:
         supervisor.terminate()  # `down` cannot find a supervisor that is still starting
         down(layout)
         supervisor.wait()

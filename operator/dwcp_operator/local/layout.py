@@ -154,6 +154,14 @@ class Layout:
         """The file that the supervisor keeps locked while it runs."""
         self.status = root / "status.json"
         """The status that the supervisor wrote last."""
+        self.members = root / "members"
+        """The folder with the members' volumes."""
+        self.former = root / "former"
+        """The volumes and records of the clusters that recoveries have replaced."""
+        self.recovery = root / "recovery.partial"
+        """The scratch folder of a recovery (switch.py)."""
+        self.recovery_plan = self.recovery / "plan.json"
+        """Exists while a recovery replaces the old cluster's files."""
 
     def client_key(self, number: int, name: str) -> Path:
         """A client's private key. Client 0 gets the file that `dwcp.Client` reads by default."""
@@ -161,7 +169,7 @@ class Layout:
 
     def volume(self, member: str) -> Path:
         """The member's own directory: its volume."""
-        return self.root / "members" / member
+        return self.members / member
 
     def token(self, member: str) -> Path:
         """The one-time token with which a new member and the supervisor authenticate each other."""
@@ -184,6 +192,10 @@ def open_layout(path: Path) -> OpenedCluster:
     """Read an existing data directory. Raises NotADataDirectoryError."""
     check_format(path)
     layout = Layout(path.absolute())
+    if layout.recovery_plan.exists():
+        raise NotADataDirectoryError(
+            f"the recovery of {path} is unfinished: finish it with `dwcp recover {layout.flag}`"
+        )
     return OpenedCluster(layout, read_cluster(path), _stored_manifest(layout))
 
 
@@ -280,20 +292,23 @@ Announce = Callable[[Update], None]
 
 
 def prepare(
-    path: Path, wanted: DWCPCluster, announce: Announce = lambda _: None
+    path: Path, wanted: DWCPCluster | None, announce: Announce = lambda _: None
 ) -> tuple[Layout, SupervisorLock]:
     """Create the data directory, or apply the manifest to the existing one, and lock it.
 
-    Raises AlreadyRunningError, RefusedChangeError, NotADataDirectoryError.
+    None means the stored manifest. Raises AlreadyRunningError, RefusedChangeError,
+    NotADataDirectoryError.
     """
     layout = Layout(path.absolute())
-    if not layout.cluster_file.exists():
+    if wanted is not None and not layout.cluster_file.exists():
         check_new(path, wanted)
     # The directory will contain private keys.
     layout.root.mkdir(parents=True, exist_ok=True, mode=0o700)
     lock = SupervisorLock.take(layout)
     try:
         ignore_data_directory(layout.root)
+        # Read it only now. Until we had the lock, a recovery could replace the stored manifest.
+        wanted = wanted or open_layout(path).manifest
         if layout.cluster_file.exists() and not _starts_over(layout, wanted):
             apply(layout, wanted, announce)
         else:
@@ -305,7 +320,10 @@ def prepare(
 
 
 def _is_founded(layout: Layout) -> bool:
-    """True if a genesis exists, even if the only copy is in a member's directory."""
+    """True if a genesis exists, even if the only copy is in a member's directory.
+
+    A former cluster's genesis counts too, so that no manifest can discard the recovered data.
+    """
     return layout.record.exists() or any(layout.root.rglob(layout.genesis.name))
 
 
@@ -336,12 +354,11 @@ def _check_prepared_restore(layout: Layout, spec: ClusterSpec) -> None:
 
     if not layout.backup.exists() or starts_from_it(spec):
         return
-    for prepared in (layout.manifest, Path(f"{layout.root}.recovered.yaml")):
-        if prepared.exists() and starts_from_it(load_manifest(prepared).spec):
-            raise RefusedChangeError(
-                f"{layout.root} holds restored data, which this manifest would not use: start the "
-                f"cluster with -f {prepared} first, and then apply your own manifest"
-            )
+    if layout.manifest.exists() and starts_from_it(load_manifest(layout.manifest).spec):
+        raise RefusedChangeError(
+            f"{layout.root} holds restored data, which this manifest would not use: start the "
+            f"cluster with -f {layout.manifest} first, and then apply your own manifest"
+        )
 
 
 def _take_backup(layout: Layout, spec: ClusterSpec) -> None:
@@ -545,6 +562,11 @@ def store_cluster(layout: Layout, cluster: ClusterFile) -> None:
 
 def _store_manifest(layout: Layout, wanted: DWCPCluster, generation: int) -> None:
     _prepare_site(layout, wanted.spec)
+    write_manifest(layout, wanted, generation)
+
+
+def write_manifest(layout: Layout, wanted: DWCPCluster, generation: int) -> None:
+    """Write manifest.yaml, without any checks."""
     metadata = {"name": wanted.metadata.name, "namespace": wanted.metadata.namespace}
     tree = {
         "apiVersion": API_VERSION,

@@ -136,7 +136,14 @@ class LocalPlatform:
                 member.name for member in self._file.members if member.name not in everyone
             ),
             retained={name: str(self._layout.volume(name)) for name in stopped},
+            how_to_recover=self._how_to_recover(),
         )
+
+    def _how_to_recover(self) -> str:
+        advice = f"run `dwcp recover {self._layout.flag}`"
+        if self._cluster.spec.policy is None:
+            return advice
+        return f"agree on it with the other sites, and {advice}"
 
     def has_changed(self) -> bool:
         """Whether the manifest has changed since it was read."""

@@ -54,7 +54,7 @@ def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
         raise RefusedChangeError(str(error)) from None
     supervisor = find_outdated(read_supervisor(layout))
     is_foreground = supervisor is not None and SUPERVISOR_MODULE not in supervisor.cmdline()
-    if supervisor is not None and is_foreground and not _is_service(supervisor):
+    if supervisor is not None and is_foreground and not is_service(supervisor):
         raise RefusedChangeError(
             "another version of `dwcp up` runs in the foreground: stop it, and start it again"
         )
@@ -77,7 +77,8 @@ def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
     return now
 
 
-def _is_service(supervisor: psutil.Process) -> bool:
+def is_service(supervisor: psutil.Process) -> bool:
+    """True if a service manager starts a new supervisor when this one is killed."""
     with suppress(psutil.Error):
         return bool(supervisor.environ().get(SERVICE) == "1")
     return False

@@ -112,8 +112,7 @@ def loss_message(known: VerifiedHistory, members: Collection[str]) -> str:
         stopped = " (kept stopped)" if known.protected else ""
         sentences.append(f"The only good copy may be on {', '.join(others)}{stopped}")
     sentences.append(
-        "Stop the cluster. Then put the right volumes back, recover from an intact volume, or "
-        f"accept the loss and recover from the present volumes: see {HOW_TO}"
+        f"If you have the right volumes, stop the cluster and put them back: see {HOW_TO}"
     )
     return ". ".join(sentences)
 

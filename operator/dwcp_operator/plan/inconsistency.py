@@ -24,7 +24,7 @@ from dwcp.wire.status import Divergence
 from dwcp_operator.plan.agreement import verified_reports
 from dwcp_operator.plan.observation import CauseReason, Desired, Observed
 
-_GUIDE: Final = "docs/how-to/backup.md"
+_GUIDE: Final = "docs/how-to/recover.md"
 
 
 class InconsistencyReason(StrEnum):
@@ -48,7 +48,8 @@ def find_inconsistency(desired: Desired, observed: Observed) -> Inconsistency | 
     """Return why the members' data cannot be trusted, or None if no fault is detected."""
     if observed.lost_history is not None:
         reason = InconsistencyReason.HISTORY_WENT_BACK
-        return Inconsistency(reason, "History went back", observed.lost_history)
+        advice = f"Otherwise, {desired.how_to_recover}"
+        return Inconsistency(reason, "History went back", f"{observed.lost_history}. {advice}")
     if (message := differing_states(desired, observed)) is not None:
         return Inconsistency(InconsistencyReason.STATES_DIFFER, "States differ", message)
     if (message := stuck_entry(desired, observed)) is not None:
@@ -75,7 +76,8 @@ def differing_states(desired: Desired, observed: Observed) -> str | None:
     )
     return (
         f"the members refuse requests, because their states differ: {agreed.cause}. "
-        f"To recover without losing key-value writes, see {_GUIDE}#if-the-states-differ"
+        f"To recover without losing key-value writes, {desired.how_to_recover}. "
+        f"See {_GUIDE}#if-the-states-differ"
     )
 
 
@@ -92,4 +94,7 @@ def stuck_entry(desired: Desired, observed: Observed) -> str | None:
     if not texts or len(texts) < needed or has_quorum:
         return None
     text, _count = Counter(texts).most_common(1)[0]
-    return f"{text}. The members keep trying. See {_GUIDE}#if-a-request-stops-every-member"
+    return (
+        f"{text}. The members keep trying. See {_GUIDE}#if-a-request-stops-every-member. "
+        f"To recover without this entry, {desired.how_to_recover}"
+    )

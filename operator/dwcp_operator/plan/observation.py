@@ -155,6 +155,7 @@ class Desired:
     - `settings`: changes that the members have yet to agree on, such as "mode Datacenter".
     - `mode`: the rules for choosing the mode.
     - `site`: set if this operator runs one site. `count` then covers only that site's members.
+    - `how_to_recover`: the platform's advice for a cluster that cannot go on, for messages.
     """
 
     cluster: str
@@ -178,6 +179,7 @@ class Desired:
     has_zones: bool = False
     site: SiteRule | None = None
     trust: str = "Byzantine"
+    how_to_recover: str = "see docs/how-to/recover.md"
 
     @property
     def prefix(self) -> str:

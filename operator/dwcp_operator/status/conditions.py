@@ -472,12 +472,14 @@ def _available(seen: Situation) -> Verdict:
         return Verdict(
             "False", seen.planned, f"the members are starting: {votes}, {need} are needed"
         )
-    advice = _machine_refusal(seen) or _advice_without_quorum(seen)
+    advice = _advice_without_quorum(seen)
     return Verdict("False", Reason.QUORUM_LOST, f"{votes}, {need} are needed: {advice}")
 
 
 def _advice_without_quorum(seen: Situation) -> str:
     """What to do about a lost quorum."""
+    if refusal := _machine_refusal(seen):
+        return f"{refusal}. If no code can repeat the results, {seen.desired.how_to_recover}"
     # The last resort is to recover from a backup, which can lose data. So first look for other
     # explanations, such as a problem with the network or a disk.
     answering = set(verified_reports(seen.observed))
@@ -494,9 +496,10 @@ def _advice_without_quorum(seen: Situation) -> str:
         # and accept writes.
         return (
             "this site may be cut off, so ask the other sites what they see. "
+            f"If they are permanently lost and you must recover, {seen.desired.how_to_recover}. "
             f"See {HOW_TO}#respond-to-an-outage"
         )
-    return "bring the others back. If they are permanently lost, see docs/how-to/backup.md"
+    return f"bring the others back. If they are permanently lost, {seen.desired.how_to_recover}"
 
 
 def _machine_refusal(seen: Situation) -> str | None:

@@ -163,7 +163,7 @@ class ResultMarks:
             raise MachineError(
                 f"the machine gives other results than before at entry {mark.index}. If you have "
                 "changed it, go back to the previous code, and put your change in a new version. "
-                "If not, it is not deterministic: see docs/how-to/backup.md#if-the-states-differ"
+                "If not, it is not deterministic: see docs/how-to/recover.md#if-the-states-differ"
             )
 
     def keep(self, mark: ResultMark) -> None:

@@ -1,0 +1,406 @@
+"""Recovers a local cluster in its own directory, from its members' volumes or from backups.
+
+Without a quorum, the surviving members cannot safely replace the missing members. The missing
+members may have made decisions that the survivors never saw (epochs.md). So we give up the old
+cluster, and start a new one from the data that we can verify. The new cluster's *genesis*, its
+first signed configuration, says where the data came from, and what may have been lost.
+
+    read      build one verified backup, and check that a cluster can start from it
+    ask       show the loss to the user. Until here, nothing is changed or stopped
+    stop      stop the old processes. If the volumes have changed, read them again
+    switch    replace the old cluster's files (switch.py)
+    start     start a supervisor, or let the service manager start one
+
+If several organizations (*sites*) share the cluster, all must start from the same backup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from dwcp.identity import Ed25519Signer, KeyFileError
+from dwcp.net.http import http_session
+from dwcp.net.member_client import ask_statuses, clients_of, follow_chain
+from dwcp.net.tls import pinned
+from dwcp.trust_sources import load_history
+from dwcp.trusted_history import TrustedHistory
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.quorum import quorum
+from dwcp.wire.records import Origin
+from dwcp_operator.admin.directory import Warn, load_admin_key, load_chain, load_genesis
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.local_restore import bootstrap_of
+from dwcp_operator.backups.replay import Verified
+from dwcp_operator.backups.sources import Sources
+from dwcp_operator.backups.volumes import ENTRY_S_MAX
+from dwcp_operator.cluster.changes import Emit
+from dwcp_operator.cluster.genesis import is_revoked
+from dwcp_operator.local import control, switch
+from dwcp_operator.local.errors import AlreadyRunningError, RefusedChangeError
+from dwcp_operator.local.layout import (
+    Layout,
+    SupervisorLock,
+    changing,
+    open_layout,
+    read_cluster,
+    read_supervisor,
+)
+from dwcp_operator.local.optional_cel import check_cel
+from dwcp_operator.local.platform import IDENTITY_FILE
+from dwcp_operator.local.processes import find_supervisor, kill
+from dwcp_operator.local.status_file import read_status
+from dwcp_operator.local.upgrade import is_service
+from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
+from dwcp_operator.plan.settings import restore_problem
+from dwcp_operator.resource.access import rotation_annotation
+from dwcp_operator.resource.cluster import (
+    APPLIED_ANNOTATION,
+    ROTATE_ADMIN_KEY_ANNOTATION,
+    ClusterSpec,
+    ClusterStatus,
+    DWCPCluster,
+)
+from dwcp_operator.resource.sites import HOW_TO
+from dwcp_operator.status.readiness import inconsistency_in
+from dwcp_replica.store.backup.loss import Loss
+from dwcp_runtime.wire.volume import MIB, Shares
+
+STOP_S_MAX: Final = 30.0
+START_S_MAX: Final = 120.0
+
+
+class QuorumAliveError(Exception):
+    """A quorum of the members still works, so the cluster needs no recovery."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """The user's options. `consents` shows a result's loss, and returns whether it is accepted."""
+
+    consents: Callable[[Verified], bool]
+    warn: Warn
+    backups: Sequence[str] = ()
+    key: bytes | None = None
+    machines: Sequence[str] = ()
+    accepts_unproven: bool = False
+    entry_s_max: float = ENTRY_S_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class Stop:
+    """How the old cluster was stopped. If `is_service`, systemd starts the next supervisor."""
+
+    is_service: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Successor:
+    """Everything that the new cluster starts from."""
+
+    verified: Verified
+    manifest: DWCPCluster
+    dropped_keys: list[Path]
+
+    @property
+    def origin(self) -> Origin:
+        return msgspec.structs.replace(self.verified.origin, loss=self.verified.accepted_loss)
+
+
+def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
+    """Do all steps except for the start. `draft` comes from `switch.claim`.
+
+    Raises AdminError, BackupError, LocalError, NoFreePortsError, OSError, QuorumAliveError.
+    """
+    check_no_quorum(layout, request.warn)
+    if _is_unfinished(layout):
+        request.warn("an earlier recovery is unfinished. It continues with the data that it chose")
+        return Stop(is_service=False)
+    switch.check_movable(layout)
+    files_read = _fingerprint(layout)
+    successor = _read(layout, draft, request)
+    shown = successor.verified
+    if not request.consents(shown):
+        raise RefusedChangeError("nothing was changed. To accept the loss, add --yes")
+    check_no_quorum(layout, request.warn)  # members may have come back while the user was thinking
+    with stopped(layout) as stop, changing(layout):
+        if _fingerprint(layout) != files_read:
+            successor = _read(layout, draft, request)
+        if _is_worse(successor.verified, shown):
+            request.warn("the loss has changed since it was shown")
+            if not request.consents(successor.verified):
+                raise RefusedChangeError(
+                    "the cluster was stopped, but its data was not changed. Start it again with "
+                    f"`dwcp up {layout.flag}`"
+                )
+        switch.stage(layout, successor.manifest, successor.origin, successor.dropped_keys)
+        switch.commit(layout)
+        switch.finish(layout)
+    return stop
+
+
+# --- whether to recover --------------------------------------------------------------------------
+
+
+def _is_unfinished(layout: Layout) -> bool:
+    """True if the members of a recovered cluster have yet to load their data, and still can."""
+    if not (layout.origin.exists() and layout.former.exists()):
+        return False
+    return not layout.genesis.exists() or _looks_intact(layout)
+
+
+def _looks_intact(layout: Layout) -> bool:
+    members = read_cluster(layout.root).members
+    has_volumes = all((layout.volume(member.name) / IDENTITY_FILE).exists() for member in members)
+    return has_volumes and inconsistency_in(read_status(layout)) is None
+
+
+def _check_not_repeated(layout: Layout, origin: Origin) -> None:
+    """Refuse to repeat a successful recovery, which would drop all writes that came after it."""
+    earlier = load_genesis(layout.root).origin
+    if earlier is not None and earlier.entry == origin.entry and _looks_intact(layout):
+        raise RefusedChangeError(
+            "the cluster was already recovered from this backup: start it with "
+            f"`dwcp up {layout.flag}`. To go back to the backup again, move {layout.members} away"
+        )
+
+
+def check_no_quorum(layout: Layout, warn: Warn) -> None:
+    """Raise QuorumAliveError if a quorum serves the right data. Can also raise AdminError."""
+    history = _verified_history(layout)
+    if not layout.genesis.exists() or (history is not None and history.went_back):
+        return
+    asyncio.run(_check_members(load_chain(layout.root, warn)))
+
+
+async def _check_members(chain: RecordChain) -> None:
+    async with http_session() as http:
+        await follow_chain(chain, partial(clients_of, http, trust=pinned))
+        statuses, _ = await ask_statuses(chain, clients_of(http, chain.current.members, pinned))
+    working = sum(status.divergence is None and status.mute is None for status in statuses.values())
+    n = len(chain.current.members)
+    if working >= quorum(n, chain.current.trust):
+        raise QuorumAliveError(
+            f"{working} of {n} members answer, which is a quorum: no recovery is needed. Replace "
+            "what is broken, or take a backup with `dwcp backup create`. To recover anyway, stop "
+            "the cluster with `dwcp down` first"
+        )
+
+
+def _verified_history(layout: Layout) -> VerifiedHistory | None:
+    """How far the supervisor has seen the log get. Raises RefusedChangeError."""
+    file = layout.root / HISTORY_FILE
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=VerifiedHistory)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as error:
+        raise RefusedChangeError(
+            f"{file} is damaged ({error}): delete it, and move away any volume that was restored "
+            "from a snapshot"
+        ) from None
+
+
+# --- read ----------------------------------------------------------------------------------------
+
+
+def _read(layout: Layout, draft: Path, request: Request) -> _Successor:
+    """Write the new cluster's data to `draft`, and check that the cluster can start from it."""
+    chain = load_chain(layout.root, request.warn)
+    has_sites = chain.current.has_sites
+    if has_sites and not request.backups:
+        raise BackupError(
+            "all sites must recover from the same backup: name it with --backup. See "
+            f"{HOW_TO}#recover-from-a-lost-quorum"
+        )
+    load_admin_key(layout.root, chain.current)  # fail early if this key is missing
+    stored = open_layout(layout.root).manifest
+    check_cel(layout.root, stored)
+    control.check_machine(layout.root, stored)
+    trusted = load_history(None, None, layout.root).with_machines(request.machines)
+    sources = Sources(
+        trusted,
+        request.warn,
+        request.key,
+        accepts_unproven=request.accepts_unproven,
+        entry_s_max=request.entry_s_max,
+    )
+    verified = read_data(layout, sources, request.backups, draft)
+    _check_not_repeated(layout, verified.origin)
+    manifest = next_manifest(layout, verified, trusted)
+    if problem := restore_problem(verified.origin, manifest.spec):
+        raise RefusedChangeError(f"{problem}. Make this change in {layout.manifest}")
+    check_room(layout, verified.origin, manifest)
+    return _Successor(verified, manifest, dropped_keys(layout, chain))
+
+
+def read_data(layout: Layout, sources: Sources, backups: Sequence[str], draft: Path) -> Verified:
+    """Read the volumes and backups. Add the losses that only the supervisor knows about."""
+    history = _verified_history(layout)
+    volumes = [layout.members] if any(layout.members.glob("*/*")) else []
+    if not volumes and not backups:
+        raise BackupError(
+            f"no volume is left in {layout.members}: name a backup with "
+            "`dwcp recover --backup FILE`"
+        )
+    losses = []
+    # Members that went back may have written a longer log since. It must not win against the log
+    # that has the lost writes.
+    if history is not None and history.went_back and not backups:
+        present = sorted(key.parent for key in layout.members.glob(f"*/{IDENTITY_FILE}"))
+        intact = [volume for volume in present if volume.name not in history.lacking]
+        left_out = [volume.name for volume in present if volume not in intact]
+        if intact and left_out:
+            volumes = intact
+            sources.warn(
+                f"only {', '.join(map(str, intact))} may have the lost writes. To use the other "
+                "volumes instead, stop the cluster and move these away"
+            )
+            text = f"the writes that {', '.join(left_out)} accepted after they went back are lost"
+            losses.append(Loss("volumes-went-back", len(left_out), text))
+        elif left_out:
+            text = f"the history went back, so writes before entry {history.index} may be lost too"
+            losses.append(Loss("history-went-back", history.index, text))
+    verified = sources.recover([str(volume) for volume in volumes], backups, draft)
+    if history is not None and verified.origin.index < history.index:
+        text = f"the cluster had reached at least entry {history.index}"
+        losses.append(Loss("reached", history.index, text))
+    return replace(verified, losses=(*verified.losses, *losses))
+
+
+def next_manifest(layout: Layout, verified: Verified, trusted: TrustedHistory) -> DWCPCluster:
+    """The stored manifest, changed to start from the backup. Raises BackupError, LocalError."""
+    stored = open_layout(layout.root).manifest
+    # Most of DWCP's annotations are requests to the old cluster, for example to replace a member,
+    # so drop them. Keep only APPLIED_ANNOTATION, which stores the last applied manifest.
+    # `dwcp up -f` needs that manifest to recognize the clients that were added from the command
+    # line, and would otherwise revoke those clients.
+    annotations = {
+        name: value
+        for name, value in stored.metadata.annotations.items()
+        if "dwcp.dev/" not in name or name == APPLIED_ANNOTATION
+    }
+    spec = stored.spec.without_defaults()
+    spec["bootstrap"] = bootstrap_of(layout.backup, verified, trusted, verified.accepted_loss)
+    spec.pop("policy", None)
+    if not verified.record.has_sites:  # cancel any unfinished conversion to several sites
+        spec.pop("site", None)
+    metadata = stored.metadata.model_copy(update={"annotations": annotations})
+    changes = {"metadata": metadata, "spec": ClusterSpec.model_validate(spec)}
+    return stored.model_copy(update=changes)
+
+
+def dropped_keys(layout: Layout, chain: RecordChain) -> list[Path]:
+    """The key files that are revoked, or that the user has asked to revoke or replace.
+
+    These keys must not work in the new cluster, which creates the keys that it lacks.
+    """
+    _, cluster_file, manifest = open_layout(layout.root)
+
+    def is_requested(annotation: str) -> bool:
+        asked = manifest.metadata.annotations.get(annotation)
+        return asked not in (None, cluster_file.key_requests.get(annotation))
+
+    dropped = set(layout.root.glob("clients/*.key"))
+    for number, name in enumerate(manifest.spec.client_names):
+        file = layout.client_key(number, name)
+        if is_requested(rotation_annotation(name)) or not _is_usable_key(file, chain):
+            dropped.add(file)
+        else:
+            dropped.discard(file)
+    if is_requested(ROTATE_ADMIN_KEY_ANNOTATION):
+        dropped.add(layout.admin_key)
+    return sorted(dropped)
+
+
+def _is_usable_key(file: Path, chain: RecordChain) -> bool:
+    try:
+        return not is_revoked(chain, Ed25519Signer.load(file).public_key)
+    except KeyFileError:
+        return False
+
+
+def check_room(layout: Layout, origin: Origin, manifest: DWCPCluster) -> None:
+    """Raise RefusedChangeError if the new volumes would not fit beside the old ones."""
+    # The pages of a database may be only half full.
+    data_bytes = 2 * (origin.size_bytes + origin.documents_bytes)
+    disk = shutil.disk_usage(layout.root)
+    shares = Shares.of(manifest.spec.quota_bytes, disk.total)
+    member_count = max(1, len(manifest.member_names))  # a site has none until it has a policy
+    margin_bytes = shares.log_bytes + shares.reserve_bytes  # with less, members refuse puts
+    needed_bytes = member_count * (data_bytes + shares.spare_bytes) + margin_bytes
+    free_bytes = disk.free
+    if free_bytes < needed_bytes:
+        raise RefusedChangeError(
+            f"the new members need about {needed_bytes // MIB} MiB, and the disk of {layout.root} "
+            f"has {free_bytes // MIB} MiB free: make room, but keep the old volumes"
+        )
+
+
+def _fingerprint(layout: Layout) -> dict[Path, tuple[int, int]]:
+    """The size and the modification time of the files that can change a recovery's result."""
+    files = [layout.manifest, layout.cluster_file, layout.epochs, *layout.members.rglob("*")]
+    fingerprint = {}
+    for file in files:
+        with suppress(OSError):  # running members delete files, and a broken disk may not answer
+            stat = file.stat()
+            fingerprint[file] = (stat.st_size, stat.st_mtime_ns)
+    return fingerprint
+
+
+def _is_worse(result: Verified, shown: Verified) -> bool:
+    has_other_loss = any(loss not in shown.losses for loss in result.losses)
+    return has_other_loss or result.origin.index < shown.origin.index
+
+
+# --- stop and start ------------------------------------------------------------------------------
+
+
+@contextmanager
+def stopped(layout: Layout) -> Iterator[Stop]:
+    """Stop all processes, and let no supervisor start until the block ends. Raises LocalError."""
+    was_service = False
+    deadline = time.monotonic() + STOP_S_MAX
+    while True:
+        try:
+            lock = SupervisorLock.take(layout)
+            break
+        except AlreadyRunningError:
+            if time.monotonic() > deadline:
+                raise
+        supervisor = find_supervisor(read_supervisor(layout))
+        if supervisor is not None and is_service(supervisor):
+            # After a clean exit, systemd would leave the service stopped. After a kill, it tries to
+            # start a supervisor until we release the lock, or until we die.
+            was_service = True
+            kill(supervisor)
+        elif supervisor is not None:
+            control.down(layout)
+        time.sleep(control.POLL_S)
+    try:
+        control.down(layout)
+        yield Stop(was_service)
+    finally:
+        lock.release()
+
+
+def start(layout: Layout, stop: Stop, emit: Emit) -> ClusterStatus:
+    """Start the new cluster, and wait until it serves requests. Raises LocalError."""
+    supervisor = None
+    if stop.is_service:
+        emit("waiting for the service to start the new cluster")
+    else:
+        with suppress(AlreadyRunningError):  # an interrupted recovery has started it
+            lock = SupervisorLock.take(layout)
+            supervisor = control.start_detached(layout, lock)
+            lock.release()  # the supervisor has inherited the lock
+    return control.wait_available(layout, supervisor, START_S_MAX, emit)

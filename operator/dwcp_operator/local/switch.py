@@ -1,0 +1,229 @@
+"""Replaces the cluster in a directory with a new one that starts from a backup (`dwcp recover`).
+
+Many files change, and the process can die between any two of them. A mix of old and new files must
+never start. So the switch has one commit point:
+
+    stage     writes the new cluster's files and a plan into a scratch folder
+    commit    renames the plan. From now on, `open_layout` refuses the directory
+    finish    moves the old files to `former/`, moves the new files in, and deletes the plan
+
+Before the commit, the old cluster is intact, and the scratch folder can be deleted. After it, both
+`dwcp up` and `dwcp recover` call `finish`, which continues wherever it was interrupted. It writes
+no data, so it needs almost no disk space.
+
+A former cluster has no cluster.json, so `dwcp up` cannot start it.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from dwcp import system
+from dwcp.wire.records import CLUSTER_ID_BYTES, Origin
+from dwcp_console.maintenance import LAST_BACKUP_FILE
+from dwcp_operator.admin.directory import load_genesis
+from dwcp_operator.local import ports
+from dwcp_operator.local.errors import RefusedChangeError
+from dwcp_operator.local.layout import (
+    ClusterFile,
+    Layout,
+    MemberPorts,
+    SupervisorLock,
+    read_cluster,
+    store_cluster,
+    write_manifest,
+)
+from dwcp_operator.plan.history import HISTORY_FILE
+from dwcp_operator.resource.cluster import DWCPCluster
+from dwcp_runtime.files import make_directory, replace_file, sync_directory
+from dwcp_runtime.gitignore import ignore_data_directory
+
+_DRAFT: Final = "draft.dwcpbackup"
+_STAGED_PLAN: Final = "plan.staged"
+_OLD: Final = "old"
+_NEW: Final = "new"
+
+
+class _Plan(msgspec.Struct, frozen=True):
+    """The files to `retire`, and the folder that gets them. Paths are relative to the directory."""
+
+    former: str
+    retire: list[str]
+
+
+@contextmanager
+def claim(layout: Layout) -> Iterator[Path]:
+    """Keep other recoveries out, and yield the path for the new cluster's backup.
+
+    Raises RefusedChangeError, OSError.
+    """
+    descriptor = os.open(layout.root, os.O_RDONLY)
+    try:
+        try:
+            system.lock(descriptor)
+        except BlockingIOError:
+            raise RefusedChangeError(
+                f"another recovery is running in {layout.root}: wait until it ends"
+            ) from None
+        finish_interrupted(layout)
+        _discard(layout)
+        try:
+            make_directory(layout.recovery, 0o700)
+            ignore_data_directory(layout.recovery)
+            yield layout.recovery / _DRAFT
+        finally:
+            _discard(layout)
+    finally:
+        os.close(descriptor)
+
+
+def _discard(layout: Layout) -> None:
+    if not layout.recovery_plan.exists():
+        shutil.rmtree(layout.recovery, ignore_errors=True)
+
+
+def former_folder(layout: Layout) -> Path:
+    """Where the present cluster will be kept. Raises AdminError."""
+    genesis_hash = load_genesis(layout.root).record.hash()
+    return layout.former / genesis_hash.hex()[:8]
+
+
+def check_movable(layout: Layout) -> None:
+    """Raise RefusedChangeError if renames cannot move the old cluster away."""
+    former = former_folder(layout)
+    if former.exists():
+        raise RefusedChangeError(f"{former} is needed for the old volumes: move it away")
+    for folder in (layout.former, layout.members, *layout.members.glob("*")):
+        if folder.is_symlink() or folder.is_mount():
+            raise RefusedChangeError(
+                f"{folder} is a link or a mount point, so the old volumes cannot be moved to "
+                f"{former}: stop the cluster, and put a copy of that folder in its place"
+            )
+
+
+def stage(
+    layout: Layout, manifest: DWCPCluster, origin: Origin, dropped_keys: Iterable[Path]
+) -> None:
+    """Write the new cluster's files into the scratch folder. The old members must be stopped.
+
+    `dropped_keys` are the key files that the new cluster must not use.
+
+    Raises AdminError, LocalError, NoFreePortsError, OSError.
+    """
+    old = Layout(layout.recovery / _OLD)
+    new = Layout(layout.recovery / _NEW)
+    for folder in (old.root, new.root, layout.former):
+        make_directory(folder, 0o700)
+    ignore_data_directory(old.root)
+    replace_file(old.manifest, layout.manifest.read_bytes())
+
+    (layout.recovery / _DRAFT).replace(new.backup)
+    replace_file(new.origin, msgspec.msgpack.encode(origin))
+    write_manifest(new, manifest, manifest.metadata.generation + 1)
+    store_cluster(new, _next_cluster_file(read_cluster(layout.root), manifest))
+    retired = [*_files_of_cluster(layout), *dropped_keys]
+    # If a rotation was unfinished, use the new admin key. The old key may have leaked.
+    if layout.next_admin_key.exists():
+        replace_file(new.admin_key, layout.next_admin_key.read_bytes())
+        retired += [layout.admin_key, layout.next_admin_key]
+
+    names = [str(path.relative_to(layout.root)) for path in retired]
+    for parent in {(old.root / name).parent for name in names}:
+        make_directory(parent, 0o700)
+    plan = _Plan(str(former_folder(layout).relative_to(layout.root)), names)
+    replace_file(layout.recovery / _STAGED_PLAN, msgspec.json.encode(plan))
+
+
+def _files_of_cluster(layout: Layout) -> list[Path]:
+    """The files that are valid only with the present genesis."""
+    return [
+        layout.members,
+        layout.genesis,
+        layout.record,
+        layout.epochs,
+        layout.origin,
+        layout.used_origin,
+        layout.backup,
+        layout.status,
+        layout.root / HISTORY_FILE,
+        layout.root / LAST_BACKUP_FILE,
+        layout.root / "tokens",
+    ]
+
+
+def _next_cluster_file(old: ClusterFile, manifest: DWCPCluster) -> ClusterFile:
+    """Choose a new cluster id, and give the old members' ports to the new members."""
+    # A site's members get their ports later, from the address in `spec.site`.
+    names = () if manifest.spec.site else manifest.member_names
+    # Another program may have taken a lost member's port, and a new cluster needs all its members.
+    reusable = [member for member in old.members if all(map(ports.is_free, member.own_ports))]
+    members = []
+    for name in names:
+        if reusable:
+            client_port, peer_port = reusable.pop(0).own_ports
+        else:
+            client_port, peer_port = ports.choose(2, taken=old.taken_ports)
+        members.append(MemberPorts(name, client_port, peer_port))
+    return ClusterFile(
+        format=old.format,
+        name=old.name,
+        namespace=old.namespace,
+        cluster_id=secrets.token_hex(CLUSTER_ID_BYTES),
+        members=tuple(members),
+    )
+
+
+def commit(layout: Layout) -> None:
+    """Give up the old cluster. The caller holds the supervisor's lock. Raises OSError."""
+    (layout.recovery / _STAGED_PLAN).replace(layout.recovery_plan)
+    sync_directory(layout.recovery)
+
+
+def finish(layout: Layout) -> None:
+    """Carry out a committed plan, if any. The caller holds the supervisor's lock.
+
+    Raises OSError.
+    """
+    if not layout.recovery_plan.exists():
+        return
+    plan = msgspec.json.decode(layout.recovery_plan.read_bytes(), type=_Plan)
+    sync_directory(layout.recovery)  # an earlier run may have died between a rename and its sync
+    # Old and new files have the same names. While `old` exists, no new file has been moved in, so a
+    # second run cannot retire a new file by mistake.
+    old = layout.recovery / _OLD
+    if old.exists():
+        for name in plan.retire:
+            if (layout.root / name).exists():
+                _move(layout.root / name, old / name)
+        _move(old, layout.root / plan.former)
+    for file in sorted((layout.recovery / _NEW).iterdir()):
+        _move(file, layout.root / file.name)
+    sync_directory(layout.root)
+    layout.recovery_plan.unlink()
+    sync_directory(layout.recovery)
+    _discard(layout)
+
+
+def finish_interrupted(layout: Layout) -> None:
+    """Finish a switch whose process has died. Raises AlreadyRunningError, OSError."""
+    if not layout.recovery_plan.exists():
+        return
+    lock = SupervisorLock.take(layout)
+    try:
+        finish(layout)
+    finally:
+        lock.release()
+
+
+def _move(source: Path, target: Path) -> None:
+    source.replace(target)
+    sync_directory(target.parent)
+    sync_directory(source.parent)

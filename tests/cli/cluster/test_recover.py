@@ -1,0 +1,254 @@
+"""`dwcp recover` replaces a cluster in its own directory, and survives any interruption."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from dwcp_operator.backups.encryption import write_key
+from dwcp_operator.backups.replay import Verified
+from dwcp_operator.local import recovery, switch
+from dwcp_operator.local.control import newest_record
+from dwcp_operator.local.errors import LocalError, RefusedChangeError
+from dwcp_operator.local.layout import Layout, open_layout, prepare, read_cluster
+from dwcp_operator.local.processes import find_members
+from dwcp_operator.secret_store import new_key
+from support.cli.local import MANIFEST, Local, local_cluster
+from support.replica.ports import free_port
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+
+ONE_MEMBER = """
+apiVersion: dwcp.dev/v1alpha1
+kind: DWCPCluster
+metadata: {name: single}
+spec: {replicas: 1, trust: Crash}
+"""
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A stopped cluster with balance=3. Its encrypted, incremental backups end at balance=2."""
+    folder = tmp_path_factory.mktemp("original")
+    (folder / "cluster.yaml").write_text(ONE_MEMBER)
+    (folder / "backups").mkdir()
+    write_key(folder / "key")
+    options = (f"--to={folder / 'backups'}", f"--key-file={folder / 'key'}", "--incremental=5")
+    with local_cluster(folder / "data") as local:
+        local.start(folder / "cluster.yaml")
+        for value in "12":
+            local.here("put", "balance", value)
+            local.here("backup create", *options)
+        local.here("put", "balance", "3")
+    return folder
+
+
+@pytest.fixture
+def stopped(original: Path, tmp_path: Path) -> Iterator[Local]:
+    shutil.copytree(original / "data", tmp_path / "data")
+    with local_cluster(tmp_path / "data") as local:
+        yield local
+
+
+def balance(local: Local) -> str:
+    return local.here("get", "balance", "--print-value-only").strip()
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    files = (path for path in folder.rglob("*") if path.is_file() and path.suffix != ".lock")
+    return {file.relative_to(folder): file.read_bytes() for file in files}
+
+
+def replace_cluster(root: Path, consents: Callable[[Verified], bool] = lambda _: True) -> None:
+    layout = Layout(root)
+    with switch.claim(layout) as draft:
+        recovery.replace_cluster(layout, draft, recovery.Request(consents=consents, warn=print))
+
+
+def wait_healthy(local: Local) -> None:
+    local.wait("health", lambda: local.status()["summary"] == "Healthy", 60)
+
+
+def test_the_advised_command_recovers_from_two_of_four_volumes(cluster: Local) -> None:
+    layout = Layout(cluster.root)
+    port = free_port()
+    cluster.ok("up", "-f", str(MANIFEST), "--detach", f"--gateway={port}")
+    cluster.here("admin client add", "added", "--write", "added/")
+    cluster.here("put", "balance", "1")
+    cluster.here("put", "later", "proves the previous write on every volume")
+    cluster.settle()
+    record = newest_record(layout)
+    ports = read_cluster(cluster.root).taken_ports
+    for name, process in find_members(layout, cluster.names()[2:]).items():
+        process.suspend()
+        shutil.rmtree(layout.volume(name))
+        process.kill()
+    cluster.wait("advice", lambda: "`dwcp recover" in cluster.condition("Available")["message"])
+    (advice,) = re.findall("`dwcp (recover.*?)`", cluster.condition("Available")["message"])
+
+    subprocess.run([*cluster.command, *shlex.split(advice), "--yes"], check=True, timeout=150)
+
+    wait_healthy(cluster)
+    with urlopen(f"http://127.0.0.1:{port}/v3/kv/range", b'{"key": "YmFsYW5jZQ=="}', 30) as answer:
+        assert json.load(answer)["kvs"][0]["value"] == "MQ=="
+    assert "no recovery is needed" in cluster.refused("recover", "--yes", code=4)
+    cluster.here("up", "-f", str(MANIFEST))
+    new_record = newest_record(layout)
+    assert new_record.cluster_id != record.cluster_id
+    assert new_record.clients == record.clients
+    assert new_record.admin == record.admin
+    assert new_record.version == record.version
+    assert read_cluster(cluster.root).taken_ports == ports
+
+
+def test_the_next_boot_starts_the_recovered_cluster(stopped: Local, tmp_path: Path) -> None:
+    former = Local(switch.former_folder(Layout(stopped.root)))
+    stopped.ok("recover", "--yes")
+    stopped.here("put", "balance", "4")
+    stopped.here("down")
+    stopped.ok("up", "--detach")
+    assert balance(stopped) == "4"
+
+    former.refused("up", code=3)
+    former.refused("up", "-f", str(former.root / "manifest.yaml"))
+    former.here("backup create", f"--volumes={former.root / 'members'}", f"--to={tmp_path}")
+
+    stopped.here("down")
+    stopped.ok("recover", "--yes")
+    assert balance(stopped) == "4"
+    assert len(list(former.root.parent.iterdir())) == 2
+
+
+def test_an_encrypted_backup_replaces_all_volumes(stopped: Local, original: Path) -> None:
+    backup = f"--backup={original / 'backups'}"
+    key = f"--key-file={original / 'key'}"
+    assert "--key-file" in stopped.refused("recover", backup, "--yes")
+    assert "compared with the volumes" in stopped.refused("recover", backup, key)
+    shutil.rmtree(stopped.root / "members")
+    assert "--backup" in stopped.refused("recover", "--yes")
+    stopped.ok("recover", backup, key, "--yes")
+    assert balance(stopped) == "2"
+
+    wait_healthy(stopped)
+    stopped.here("down")
+    assert "already" in stopped.refused("recover", backup, key, "--yes")
+
+
+def test_the_service_starts_the_new_cluster(stopped: Local, original: Path) -> None:
+    shutil.rmtree(stopped.root / "members")
+    command = ["env", "DWCP_SERVICE=1", *stopped.command, "up", "--data", str(stopped.root)]
+    started: list[subprocess.Popen[bytes]] = []
+
+    def restart_on_failure() -> None:
+        for _ in range(20):
+            started.append(subprocess.Popen(command))
+            if started[-1].wait() == 0:
+                return
+
+    file = Layout(stopped.root).supervisor_file
+    with ThreadPoolExecutor() as pool:
+        pool.submit(restart_on_failure)
+        try:
+            stopped.wait("the service", file.exists)
+            backup = (f"--backup={original / 'backups'}", f"--key-file={original / 'key'}")
+            stopped.here("recover", *backup, "--yes")
+            assert started[0].returncode == -signal.SIGKILL
+            assert json.loads(file.read_text())["pid"] == started[-1].pid
+            assert balance(stopped) == "2"
+        finally:
+            stopped.here("down")
+
+
+def test_a_refusal_changes_nothing(stopped: Local, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = contents(stopped.root)
+    assert "any later writes are lost" in stopped.refused("recover")
+    with switch.claim(Layout(stopped.root)) as draft:
+        assert "another recovery" in stopped.refused("recover", "--yes")
+        assert draft.parent.exists()
+    nearly_full = shutil.disk_usage(stopped.root)._replace(free=2**20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: nearly_full)
+    assert "make room" in stopped.refused("recover", "--yes")
+    assert contents(stopped.root) == before
+
+
+def test_consent_does_not_cover_a_greater_loss(stopped: Local, original: Path) -> None:
+    stopped.ok("up", "--detach")
+    stopped.here("put", "balance", "4")
+    stopped.here("down")
+    revisions = []
+
+    def consents(verified: Verified) -> bool:
+        revisions.append(verified.revision)
+        shutil.rmtree(stopped.root / "members")
+        shutil.copytree(original / "data" / "members", stopped.root / "members")
+        return len(revisions) == 1
+
+    with pytest.raises(RefusedChangeError, match="not changed"):
+        replace_cluster(stopped.root, consents)
+    assert revisions == [5, 4]
+    assert not Layout(stopped.root).former.exists()
+
+
+def test_a_kill_at_any_step_leaves_the_old_cluster_or_the_new_one(
+    stopped: Local, tmp_path: Path
+) -> None:
+    Layout(stopped.root).next_admin_key.write_bytes(new_key())
+    before = contents(stopped.root)
+    former = switch.former_folder(Layout(stopped.root))
+    volumes = contents(stopped.root / "members")
+    crashes: list[Layout] = []
+
+    def copying_first(call: Callable[..., None]) -> Callable[..., None]:
+        """A copy of the directory is what a kill would leave: no `finally` has cleaned it up."""
+
+        def step(*arguments: object, **options: object) -> None:
+            if not crashes or contents(stopped.root) != contents(crashes[-1].root):
+                crashes.append(Layout(tmp_path / f"crash-{len(crashes)}"))
+                shutil.copytree(stopped.root, crashes[-1].root)
+            call(*arguments, **options)
+
+        return step
+
+    with pytest.MonkeyPatch.context() as patches:
+        for name in ("replace", "unlink", "rmdir"):
+            patches.setattr(os, name, copying_first(getattr(os, name)))
+        replace_cluster(stopped.root)
+    after = contents(stopped.root)
+    assert contents(former / "members") == volumes
+    assert after[Path("admin.key")] == before[Path("admin.next.key")]
+
+    committed = [layout for layout in crashes if layout.recovery_plan.exists()]
+    uncommitted = crashes[: crashes.index(committed[0])]
+    assert len(committed) > 10
+    assert len(uncommitted) > 5
+    for layout in committed:
+        with pytest.raises(LocalError, match="dwcp recover"):
+            prepare(layout.root, None)
+    rebooted = shutil.copytree(committed[0].root, tmp_path / "rebooted")
+    for layout in crashes:
+        if layout in uncommitted:
+            assert before.items() <= contents(layout.root).items()
+            replace_cluster(layout.root)
+            assert open_layout(layout.root).manifest.spec.restore is not None
+        else:
+            replace_cluster(layout.root, lambda _: pytest.fail("the user has consented before"))
+            assert contents(layout.root) == after
+
+    with local_cluster(rebooted) as local:
+        local.ok("up", "--detach")
+        assert balance(local) == "3"
+        assert (
+            newest_record(Layout(rebooted)).cluster_id.hex()
+            == read_cluster(stopped.root).cluster_id
+        )
