@@ -129,6 +129,7 @@ def check_receipt(
     listed in `kinds`.
     """
     file, requests, responses = _decode(receipt)
+    trusted = trusted.for_cluster(file.genesis)
     try:
         trusted.check_genesis(file.genesis)
         chain = verified_chain(file.genesis, file.records.unpacked())

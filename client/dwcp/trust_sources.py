@@ -13,6 +13,7 @@ This module verifies these sources, and combines them into a `TrustedHistory`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +25,7 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.trusted_history import RefutedError, TrustedHistory
 from dwcp.wire.decoders import decoder_of, json_decoder_of
 from dwcp.wire.epoch_chain import AnchorFile, CertifiedRecord, RecordChain, read_records
-from dwcp.wire.records import EpochRecord, decode_genesis
+from dwcp.wire.records import EpochRecord, SignedGenesis, decode_genesis
 
 SHARED_VERIFIER: Final = Ed25519Verifier()
 """The sources often contain the same records. A shared cache avoids verifying them twice."""
@@ -44,12 +45,22 @@ def load_history(
     try:
         if data_dir is not None:
             trusted = trusted.with_chain(_directory_chain(data_dir))
+            trusted = trusted.with_geneses(stored_geneses(data_dir))
     except (OSError, msgspec.DecodeError, RefutedError) as error:
         raise BadCluster(f"{data_dir} cannot be used: {error}") from None
     try:
         return trusted if anchor is None else with_anchor(trusted, anchor)
     except RefutedError as error:
         raise BadCluster(f"the anchor cannot be used: {error}") from None
+
+
+def stored_geneses(data_dir: Path) -> list[SignedGenesis]:
+    """The directory's genesis, and those that recoveries have kept. They are not verified."""
+    geneses = []
+    for file in (data_dir / GENESIS_FILE, *data_dir.glob(f"former/*/{GENESIS_FILE}")):
+        with suppress(OSError, msgspec.DecodeError):
+            geneses.append(decode_genesis(file.read_bytes()))
+    return geneses
 
 
 def with_anchor(known: TrustedHistory, file: bytes) -> TrustedHistory:

@@ -21,6 +21,9 @@ directory with the cluster's files, an anchor, or the running cluster. There are
 
 A genesis hash alone cannot prove a file, because it does not show which members were removed later.
 
+A restored cluster has a new genesis, which names the genesis of its *predecessor*. All members of a
+predecessor are former members, so its files are unproven, and not refuted.
+
 The caller verifies the file's signatures. This module decides whether to trust the signers.
 
 This module uses no clock, no randomness and no I/O.
@@ -36,7 +39,7 @@ from enum import StrEnum
 from dwcp.wire.chain import EntryHeader
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import liars
-from dwcp.wire.records import EpochRecord
+from dwcp.wire.records import EpochRecord, Origin, SignedGenesis
 
 
 class Verdict(StrEnum):
@@ -86,6 +89,7 @@ class TrustedHistory:
         genesis: The genesis hash. With None, a file of any cluster is accepted, but never proven.
         records: Verified records of that cluster, taken from one or more `RecordChain` objects.
         machines: The custom state machines that the user allows us to import, as MODULE:CLASS.
+        geneses: Geneses from any source, in which to look for the cluster's predecessors.
     """
 
     def __init__(
@@ -93,6 +97,7 @@ class TrustedHistory:
         genesis: bytes | None,
         records: Iterable[EpochRecord] = (),
         machines: Iterable[str] = (),
+        geneses: Iterable[SignedGenesis] = (),
     ) -> None:
         self.genesis = genesis
         by_epoch = {record.epoch: record for record in records}
@@ -101,6 +106,7 @@ class TrustedHistory:
         self._start_hashes = {record.start_index: record.start_hash for record in self._records}
         self._keys = {member.identity for record in self._records for member in record.members}
         self._named_machines = frozenset(machines)
+        self._geneses = tuple(geneses)
 
     @classmethod
     def of(cls, chain: RecordChain) -> TrustedHistory:
@@ -111,11 +117,35 @@ class TrustedHistory:
         """Also trust this chain. Raises RefutedError."""
         self.check_chain(chain)
         records = (*self._records, *chain.records)
-        return TrustedHistory(chain.genesis.hash(), records, self._named_machines)
+        return TrustedHistory(chain.genesis.hash(), records, self._named_machines, self._geneses)
 
     def with_machines(self, names: Iterable[str]) -> TrustedHistory:
         """Also allow these state machines to be imported."""
-        return TrustedHistory(self.genesis, self._records, self._named_machines.union(names))
+        machines = self._named_machines.union(names)
+        return TrustedHistory(self.genesis, self._records, machines, self._geneses)
+
+    def with_geneses(self, geneses: Iterable[SignedGenesis]) -> TrustedHistory:
+        """Also look for predecessors in these geneses, which need not be trusted."""
+        known = (*self._geneses, *geneses)
+        return TrustedHistory(self.genesis, self._records, self._named_machines, known)
+
+    def origin_from(self, predecessor: bytes) -> Origin | None:
+        """What was restored from the cluster with this genesis hash. None if it is unrelated."""
+        origins = {
+            signed.record.hash(): signed.origin
+            for signed in self._geneses
+            if signed.origin is not None and signed.origin.hash() == signed.record.previous
+        }
+        origin = origins.get(self.genesis or b"")
+        while origin is not None and origin.genesis != predecessor:
+            origin = origins.get(origin.genesis)
+        return origin
+
+    def for_cluster(self, genesis: EpochRecord) -> TrustedHistory:
+        """What to check a file with this genesis against, if a predecessor's file will do."""
+        if self.origin_from(genesis.hash()) is None:
+            return self
+        return PredecessorHistory(genesis.hash(), machines=self.machines(genesis))
 
     @property
     def newest(self) -> EpochRecord | None:
@@ -144,7 +174,10 @@ class TrustedHistory:
                 record.epoch == 0 and any(record.previous) for record in self._records
             )
             if is_restored:
-                reason += ". If it is from before the restore, use the old directory or anchor"
+                reason += (
+                    ". If it is from before a restore, see "
+                    "docs/how-to/backup.md#backups-from-before-a-restore"
+                )
             raise RefutedError(reason)
 
     def check_chain(self, chain: RecordChain) -> None:
@@ -267,3 +300,14 @@ class TrustedHistory:
             f"{subject} may rest on former members' keys. It is newer than the records that you "
             f"trust, which end at epoch {self._epochs[-1]}: get a newer directory or anchor",
         )
+
+
+class PredecessorHistory(TrustedHistory):
+    """A cluster from which the user's cluster was restored, directly or in several steps."""
+
+    def judge(self, subject: str, signers: Iterable[bytes]) -> Finding:  # noqa: ARG002
+        """No signature proves anything, because the old volumes still have the members' keys."""
+        reason = (
+            f"{subject} is from before a restore or recovery, and rests on former members' keys"
+        )
+        return Finding(Verdict.UNPROVEN, reason, needs_consent=True)

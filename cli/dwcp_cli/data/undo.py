@@ -15,6 +15,7 @@ import base64
 import os
 import re
 import sys
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from itertools import islice
@@ -23,6 +24,8 @@ from typing import Final
 
 import click
 
+from dwcp.trust_sources import stored_geneses
+from dwcp.wire.records import SignedGenesis
 from dwcp_cli.cluster.backup import KEY_FILE, TIME
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.options import SOURCE, timeout_option
@@ -133,6 +136,8 @@ def undo(
     connected: WithClient = partial(with_client, source, timeout_s)
     prefix = prefix or b""
     target = connected(partial(find_target, prefix=prefix))
+    if backup is not None:  # it may be from before a restore
+        target = replace(target, trusted=target.trusted.with_geneses(_geneses_of(source)))
     if target.prefixes != (prefix,):
         warn(f"this undo covers only what this client may read: {target}")
     with open_plan(target.plan_name(old_values)) as plan:
@@ -153,6 +158,12 @@ def undo(
                     "no longer need it.",
                     err=True,
                 )
+
+
+def _geneses_of(source: Source) -> list[SignedGenesis]:
+    if isinstance(source, Path):
+        return stored_geneses(source)
+    return [source.client_files().genesis]
 
 
 def _choose_source(

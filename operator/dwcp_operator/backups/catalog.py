@@ -23,7 +23,7 @@ from statistics import median_low
 from typing import Final
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.records import EpochRecord, check_genesis
+from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis
 from dwcp_operator.backups.download import SUFFIX
 from dwcp_operator.backups.encryption import decrypt, encrypt
 from dwcp_operator.backups.errors import ETCD_SNAPSHOT_ADVICE, BackupError
@@ -129,10 +129,17 @@ class Catalog:
 
     def genesis(self, chain: Chain) -> EpochRecord | None:
         """The record that identifies a chain's cluster. None if it is damaged or unreadable."""
+        signed = self.signed_genesis(chain)
+        return None if signed is None else signed.record
+
+    def signed_genesis(self, chain: Chain) -> SignedGenesis | None:
+        """Like `genesis`, but with the signatures and the origin."""
+        if 0 not in chain.files:
+            return None
         with suppress(BackupError, BackupDamagedError, OSError):
-            head = next(parts_of(self.read(chain.name(0))), None)
+            head = next(parts_of(self.read(chain.files[0].name)), None)
             if isinstance(head, BackupHead) and not check_genesis(head.genesis, Ed25519Verifier()):
-                return head.genesis.record
+                return head.genesis
         return None
 
     def add(self, name: str, path: Path) -> None:

@@ -119,6 +119,8 @@ class Verified:
         `chain` and `checkpoint` are the other backup's records and checkpoint certificate.
         """
         ours = self.origin
+        if ours.genesis != other.genesis:
+            return f"has another genesis, so it lacks all {other.index} entries"
         theirs = TrustedHistory.of(chain)
         try:
             theirs.check_chain(self.importer.documents.chain)
@@ -133,7 +135,7 @@ class Verified:
         skipped_from = ours.commands_skipped_from
         if skipped_from and skipped_from < (other.commands_skipped_from or other.index + 1):
             return f"lacks the machine's commands from entry {skipped_from}"
-        if (ours.genesis, ours.entry) == (other.genesis, other.entry):
+        if ours.entry == other.entry:
             return None
         if ours.index > other.index and self._has_log_of(theirs):
             return None

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
@@ -30,6 +30,7 @@ from dwcp_operator.admin.directory import Warn, load_genesis
 from dwcp_operator.backups import documents
 from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.errors import BackupError, RefutedBackupError
+from dwcp_operator.backups.predecessors import Predecessors
 from dwcp_operator.backups.replay import Replay, Verified, keep_newest
 from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
 from dwcp_replica.durable.rekey import MEMBER
@@ -128,10 +129,13 @@ class Sources:
                 files.extend(documents.split(verified.importer.documents, draft.parent))
                 yield name, verified
 
-        with TemporaryDirectory() as scratch, self._replay(path) as replay:
+        with TemporaryDirectory() as scratch, ExitStack() as stack:
             draft = Path(scratch, "draft")
             newest = Path(scratch, "newest")
-            keep_newest(read_all(draft), draft, newest)
+            best = keep_newest(read_all(draft), draft, newest)
+            assert best is not None, "there are several sources"
+            sources = replace(self, trusted=self.trusted.for_cluster(best.importer.record(0)))
+            replay = stack.enter_context(sources._replay(path))
             replay.take("the newest source", pieces_of(newest))
             parts = (*documents.joined_parts(files, replay), replay.end)
             replay.take("the joined documents", map(framed, parts))
@@ -191,10 +195,13 @@ class Sources:
             raise BackupError(f"give a time with --at, or name one backup, such as {newest}")
         at_ms = None if at is None else round(at.timestamp() * 1_000_000) // 1000
         messages_by_cause: dict[str, list[str]] = {}
+        predecessors = Predecessors(self.trusted, catalog)
         for chain in reversed(chains):
+            sources = replace(self, trusted=predecessors.trusted_for(chain))
             try:
-                with self._replay(path, at_ms) as replay:
-                    return replay, replay.read(catalog, chain).finish()
+                with sources._replay(path, at_ms) as replay:
+                    verified = replay.read(catalog, chain).finish()
+                    return replay, predecessors.confirmed(chain, verified, at_ms)
             except BackupError as error:
                 if at is None:
                     raise

@@ -17,10 +17,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from dwcp.directory import EPOCHS_FILE
+from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.trusted_history import Finding, TrustedHistory, Verdict, weakest
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.errors import BackupError, RefutedBackupError
+from dwcp_operator.backups.predecessors import Predecessors
 from dwcp_operator.backups.replay import Replay
 
 CLOCK_SKEW_S_MAX: Final = 300
@@ -57,10 +58,12 @@ def verify_all(
     """Verify every chain in `source`. Raises BackupError, OSError."""
     catalog, chains, _ = Catalog.find(source, key)
     verification = Verification()
+    predecessors = Predecessors(trusted, catalog)
     for chain in chains:
         url = catalog.storage.url(chain.last.name)
         try:
-            verified = Replay(trusted).read(catalog, chain).finish()
+            replay = Replay(predecessors.trusted_for(chain)).read(catalog, chain)
+            verified = predecessors.confirmed(chain, replay.finish())
         except BackupError as error:
             verification.errors.append(error)
             if isinstance(error, RefutedBackupError):
@@ -74,12 +77,14 @@ def verify_all(
 def judge_all(chains: list[RestorableChain], trusted: TrustedHistory) -> Finding:
     """Give one verdict for all chains. It is `proven` only if each of them is proven."""
     finding = weakest(chain.finding for chain in chains)
-    return trusted.proven("every backup above") if finding.is_proven else finding
+    if finding.is_proven and trusted.newest is not None:
+        return trusted.proven("every backup above")
+    return finding
 
 
 def judge_recent(chains: list[RestorableChain], trusted: TrustedHistory) -> Finding:
     """Give one verdict for the recent chains. One proven chain is enough to restore from."""
-    if any(chain.finding.is_proven for chain in chains):
+    if trusted.newest is not None and any(chain.finding.is_proven for chain in chains):
         return trusted.proven("a recent backup")
     return weakest(chain.finding for chain in chains)
 
@@ -87,11 +92,13 @@ def judge_recent(chains: list[RestorableChain], trusted: TrustedHistory) -> Find
 def is_excused(finding: Finding, newest: RestorableChain, data_dir: Path) -> bool:
     """True if we tolerate an unproven backup, because the configuration has changed since then.
 
-    Suppose that the members are replaced just after a good backup. That backup becomes unproven,
-    and stays the newest backup until the next one is due. A scheduled check should not fail in the
-    meantime. The caller has already checked that `newest` is recent.
+    Suppose that the members are replaced or recovered just after a good backup. That backup becomes
+    unproven, and stays the newest backup until the next one is due. A scheduled check should not
+    fail in the meantime. The caller has already checked that `newest` is recent.
     """
     if finding.is_proven or not finding.needs_consent:
         return False
     records = data_dir / EPOCHS_FILE
+    if not records.exists():  # as after a recovery
+        records = data_dir / GENESIS_FILE
     return records.exists() and records.stat().st_mtime >= newest.written_s

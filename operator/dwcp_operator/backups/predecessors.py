@@ -1,0 +1,67 @@
+"""Recognizes the backups from before a restore or recovery.
+
+A restored cluster has a new genesis. Its *origin* names the genesis of its *predecessor*, which can
+have an origin too. Each link is a hash, so we can take the geneses from anywhere: from the
+cluster's directory, or from the first part of the stored backups.
+
+All members of a predecessor are former members, so its backups are unproven. The exception is the
+backup from which its successor started, because the origin has the digest of that state.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cached_property
+
+import msgspec
+
+from dwcp.trusted_history import Finding, TrustedHistory, Verdict
+from dwcp_operator.backups.catalog import Catalog, Chain
+from dwcp_operator.backups.replay import Replay, Verified
+
+
+class Predecessors:
+    """The trusted cluster and its predecessors, for the backups in one location."""
+
+    def __init__(self, trusted: TrustedHistory, catalog: Catalog) -> None:
+        self._trusted = trusted
+        self._catalog = catalog
+
+    @cached_property
+    def _with_stored_geneses(self) -> TrustedHistory:
+        geneses = map(self._catalog.signed_genesis, self._catalog.chains())
+        return self._trusted.with_geneses(filter(None, geneses))
+
+    def trusted_for(self, chain: Chain) -> TrustedHistory:
+        """What to check a chain against. Raises OSError."""
+        genesis = self._catalog.genesis(chain)
+        if genesis is None or self._trusted.genesis in (None, genesis.hash()):
+            return self._trusted
+        return self._with_stored_geneses.for_cluster(genesis)
+
+    def confirmed(self, chain: Chain, verified: Verified, at_ms: int | None = None) -> Verified:
+        """Mark a backup as proven if a trusted cluster started from it. Raises BackupError."""
+        if self._trusted.genesis in (None, verified.origin.genesis):
+            return verified
+        origin = self._with_stored_geneses.origin_from(verified.origin.genesis)
+        if origin is None or origin.entry != verified.origin.entry:
+            return verified
+        # The same last entry is not enough, because former members could sign another state for it.
+        # The digest depends on the first revision, so repeat that restore exactly.
+        replay = Replay(
+            self.trusted_for(chain), at_ms, starts_cluster=True, revision=origin.revision
+        )
+        repeated = replay.read(self._catalog, chain).finish()
+        if msgspec.structs.replace(repeated.origin, loss=origin.loss) != origin:
+            return verified
+        # Someone who controls the storage could have sent us two different files.
+        if _content(repeated) != _content(verified):
+            return verified
+        reason = "the cluster that you trust, or a predecessor, was restored from this backup"
+        return replace(verified, finding=Finding(Verdict.PROVEN, reason))
+
+
+def _content(verified: Verified) -> tuple[object, ...]:
+    """What determines the restored state, apart from the last entry and the first revision."""
+    importer = verified.importer
+    return importer.checkpoint, importer.documents.chain.records, importer.images, verified.losses
