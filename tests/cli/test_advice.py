@@ -31,7 +31,7 @@ FOLLOWED = {
     "running": {
         "cli/cluster/clients.py: admin client export",
         "cli/data/doc.py: doc edit",
-        "operator/backups/recovery.py: backup create",
+        "operator/local/recovery.py: backup create",
         "operator/local/layout.py: status",
         "operator/local/changes.py: admin client list",
     },
@@ -42,7 +42,7 @@ FOLLOWED = {
         "client/directory.py: up",
         "client/driver.py: status",
         "operator/admin/epochs.py: status",
-        "operator/backups/recovery.py: down",
+        "operator/local/recovery.py: down",
         "operator/local/control.py: up",
         "operator/local/gateway.py: up",
         "operator/local/layout.py: down",
@@ -59,7 +59,7 @@ NOT_FOLLOWED = {
     MENTION: {
         "cli/cluster/admin.py: admin client export",
         "cli/cluster/admin.py: admin verify-chain",
-        "cli/cluster/recover.py: admin client export",
+        "cli/cluster/backup.py: admin client export",
         "cli/data/txn_syntax.py: txn",
         "cli/diagnostics/top.py: top",
         "client/testing.py: pytest-fixture",
@@ -67,7 +67,6 @@ NOT_FOLLOWED = {
         "console/standalone.py: kubectl console",
         "gateway/auth/passwords.py: gateway user",
         "operator/backups/encryption.py: backup keygen",
-        "operator/backups/recovery.py: backup restore",
         "operator/backups/replay.py: backup export",
         "operator/cluster/other_sites.py: up",
         "operator/diagnostics/report.py: report",
@@ -98,6 +97,7 @@ NOT_FOLLOWED = {
         "gateway/auth/account_store.py: status",
         "operator/local/changes.py: status",
         "operator/local/control.py: status",
+        "operator/local/recovery.py: up",
         "operator/local/upgrade.py: up",
         "operator/undo/room.py: status",
     },
@@ -108,7 +108,6 @@ NOT_FOLLOWED = {
         "cli/plugin/top.py: kubectl status",
     },
     GUIDES: {
-        "cli/cluster/recover.py: up",
         "cli/servers/migrate.py: migrate status",
         "console/src/conditions.ts: recover",
         "gateway/migrate/authentication.py: gateway",
@@ -118,6 +117,11 @@ NOT_FOLLOWED = {
         "operator/local/control.py: down",
     },
     "tests/cli/cluster/test_lifecycle.py": {"cli/diagnostics/top.py: status"},
+    "tests/cli/cluster/test_recover.py": {
+        "operator/local/layout.py: recover",
+        "operator/local/platform.py: recover",
+        "operator/local/recovery.py: recover",
+    },
     "tests/cli/data/test_doc.py": {
         "cli/data/doc.py: doc list",
         "replica/api/documents.py: doc token",
@@ -256,7 +260,7 @@ def test_advice_about_a_running_cluster_works(shared: Local) -> None:
     user.types("admin client revoke advised", 0)
     shared.settle()
 
-    user.follows(user.types("recover --to new", 4), "backup create")
+    user.follows(user.types("recover", 4), "backup create")
     (mkdir,) = re.findall("`(mkdir .*)`", user.types("backup create --to 'my backups'", 1))
     subprocess.run(shlex.split(mkdir), check=True)
     assert Path("my backups").is_dir()
@@ -291,7 +295,7 @@ def test_advice_leads_from_no_cluster_to_a_first_key(tmp_path: Path) -> None:
         assert json.loads(measured.stdout)["protocol"] == "raft", "the genesis says pbft"
 
         cluster.settle()
-        already, has_quorum = user.types("up", 1), user.types("recover --to new", 4)
+        already, has_quorum = user.types("up", 1), user.types("recover", 4)
         stopped = user.follows(has_quorum, "down")
         assert "nothing runs" in user.follows(already, "down")
         user.follows(user.types("links", 4), "status", code=1)

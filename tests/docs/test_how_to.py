@@ -301,6 +301,8 @@ def test_the_backup_guide_works(here: Path) -> None:
         page.callback(page.sh, "dwcp down --data restored")
         page.run("dwcp backup restore")
         assert page.sh("dwcp get a --data restored").split() == ["a", "1"]
+        page.run("dwcp down")
+        assert "revision 2" in page.run("dwcp backup create --volumes")
 
 
 def test_the_guide_to_backups_on_s3_works(here: Path) -> None:
@@ -323,24 +325,22 @@ def test_the_guide_to_backups_on_s3_works(here: Path) -> None:
 
 
 def test_the_guide_to_recovery_works(here: Path) -> None:
-    with Page("how-to/backup.md", here) as page:
+    with Page("how-to/recover.md", here) as page:
         page.sh("sed -i 's/quickstart/demo/; s/^spec:/&\\n  mode: Internet/' cluster.yaml")
         up(page)
         page.sh("dwcp put a 1")
+        page.sh("mkdir backups")
+        page.sh("dwcp backup keygen backup.key")
+        page.sh("dwcp backup create --to backups --key-file backup.key")
         members = json.loads(page.sh("dwcp status -o json"))["members"]
         supervisor = json.loads((here / ".dwcp" / "supervisor.json").read_text())
         for lost in (supervisor, *members[2:]):
             psutil.Process(lost["pid"]).kill()
         page.sh("rm -r .dwcp/members/demo-[23]")
-        refused = page.sh("dwcp recover --to probe", code=1)
-        (page.own["1042"],) = re.findall(r"--lose-above (\d+)", refused)
-        page.run("dwcp recover", code=1)
-        page.run("dwcp recover")
-        page.serve("dwcp up --data ./recovered", ready="Available. Try")
-        assert page.sh("dwcp get a --data recovered").split() == ["a", "1"]
-        page.sh("mkdir backups")
-        page.run("dwcp down")
-        assert "revision 2" in page.run("dwcp backup create --volumes")
+        assert "add --yes" in page.run("dwcp recover", code=1)
+        page.own["--key-file"] = "--yes --key-file"
+        page.run("dwcp recover --backup")
+        assert page.sh("dwcp get a").split() == ["a", "1"]
 
 
 def test_the_tracing_guide_works(here: Path) -> None:

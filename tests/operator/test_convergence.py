@@ -76,7 +76,7 @@ EDITS: dict[str, Object] = {
 }
 FAULTS = ("pod", "process", "volume", "node", "zone", "drain", "node swap", "ConfigMap", "status")
 SINGLE = "set spec.replicas to 3"
-GIVES_UP = "docs/how-to/backup.md|create it again"
+GIVES_UP = "dwcp recover|create it again"
 
 edits = st.sampled_from(list(EDITS))
 numbers = st.sampled_from(range(7))

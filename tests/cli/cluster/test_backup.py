@@ -41,7 +41,7 @@ _MAIN = "from dwcp_cli import main; main()"
 
 def dwcp(*words: object, code: int = 0) -> str:
     """Run a command. A new process is slow, so only starts and custom state machines get one."""
-    if not {"up", "restore"} & {*words[:2]} and "PYTHONPATH" not in os.environ:
+    if not {"up", "restore", "recover"} & {*words[:2]} and "PYTHONPATH" not in os.environ:
         result = CliRunner().invoke(group.dwcp, list(map(str, words)), catch_exceptions=False)
         assert result.exit_code == code, (words, result.output)
         return result.stdout + result.stderr
@@ -69,7 +69,8 @@ def pids(data: Path) -> dict[str, int]:
 
 @pytest.mark.slow
 def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
-    old, new, third = tmp_path / "old", tmp_path / "new", tmp_path / "third"
+    old = tmp_path / "old"
+    new = tmp_path / "new"
     file = manifest(tmp_path / "first.yaml", logRetention="128Mi", clients=CLIENTS)
     try:
         dwcp("up", "--detach", "-f", file, "--data", old)
@@ -85,7 +86,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         assert (verified["revision"], verified["documents"]) == (4, 1)
         assert "Proven: " in dwcp("backup", "verify", backup, "--data", old)
         assert "not to 0000" in dwcp("backup", "verify", backup, "--genesis", "0" * 64, code=1)
-        output = dwcp("recover", "--data", old, "--to", third, code=4)
+        output = dwcp("recover", "--data", old, code=4)
         assert "which is a quorum" in output
         dwcp("down", "--data", old)
 
@@ -108,23 +109,18 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         assert 10**12 < int(cancelled["compact_revision"]) < 10**14
 
         _lose_two(new)
-        output = dwcp("recover", "--data", new, "--to", third, code=1)
-        assert "--lose-above" in output
-        assert not third.exists()
-        index = output.split("--lose-above ")[1].strip()
-        output = dwcp("recover", "--data", new, "--to", third, "--lose-above", index)
+        output = dwcp("recover", "--data", new, "--yes")
+        index = re.findall(r"entries up to (\d+)", output)[-1]
         assert "exported clients need new files" in output
-        assert (third / "restored.dwcpbackup").stat().st_mode & 0o777 == 0o600
-        dwcp("down", "--data", new)
-        dwcp("up", "--detach", "-f", third / "manifest.yaml", "--data", third)
-        assert "restore" in dwcp("get", "--data", third, "after")
-        assert all(f"ends with {key[-1]}" in dwcp("get", "--data", third, key) for key in LONG_KEYS)
-        assert "precious and more" in dwcp("doc", "get", "notes", "--data", third)
-        assert asyncio.run(_settings(third)) == (SETTINGS, RIGHTS), "no operator has reset them"
-        chain = dwcp("admin", "verify-chain", "--data", third)
+        assert (new / "restored.dwcpbackup").stat().st_mode & 0o777 == 0o600
+        assert "restore" in dwcp("get", "--data", new, "after")
+        assert all(f"ends with {key[-1]}" in dwcp("get", "--data", new, key) for key in LONG_KEYS)
+        assert "precious and more" in dwcp("doc", "get", "notes", "--data", new)
+        assert asyncio.run(_settings(new)) == (SETTINGS, RIGHTS), "no operator has reset them"
+        chain = dwcp("admin", "verify-chain", "--data", new)
         assert f"writes-after={index}" in chain
     finally:
-        for data in (old, new, third):
+        for data in (old, new):
             if (data / "cluster.json").exists():
                 dwcp("down", "--data", data)
 
@@ -165,7 +161,7 @@ def test_the_data_survives_an_entry_that_never_ends(
     (tmp_path / "endless.py").write_text(ENDLESS)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     machine = {"name": "endless:Endless", "version": 1}
-    old, new = tmp_path / "old", tmp_path / "new"
+    old = tmp_path / "old"
     try:
         # With one member, its volume proves that the endless entry is final.
         file = manifest(tmp_path / "first.yaml", replicas=1, trust="Crash", machine=machine)
@@ -190,29 +186,29 @@ def test_the_data_survives_an_entry_that_never_ends(
         assert (row["index"], row["revision"]) == (stuck - 1, revision)
         assert f"revision {revision}" in dwcp("backup", "verify", row["file"], "--data", old)
 
-        recover = ("recover", "--data", old, "--to", new)
-        assert f"--skip-commands-from {stuck}" in dwcp(*recover, "--timeout", 1, code=1)
         tree = yaml.safe_load((old / "manifest.yaml").read_text())
         orders = {"dwcp.dev/remove-members": "small-0", "rotate-client.dwcp.dev/default": "1"}
         tree["metadata"]["annotations"] |= orders
         tree["metadata"]["annotations"]["example.com/owner"] = "ann"
         (old / "manifest.yaml").write_text(yaml.safe_dump(tree))
-        output = dwcp(*recover, "--lose-above", stuck - 1, "-o", "json")
-        assert "any later writes are lost" in output
-        metadata = yaml.safe_load((new / "manifest.yaml").read_text())["metadata"]
+        output = dwcp("recover", "--data", old, "--timeout", 1, "--yes")
+        assert f"commands from entry {stuck}" in output
+        metadata = yaml.safe_load((old / "manifest.yaml").read_text())["metadata"]
         assert metadata["annotations"].pop("dwcp.dev/last-applied"), "the user's file is known"
         assert metadata["annotations"] == {"example.com/owner": "ann"}, "no order is repeated"
-        assert contents(old / "members") == before
-        dwcp("up", "--detach", "-f", new / "manifest.yaml", "--data", new)
-        assert dwcp("get", "--data", new, "key", "--prefix").count("precious") == 104
+        (former,) = (old / "former").iterdir()
+        assert contents(former / "members") == before
+        assert (old / "client.key").read_bytes() != (former / "client.key").read_bytes()
+        assert dwcp("get", "--data", old, "key", "--prefix").count("precious") == 104
     finally:
-        for data in (old, new):
-            if (data / "cluster.json").exists():
-                dwcp("down", "--data", data)
+        if (old / "cluster.json").exists():
+            dwcp("down", "--data", old)
 
 
 def contents(folder: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    return {
+        path.relative_to(folder): path.read_bytes() for path in folder.rglob("*") if path.is_file()
+    }
 
 
 def test_a_missing_directory_is_refused_before_the_cluster_is_asked(
@@ -237,19 +233,16 @@ def test_an_encrypted_chain_is_taken_verified_and_exported(shared: Local, tmp_pa
 
 
 @pytest.mark.thorough
-def test_a_cluster_with_a_quorum_is_not_recovered(shared: Local, tmp_path: Path) -> None:
-    assert "which is a quorum" in shared.refused("recover", "--to", str(tmp_path / "new"), code=4)
+def test_a_cluster_with_a_quorum_is_not_recovered(shared: Local) -> None:
+    assert "which is a quorum" in shared.refused("recover", "--yes", code=4)
 
 
 def test_a_recovered_cluster_has_the_data(cluster: Local, tmp_path: Path) -> None:
     cluster.start(manifest(tmp_path / "one.yaml", replicas=1, trust="Crash"))
     cluster.here("put", "colour", "blue")
     cluster.here("down")
-    with local_cluster(tmp_path / "new") as new:
-        index = cluster.refused("recover", "--to", str(new.root)).split("--lose-above ")[1].strip()
-        cluster.here("recover", "--to", str(new.root), "--lose-above", index)
-        new.start(new.root / "manifest.yaml")
-        assert new.here("get", "colour") == "colour\nblue\n"
+    cluster.ok("recover", "--yes")
+    assert cluster.here("get", "colour") == "colour\nblue\n"
 
 
 @pytest.mark.thorough
@@ -278,9 +271,8 @@ def test_a_restored_cluster_has_its_settings_and_accepts_its_manifest(
         if way == "manifest with bootstrap":
             spec["bootstrap"] = {"backup": {"file": "earlier", "genesisHash": "a" * 64}}
         if way == "recover":
-            index = dwcp("recover", *places, code=1).split("--lose-above ")[1].strip()
-            dwcp("recover", *places, "--lose-above", index)
-            dwcp("up", "--detach", "--data", new.root, "--gateway", "off")
+            old.root.rename(new.root)
+            new.ok("recover", "--yes")
         elif way == "no manifest":
             assert "cannot bring back spec.gateway" in dwcp(*restore)
         else:

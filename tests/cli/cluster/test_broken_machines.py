@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from dwcp import DWCPError, SyncClient
+from dwcp_operator.admin.directory import load_genesis
 from dwcp_replica.node.watchdog import STUCK_S
 from support.cli.local import Local, local_cluster
 from support.store import unsteady
@@ -65,37 +66,25 @@ def wait_for_reason(local: Local, reason: str) -> str:
     return local.condition("Consistent")["message"]
 
 
-def advised(option: str, advice: str) -> int:
-    found = re.search(rf"again with {option} (\d+)", advice)
-    assert found, advice
-    return int(found[1])
-
-
 def recover(local: Local, acknowledged: dict[bytes, int], *, may_end_early: bool = False) -> int:
-    """Follow the command's advice, and check the data. Returns the first skipped entry.
+    """Follow the status' advice, and check the data. Returns the first skipped entry.
 
     With `may_end_early`, the proven log may end before the bad command.
     """
-    local.here("down")
-    with local_cluster(local.root.with_name("recovered")) as recovered:
-        options = ["--to", str(recovered.root), "--timeout=2s"]
-        advice = local.dwcp("recover", *options).stderr
-        if may_end_early and "--skip-commands-from" not in advice:
-            first_skipped = advised("--lose-above", advice) + 1
-        else:
-            first_skipped = advised("--skip-commands-from", advice)
-            options.append(f"--skip-commands-from={first_skipped}")
-            advice = local.dwcp("recover", *options).stderr
-            assert "commands from entry" in advice
-        options.append(f"--lose-above={advised('--lose-above', advice)}")
-        assert "check the keys" not in advice
-        local.ok("recover", *options)
-        recovered.start(recovered.root / "manifest.yaml")
-        with SyncClient.from_directory(recovered.root) as client:
-            revisions = {kv.key: kv.mod_revision for kv in client.scan(prefix="plain/")}
-        assert acknowledged.items() <= revisions.items()
-        assert command(recovered, b"steady") == b"2"
-    return first_skipped
+    local.wait("advice", lambda: "`dwcp recover" in local.condition("Available")["message"])
+    done = local.dwcp("recover", "--yes", "--timeout=2s")
+    assert done.returncode == 0, done.stderr
+    assert "check the keys" not in done.stderr
+    local.wait("health", lambda: local.status()["summary"] == "Healthy")
+    with SyncClient.from_directory(local.root) as client:
+        revisions = {kv.key: kv.mod_revision for kv in client.scan(prefix="plain/")}
+    assert acknowledged.items() <= revisions.items()
+    assert command(local, b"steady") == b"2"
+    origin = load_genesis(local.root).origin
+    if may_end_early and origin.commands_skipped_from is None:
+        return origin.index + 1
+    assert f"commands from entry {origin.commands_skipped_from}" in done.stderr
+    return origin.commands_skipped_from
 
 
 @pytest.mark.parametrize("spec", ["mode: Internet", "replicas: 3, trust: Crash"])

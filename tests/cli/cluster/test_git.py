@@ -41,10 +41,8 @@ def test_new_restored_and_recovered_clusters_are_ignored(cluster: Local, tmp_pat
     cluster.here("down")
     with local_cluster(tmp_path / "restored") as restored:
         cluster.ok("backup restore", backup["file"], "--to", str(restored.root))
-    recover = ("recover", "--to", str(tmp_path / "recovered"))
-    index = cluster.refused(*recover).split()[-1]
-    cluster.here(*recover, "--lose-above", index)
-    assert len(list(tmp_path.glob("*/admin.key"))) == 3
+    cluster.ok("recover", "--yes")
+    assert len(list(tmp_path.glob("*/admin.key"))) == 2
     assert staged(tmp_path) == {"cluster.yaml", ".gitignore"}
 
 

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import json
-import re
-import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
@@ -55,15 +52,10 @@ def wait_for_the_alarm(cluster: Local) -> None:
     cluster.wait("the alarm", lambda: cluster.status()["summary"] == "History went back")
 
 
-@contextmanager
-def recovered(cluster: Local) -> Iterator[Local]:
-    with local_cluster(cluster.root.with_name("recovered")) as new:
-        question = cluster.refused("recover", "--to", str(new.root))
-        (index,) = re.findall(r"--lose-above (\d+)", question)
-        cluster.here("recover", "--to", str(new.root), "--lose-above", index)
-        new.start(new.root / "manifest.yaml")
-        assert new.condition("Consistent")["status"] == "True"
-        yield new
+def recover(cluster: Local) -> None:
+    assert "`dwcp recover" in cluster.condition("Consistent")["message"]
+    cluster.ok("recover", "--yes")
+    cluster.wait("health", lambda: cluster.status()["summary"] == "Healthy")
 
 
 def test_accepting_the_loss_keeps_keys_revoked(cluster: Local, tmp_path: Path) -> None:
@@ -79,9 +71,9 @@ def test_accepting_the_loss_keeps_keys_revoked(cluster: Local, tmp_path: Path) -
 
     cluster.here("down")
     assert cluster.condition("Consistent")["reason"] == "HistoryWentBack"
-    with recovered(cluster) as new:
-        assert "old" in new.here("get", "a")
-        assert not any(map(newest_record(Layout(new.root)).has_client, old_keys))
+    recover(cluster)
+    assert "old" in cluster.here("get", "a")
+    assert not any(map(newest_record(layout).has_client, old_keys))
 
 
 @pytest.mark.parametrize(
@@ -122,11 +114,8 @@ def test_the_intact_volume_is_kept_and_recovered(cluster: Local, tmp_path: Path)
     assert cluster.pids()[intact] is None, "it would copy the wrong state over its own"
     assert cluster.names() == NAMES
 
-    cluster.here("down")
-    for name in restored:
-        shutil.move(layout.volume(name), tmp_path)
-    with recovered(cluster) as new:
-        assert "new" in new.here("get", "a")
+    recover(cluster)
+    assert "new" in cluster.here("get", "a")
 
 
 def test_an_intact_member_of_a_later_epoch_is_not_replaced(cluster: Local, tmp_path: Path) -> None:
@@ -144,10 +133,8 @@ def test_an_intact_member_of_a_later_epoch_is_not_replaced(cluster: Local, tmp_p
         process.resume()
 
     cluster.here("down")
-    for name in restored:
-        shutil.move(Layout(cluster.root).volume(name), tmp_path)
-    with recovered(cluster) as new:
-        assert "new" in new.here("get", "a")
+    recover(cluster)
+    assert "new" in cluster.here("get", "a")
 
 
 def test_two_restored_members_catch_up_without_an_alarm(cluster: Local, tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 from datetime import UTC, datetime
 from pathlib import Path
@@ -107,11 +106,8 @@ def test_answers_survive_wrong_code_an_update_a_restore_and_a_recovery(
         words = ["backup", "restore", chain, *trusted, "--at", before_update]
         subprocess.run([*local.command, *words, "--to", undone.root], check=True, timeout=120)
         assert versions_so_far(undone) == b"111"
-    with local_cluster(tmp_path / "recovered") as recovered:
-        asked = local.dwcp("recover", "--to", str(recovered.root)).stderr
-        index = re.findall(r"--lose-above (\d+)", asked)[0]
-        local.ok("recover", "--to", str(recovered.root), "--lose-above", index)
-        recovered.start(recovered.root / "manifest.yaml")
+    with local_cluster(local.root) as recovered:
+        recovered.ok("recover", "--yes")
         assert versions_so_far(recovered) == b"11222"
 
 

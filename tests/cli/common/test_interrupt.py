@@ -74,7 +74,7 @@ def test_interrupted_changes_are_completed_or_undone(cluster: Local, tmp_path: P
     cluster.ok("down")
     accepted = []
     with socket.create_server(("127.0.0.1", ports[0]["clientPort"])) as silent:
-        words = ("recover", "--data", str(cluster.root), "--to", str(tmp_path / "new"))
+        words = ("recover", "--data", str(cluster.root), "--yes")
         interrupt(lambda: accepted.append(silent.accept()[0]), *words)
     accepted[0].close()
-    assert not (tmp_path / "new").exists()
+    assert not (cluster.root / "recovery.partial").exists()

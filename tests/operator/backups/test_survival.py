@@ -278,7 +278,7 @@ async def test_everything_survives_new_members_a_restore_and_a_recovery(tmp_path
         for place in world.places:
             await world.stop(place)
 
-    volumes = Volumes(world.root / "members", None, 60, "--lose-above", pytest.fail)
+    volumes = Volumes(world.root / "members", None, 60, "--until", pytest.fail)
     genesis = volumes.take(
         world.genesis.record, TrustedHistory(world.genesis.record.hash()), file
     ).origin.genesis.hex()

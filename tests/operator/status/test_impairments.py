@@ -151,7 +151,7 @@ def test_no_recovery_is_advised_while_enough_members_run(cluster: Cluster) -> No
     cluster.cut(0, 1)
     cluster.cut(0, 2)
     assert cluster.condition("Available").reason == "QuorumLost"
-    assert "backup.md" not in cluster.condition("Available").message
+    assert "recover" not in cluster.condition("Available").message
 
 
 def test_a_site_that_is_cut_off_is_not_sent_to_a_recovery(cluster: Cluster) -> None:
