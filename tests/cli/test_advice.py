@@ -122,6 +122,7 @@ NOT_FOLLOWED = {
         "operator/local/platform.py: recover",
         "operator/local/recovery.py: recover",
     },
+    "tests/cli/cluster/test_recover_sites.py": {"cli/cluster/recover.py: recover"},
     "tests/cli/data/test_doc.py": {
         "cli/data/doc.py: doc list",
         "replica/api/documents.py: doc token",

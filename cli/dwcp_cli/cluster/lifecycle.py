@@ -124,7 +124,7 @@ def up(
             finish_interrupted(Layout(data_dir.absolute()))
     if file is None:
         file = implied_manifest(data_dir, DEFAULT_MANIFEST, create=create)
-    wanted = _load_manifest(file, data_dir)
+    wanted = read_manifest(file, data_dir)
     with exit_on(EXIT_REFUSED, LocalError):
         check_machine(data_dir, wanted)
         if warning := check_cel(data_dir, wanted):
@@ -151,7 +151,7 @@ def up(
     is_default_port = port_source is click.core.ParameterSource.DEFAULT
     gateway_port = choose_gateway_port(layout, gateway_port, is_default=is_default_port)
     # A new site cannot start before it has a policy.
-    if not layout.genesis.exists() and print_policy_lines(layout):
+    if not layout.genesis.exists() and _print_policy_lines(layout):
         lock.release()
         return
     if file is DEFAULT_MANIFEST:
@@ -238,11 +238,11 @@ def _apply(
             status.manifest(),
             f"{file} is saved, but its policy has no effect: the sites agreed on another policy.",
         )
-    elif not print_policy_lines(layout):
+    elif not _print_policy_lines(layout):
         show(status.manifest(), f"{file} is applied. Mode {status.mode_reason}.")
 
 
-def print_policy_lines(layout: Layout) -> bool:
+def _print_policy_lines(layout: Layout) -> bool:
     """If this site has no policy yet, print the site's entry for `spec.policy`, and return True."""
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.up import missing_policy_lines
@@ -325,10 +325,10 @@ def _announce(data_dir: Path, update: Update) -> None:
 
 
 def _stored_spec(layout: Layout) -> ClusterSpec:
-    return _load_manifest(None, layout.root).spec
+    return read_manifest(None, layout.root).spec
 
 
-def _load_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
+def read_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
     """Read the user's file and warn of ignored fields. Without a file, read the stored manifest."""
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import open_layout

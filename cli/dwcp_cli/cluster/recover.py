@@ -18,7 +18,7 @@ import click
 
 from dwcp.errors import BadCluster
 from dwcp_cli.cluster.backup import KEY_FILE, OLD_EXPORTS_WARNING
-from dwcp_cli.cluster.lifecycle import await_gateway, print_policy_lines, print_up
+from dwcp_cli.cluster.lifecycle import await_gateway, print_up, read_manifest
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
     EXIT_NO_ANSWER,
@@ -29,13 +29,14 @@ from dwcp_cli.common.exit_codes import (
 )
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import data_option, timeout_option
-from dwcp_cli.common.output import RESULT, say, warn
-from dwcp_cli.common.trust import ACCEPT_UNPROVEN, MACHINES, exit_on_backup_errors
+from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
+from dwcp_cli.common.trust import ACCEPT_UNPROVEN, GENESIS_HASH, MACHINES, exit_on_backup_errors
 
 if TYPE_CHECKING:
     from dwcp_operator.backups.replay import Verified
     from dwcp_operator.local.layout import Layout
     from dwcp_operator.local.recovery import Stop
+    from dwcp_operator.local.site_recovery import SharedBackup
 
 
 @click.command()
@@ -50,6 +51,14 @@ if TYPE_CHECKING:
 )
 @KEY_FILE
 @click.option("--yes", is_flag=True, help="Accept the loss without being asked.")
+@click.option(
+    "-f",
+    "--file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Only for a site: its manifest, with the new cluster's policy.",
+)
+@GENESIS_HASH
 @MACHINES
 @ACCEPT_UNPROVEN
 @timeout_option(60.0, "The time limit for replaying one log entry.")
@@ -62,6 +71,8 @@ def recover(
     timeout_s: float,
     *,
     yes: bool,
+    file: Path | None,
+    genesis: bytes | None,
     machines: tuple[str, ...],
     accepts_unproven: bool,
 ) -> None:
@@ -75,19 +86,25 @@ def recover(
     Also use this command if the members' states differ, if a log entry stops every member, or if
     the history went back. It refuses with exit code 4 while a quorum works correctly.
 
-    If several organizations (sites) share the cluster, all sites must pass the same backup.
+    If several organizations (sites) share the cluster, each runs the command twice. The first run
+    stops the site, and writes a backup for the other sites. The second run names the backups of all
+    sites. A site without data needs only the second run. A new site also needs --genesis.
     """
     from dwcp_operator.backups.encryption import read_key
-    from dwcp_operator.local import recovery, switch
+    from dwcp_operator.local import recovery, site_recovery, switch
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import Layout, check_format, read_cluster
     from dwcp_operator.local.ports import NoFreePortsError
     from dwcp_operator.resource.manifest import ManifestError
 
+    if (file or genesis) and not backups:
+        raise click.UsageError("-f and --genesis need --backup")
+    layout = Layout(data_dir.absolute())
+    wanted = None if file is None else read_manifest(file, data_dir)
     with exit_on(EXIT_NO_CLUSTER, LocalError):
+        site_recovery.create_if_only_key(layout, wanted)
         read_cluster(data_dir)
         check_format(data_dir)
-    layout = Layout(data_dir.absolute())
     with (
         exit_on(EXIT_REFUSED, OSError, LocalError, NoFreePortsError),
         exit_on(EXIT_BAD_INPUT, ManifestError),
@@ -107,11 +124,35 @@ def recover(
             entry_s_max=timeout_s,
         )
         click.echo("Reading what is left of the cluster.", err=True)
-        stop = recovery.replace_cluster(layout, draft, request)
+        if not site_recovery.is_site(layout, request):
+            if file or genesis:
+                raise click.UsageError("-f and --genesis are only for a cluster with sites")
+            stop = recovery.replace_cluster(layout, draft, request)
+        elif layout.genesis.exists() and not backups:
+            _print_shared(layout, site_recovery.share_backup(layout, draft, request))
+            return
+        else:
+            site = site_recovery.SiteRequest(wanted, genesis, emit=cache(_print_note))
+            stop = site_recovery.replace_site(layout, draft, request, site)
         say(f"The old volumes are kept in {data_dir / layout.former.name}.")
         warn(OLD_EXPORTS_WARNING)
-        if not print_policy_lines(layout):
-            _start(layout, stop)
+        _start(layout, stop)
+
+
+def _print_note(line: str) -> None:
+    click.echo(cell_text(line), err=True)
+
+
+def _print_shared(layout: Layout, shared: SharedBackup) -> None:
+    verified = shared.verified
+    lines = (
+        f"This site is stopped. Send its backup to all other sites: {shared.file}",
+        f"With this file alone, {cell_text(verified.loss)}.",
+        f"Then run `dwcp recover --backup FILE {layout.flag}`, and name every site's file.",
+        "If sites are lost for good, remove them from spec.policy, and add -f with that manifest.",
+        f"A new site also needs --genesis {verified.origin.genesis.hex()}",
+    )
+    show(verified.row(str(shared.file), shared.file.stat().st_size), "\n".join(lines))
 
 
 def _consents(verified: Verified, *, yes: bool) -> bool:

@@ -36,6 +36,19 @@ def revision_at(time_s: float) -> int:
     return EARLIEST_REVISION + int((time_s - EARLIEST_S) * REVISIONS_PER_S)
 
 
+def shared_revision(last: int, written_s: float) -> int:
+    """Choose a first revision from the backup alone, so that all sites choose the same one.
+
+    `written_s` is the Unix time of the backup's last entry.
+    """
+    lowest = max(last, EARLIEST_REVISION) + STEP_MIN
+    proposed = revision_at(written_s)
+    # A hostile leader could name a time in the far future, and use up all revisions.
+    if proposed > min(revision_at(time.time()) + STEP_MIN, LATEST_REVISION):
+        return lowest
+    return max(lowest, proposed)
+
+
 def first_revision(last: int, proposed: int | None = None) -> int:
     """Choose an unused revision. `last` is the newest revision in the backup.
 

@@ -32,7 +32,7 @@ from dwcp import system
 from dwcp.directory import data_flag, no_cluster, stored_records
 from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.wire.constants import STATE_FORMAT
-from dwcp.wire.records import CLUSTER_ID_BYTES, OTHER_FORMAT, EpochRecord, Origin, decode_genesis
+from dwcp.wire.records import CLUSTER_ID_BYTES, OTHER_FORMAT, EpochRecord, decode_genesis
 from dwcp_operator.local import merge, ports
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
@@ -51,7 +51,6 @@ from dwcp_operator.resource.cluster import (
     DWCPCluster,
 )
 from dwcp_operator.resource.manifest import ManifestError, Problem, load_manifest
-from dwcp_operator.resource.sites import origin_line, policy_line
 from dwcp_operator.secret_store import new_key
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.directory_watch import directory_id
@@ -322,9 +321,10 @@ def prepare(
 def _is_founded(layout: Layout) -> bool:
     """True if a genesis exists, even if the only copy is in a member's directory.
 
-    A former cluster's genesis counts too, so that no manifest can discard the recovered data.
+    A recovery counts too, so that no manifest can discard the recovered data.
     """
-    return layout.record.exists() or any(layout.root.rglob(layout.genesis.name))
+    is_recovered = any(layout.former.glob("*"))
+    return is_recovered or layout.record.exists() or any(layout.root.rglob(layout.genesis.name))
 
 
 def _starts_over(layout: Layout, wanted: DWCPCluster) -> bool:
@@ -417,7 +417,7 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
         cluster_id=secrets.token_hex(CLUSTER_ID_BYTES),
         members=tuple(MemberPorts(name, client, peer) for name, client, peer in members),
     )
-    annotations = {APPLIED_ANNOTATION: _as_applied(wanted), **wanted.metadata.annotations}
+    annotations = {APPLIED_ANNOTATION: as_applied(wanted), **wanted.metadata.annotations}
     _store_manifest(layout, _with(wanted, wanted.spec, annotations), 1)
     # Write cluster.json last. Its existence tells other commands that the directory is complete.
     store_cluster(layout, cluster)
@@ -466,7 +466,7 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
         ) from None
     named = _without_applied(wanted)
     new = _merged_annotations(applied.get("annotations", {}), old, named)
-    cluster = _with(wanted, spec, {**new, APPLIED_ANNOTATION: _as_applied(wanted)})
+    cluster = _with(wanted, spec, {**new, APPLIED_ANNOTATION: as_applied(wanted)})
     _check_change(layout, before, cluster)
     # A local cluster has a gateway even without `spec.gateway`. So adding that field with its
     # default values is not a change.
@@ -482,7 +482,7 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
     return Update(cluster, changes, kept, merge.kept_clients(asked, spec.manifest()))
 
 
-def _as_applied(wanted: DWCPCluster) -> str:
+def as_applied(wanted: DWCPCluster) -> str:
     """Encode the user's manifest as JSON. It is stored as the base for the next three-way merge."""
     return json.dumps({**wanted.spec.as_applied(), "annotations": _without_applied(wanted)})
 
@@ -644,7 +644,7 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
         # The cluster already has a policy. The check below is only for the first policy, which must
         # list this site's key. A later policy may remove the site or give it another key.
         return
-    key = _public_key(layout.site_key)
+    key = public_key(layout.site_key)
     is_creator = has_begun and layout.admin_key.exists()
     if problem := first_policy_problem(spec, key, newest, is_creator=is_creator):
         raise RefusedChangeError(problem)
@@ -671,20 +671,8 @@ def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
         _take_backup(layout, spec)
 
 
-def policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
-    """Return the lines that the user must add to the first policy for this site.
-
-    If the cluster starts from a backup, an extra line identifies that backup.
-    """
-    assert spec.site is not None, "asked for a site"
-    lines = {"line": policy_line(spec.site, _public_key(layout.site_key))}
-    if spec.restore is not None and not layout.genesis.exists():
-        origin = msgspec.msgpack.decode(layout.origin.read_bytes(), type=Origin)
-        lines["origin"] = origin_line(origin)
-    return lines
-
-
-def _public_key(file: Path) -> bytes:
+def public_key(file: Path) -> bytes:
+    """The public key for a key file. Raises RefusedChangeError."""
     try:
         return Ed25519Signer.load(file).public_key
     except KeyFileError as error:

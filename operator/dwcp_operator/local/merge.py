@@ -26,6 +26,11 @@ Tree = dict[str, Any]
 def merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
     """Return `current` with the edits that the user has made between `applied` and `wanted`."""
     spec = _merged(_keyed(applied), _keyed(current), _keyed(wanted))
+    # A recovery adds an origin to the stored policy. The next version must be exactly as in the
+    # file, or it would differ from the policy of a site that has only the file.
+    policy = wanted.get("policy")
+    if policy and policy["version"] not in (1, applied.get("policy", {}).get("version")):
+        spec["policy"] = policy
     clients = spec["clients"]
     # If a command has revoked a client, don't bring the client back, even if the user has edited
     # its rights in the file.

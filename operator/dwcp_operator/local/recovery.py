@@ -11,7 +11,7 @@ first signed configuration, says where the data came from, and what may have bee
     switch    replace the old cluster's files (switch.py)
     start     start a supervisor, or let the service manager start one
 
-If several organizations (*sites*) share the cluster, all must start from the same backup.
+If several organizations (*sites*) share the cluster, site_recovery.py does the reading.
 """
 
 from __future__ import annotations
@@ -70,13 +70,13 @@ from dwcp_operator.resource.cluster import (
     ClusterStatus,
     DWCPCluster,
 )
-from dwcp_operator.resource.sites import HOW_TO
 from dwcp_operator.status.readiness import inconsistency_in
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.wire.volume import MIB, Shares
 
 STOP_S_MAX: Final = 30.0
 START_S_MAX: Final = 120.0
+CONTINUES: Final = "an earlier recovery is unfinished. It continues with the data that it chose"
 
 
 class QuorumAliveError(Exception):
@@ -95,6 +95,16 @@ class Request:
     accepts_unproven: bool = False
     entry_s_max: float = ENTRY_S_MAX
 
+    def sources(self, trusted: TrustedHistory) -> Sources:
+        """A reader with these options."""
+        return Sources(
+            trusted,
+            self.warn,
+            self.key,
+            accepts_unproven=self.accepts_unproven,
+            entry_s_max=self.entry_s_max,
+        )
+
 
 @dataclass(frozen=True, slots=True)
 class Stop:
@@ -104,16 +114,13 @@ class Stop:
 
 
 @dataclass(frozen=True, slots=True)
-class _Successor:
+class Successor:
     """Everything that the new cluster starts from."""
 
     verified: Verified
+    origin: Origin
     manifest: DWCPCluster
     dropped_keys: list[Path]
-
-    @property
-    def origin(self) -> Origin:
-        return msgspec.structs.replace(self.verified.origin, loss=self.verified.accepted_loss)
 
 
 def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
@@ -122,19 +129,24 @@ def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
     Raises AdminError, BackupError, LocalError, NoFreePortsError, OSError, QuorumAliveError.
     """
     check_no_quorum(layout, request.warn)
-    if _is_unfinished(layout):
-        request.warn("an earlier recovery is unfinished. It continues with the data that it chose")
+    if is_unfinished(layout):
+        request.warn(CONTINUES)
         return Stop(is_service=False)
+    return ask_and_switch(layout, request, partial(_read, layout, draft, request))
+
+
+def ask_and_switch(layout: Layout, request: Request, read: Callable[[], Successor]) -> Stop:
+    """Replace the cluster with the result of `read`, if the user accepts its loss."""
     switch.check_movable(layout)
     files_read = _fingerprint(layout)
-    successor = _read(layout, draft, request)
+    successor = read()
     shown = successor.verified
     if not request.consents(shown):
         raise RefusedChangeError("nothing was changed. To accept the loss, add --yes")
     check_no_quorum(layout, request.warn)  # members may have come back while the user was thinking
     with stopped(layout) as stop, changing(layout):
         if _fingerprint(layout) != files_read:
-            successor = _read(layout, draft, request)
+            successor = read()
         if _is_worse(successor.verified, shown):
             request.warn("the loss has changed since it was shown")
             if not request.consents(successor.verified):
@@ -151,7 +163,7 @@ def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
 # --- whether to recover --------------------------------------------------------------------------
 
 
-def _is_unfinished(layout: Layout) -> bool:
+def is_unfinished(layout: Layout) -> bool:
     """True if the members of a recovered cluster have yet to load their data, and still can."""
     if not (layout.origin.exists() and layout.former.exists()):
         return False
@@ -164,7 +176,7 @@ def _looks_intact(layout: Layout) -> bool:
     return has_volumes and inconsistency_in(read_status(layout)) is None
 
 
-def _check_not_repeated(layout: Layout, origin: Origin) -> None:
+def check_not_repeated(layout: Layout, origin: Origin) -> None:
     """Refuse to repeat a successful recovery, which would drop all writes that came after it."""
     earlier = load_genesis(layout.root).origin
     if earlier is not None and earlier.entry == origin.entry and _looks_intact(layout):
@@ -179,10 +191,11 @@ def check_no_quorum(layout: Layout, warn: Warn) -> None:
     history = _verified_history(layout)
     if not layout.genesis.exists() or (history is not None and history.went_back):
         return
-    asyncio.run(_check_members(load_chain(layout.root, warn)))
+    asyncio.run(check_members(load_chain(layout.root, warn)))
 
 
-async def _check_members(chain: RecordChain) -> None:
+async def check_members(chain: RecordChain) -> None:
+    """Raise QuorumAliveError if a quorum works. This adds the members' newer records to `chain`."""
     async with http_session() as http:
         await follow_chain(chain, partial(clients_of, http, trust=pinned))
         statuses, _ = await ask_statuses(chain, clients_of(http, chain.current.members, pinned))
@@ -213,34 +226,24 @@ def _verified_history(layout: Layout) -> VerifiedHistory | None:
 # --- read ----------------------------------------------------------------------------------------
 
 
-def _read(layout: Layout, draft: Path, request: Request) -> _Successor:
+def _read(layout: Layout, draft: Path, request: Request) -> Successor:
     """Write the new cluster's data to `draft`, and check that the cluster can start from it."""
     chain = load_chain(layout.root, request.warn)
-    has_sites = chain.current.has_sites
-    if has_sites and not request.backups:
-        raise BackupError(
-            "all sites must recover from the same backup: name it with --backup. See "
-            f"{HOW_TO}#recover-from-a-lost-quorum"
-        )
     load_admin_key(layout.root, chain.current)  # fail early if this key is missing
     stored = open_layout(layout.root).manifest
     check_cel(layout.root, stored)
     control.check_machine(layout.root, stored)
     trusted = load_history(None, None, layout.root).with_machines(request.machines)
-    sources = Sources(
-        trusted,
-        request.warn,
-        request.key,
-        accepts_unproven=request.accepts_unproven,
-        entry_s_max=request.entry_s_max,
-    )
-    verified = read_data(layout, sources, request.backups, draft)
-    _check_not_repeated(layout, verified.origin)
-    manifest = next_manifest(layout, verified, trusted)
+    verified = read_data(layout, request.sources(trusted), request.backups, draft)
+    check_not_repeated(layout, verified.origin)
+    # Cancel any unfinished conversion to several sites.
+    alone = stored.spec.model_copy(update={"site": None, "policy": None})
+    manifest = next_manifest(layout, stored.model_copy(update={"spec": alone}), verified, trusted)
     if problem := restore_problem(verified.origin, manifest.spec):
         raise RefusedChangeError(f"{problem}. Make this change in {layout.manifest}")
     check_room(layout, verified.origin, manifest)
-    return _Successor(verified, manifest, dropped_keys(layout, chain))
+    origin = msgspec.structs.replace(verified.origin, loss=verified.accepted_loss)
+    return Successor(verified, origin, manifest, dropped_keys(layout, stored, chain))
 
 
 def read_data(layout: Layout, sources: Sources, backups: Sequence[str], draft: Path) -> Verified:
@@ -277,9 +280,10 @@ def read_data(layout: Layout, sources: Sources, backups: Sequence[str], draft: P
     return replace(verified, losses=(*verified.losses, *losses))
 
 
-def next_manifest(layout: Layout, verified: Verified, trusted: TrustedHistory) -> DWCPCluster:
-    """The stored manifest, changed to start from the backup. Raises BackupError, LocalError."""
-    stored = open_layout(layout.root).manifest
+def next_manifest(
+    layout: Layout, stored: DWCPCluster, verified: Verified, trusted: TrustedHistory
+) -> DWCPCluster:
+    """The stored manifest, changed to start from the backup. Raises BackupError."""
     # Most of DWCP's annotations are requests to the old cluster, for example to replace a member,
     # so drop them. Keep only APPLIED_ANNOTATION, which stores the last applied manifest.
     # `dwcp up -f` needs that manifest to recognize the clients that were added from the command
@@ -291,20 +295,17 @@ def next_manifest(layout: Layout, verified: Verified, trusted: TrustedHistory) -
     }
     spec = stored.spec.without_defaults()
     spec["bootstrap"] = bootstrap_of(layout.backup, verified, trusted, verified.accepted_loss)
-    spec.pop("policy", None)
-    if not verified.record.has_sites:  # cancel any unfinished conversion to several sites
-        spec.pop("site", None)
     metadata = stored.metadata.model_copy(update={"annotations": annotations})
     changes = {"metadata": metadata, "spec": ClusterSpec.model_validate(spec)}
     return stored.model_copy(update=changes)
 
 
-def dropped_keys(layout: Layout, chain: RecordChain) -> list[Path]:
+def dropped_keys(layout: Layout, manifest: DWCPCluster, chain: RecordChain) -> list[Path]:
     """The key files that are revoked, or that the user has asked to revoke or replace.
 
     These keys must not work in the new cluster, which creates the keys that it lacks.
     """
-    _, cluster_file, manifest = open_layout(layout.root)
+    cluster_file = read_cluster(layout.root)
 
     def is_requested(annotation: str) -> bool:
         asked = manifest.metadata.annotations.get(annotation)

@@ -92,6 +92,8 @@ def _discard(layout: Layout) -> None:
 
 def former_folder(layout: Layout) -> Path:
     """Where the present cluster will be kept. Raises AdminError."""
+    if not layout.genesis.exists():  # a new site, or one that still waits for the other sites
+        return layout.former / f"unfounded-{read_cluster(layout.root).cluster_id[:8]}"
     genesis_hash = load_genesis(layout.root).record.hash()
     return layout.former / genesis_hash.hex()[:8]
 

@@ -29,9 +29,10 @@ from dwcp.wire.sites import Policy
 from dwcp_operator.cluster.changes import Emit
 from dwcp_operator.local import changes, control, gateway, ports
 from dwcp_operator.local.errors import RefusedChangeError
-from dwcp_operator.local.layout import Layout, Update, check_new, policy_lines, preview
+from dwcp_operator.local.layout import Layout, Update, check_new, preview, public_key
 from dwcp_operator.local.status_file import read_status
 from dwcp_operator.resource.cluster import ClusterSpec, ClusterStatus, DWCPCluster
+from dwcp_operator.resource.sites import policy_line
 from dwcp_operator.status.readiness import inconsistency_in
 
 _DEFAULT_DIRECTORY: Final = Path(".dwcp")
@@ -81,13 +82,13 @@ def dry_run(data_dir: Path, wanted: DWCPCluster) -> Update:
 
 
 def missing_policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
-    """If `spec.policy` is missing, return this site's YAML lines to help the user write it.
+    """If `spec.policy` is missing, return this site's YAML line to help the user write it.
 
     Raises LocalError.
     """
     if spec.site is None or spec.policy is not None:
         return {}
-    return policy_lines(layout, spec)
+    return {"line": policy_line(spec.site, public_key(layout.site_key))}
 
 
 def update_warnings(data_dir: Path, update: Update) -> Iterator[str]:

@@ -85,6 +85,9 @@ class Notices:
             return f"calls the cluster {notice.cluster[:63]}: use the same metadata.name"
         if notice.policy is None:
             return "has applied no policy"
+        origins = {policy.origin, notice.policy.origin}
+        if standing.genesis is None and None not in origins and len(origins) > 1:
+            return "recovers from other data: recover again with the same backups at all sites"
         if notice.policy != policy:
             what = [*differences(policy, notice.policy)]
             if notice.policy.version != policy.version or not what:

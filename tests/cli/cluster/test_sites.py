@@ -12,7 +12,6 @@ from pathlib import Path
 
 import psutil
 import pytest
-import yaml
 
 from dwcp.client import Client
 from support.cli.local import Local
@@ -125,14 +124,12 @@ def check_that_three_sites_are_left(view: Local) -> None:
 def check_that_an_old_backup_is_refused(site: Site, old: Tree) -> None:
     site.here("down")
     new = site.root.with_name("new")
-    recover = ("recover", "--backup", old["file"], "--to", str(new))
-    assert f"ends at entry {old['index']} instead of" in site.refused(*recover)
+    loss = site.refused("recover", "--backup", old["file"])
+    assert f"ends at entry {old['index']} instead of" in loss
     manifest = str(site.root / "manifest.yaml")
     restore = ("backup restore", old["file"], "--to", str(new), "-f", manifest)
     assert "one site cannot restore" in site.refused(*restore)
     assert not new.exists()
-    site.here(*recover, "--lose-above", str(old["index"]))
-    assert (new / "site.key").exists()
 
 
 @pytest.mark.slow
@@ -276,40 +273,3 @@ async def test_a_cluster_grows_to_four_sites(sites: Sites, tell: Callable[[str],
         assert "no admin key" in paris.refused("admin rotate-admin-key")
 
     tell(f"a cluster grows to four sites: {await under_load(paris, grow)}")
-
-
-@pytest.mark.slow
-def test_sites_recover_from_a_lost_quorum(sites: Sites, tmp_path: Path) -> None:
-    prefixes = [
-        {"prefix": p, "quota": "8Mi", "write": ["paris"]} for p in ("shared/", "documents/")
-    ]
-    old = sites.found(prefixes=prefixes)
-    old[3].here("down")
-    old[0].here("put", "shared/a", "hello")
-    old[0].here("doc edit", "contract", "--set", "price=100")
-    for site in reversed(old):
-        site.here("down")
-    # A hostile site offers the newest log without the documents.
-    ignore, joined = shutil.ignore_patterns("documents*"), str(tmp_path / "joined")
-    hostile = shutil.copytree(old[0].root / "members", tmp_path / "hostile", ignore=ignore)
-    create = ("backup create", "--to", str(tmp_path), "-o", "json", "--volumes")
-    folders = (hostile, old[0].root / "members", old[3].root / "members")
-    files = [json.loads(old[0].here(*create, str(folder)))["file"] for folder in folders]
-    refusal = old[0].refused("recover", "--backup", files[0], "--to", str(tmp_path / "refused"))
-    assert "lacks edits of the document 'contract'" in refusal
-    old[0].here("backup export", *files, "--to", joined)
-    new = [sites.new("paris"), sites.new("perth")]
-    for before, site in zip((old[0], old[3]), new, strict=True):
-        before.here("recover", "--backup", joined, "--to", str(site.root))
-        manifest = site.root.with_suffix(".recovered.yaml")
-        assert before.line["key"] in site.here("up", "-f", str(manifest))
-        site.spec, site.line = yaml.safe_load(manifest.read_text())["spec"], before.line
-    new += [sites.add(name, bootstrap=new[0].spec["bootstrap"]) for name in ("lima", "oslo")]
-    origin = yaml.safe_load(new[0].create_key()["origin"])["origin"]
-    wrong = new[1].manifest(policy=policy_of(new, origin=origin | {"hash": "ab" * 32}))
-    assert "does not match this backup" in new[1].refused("up", "-f", wrong)
-    policy = policy_of(new, origin=origin)
-    agree(new, policy | {"prefixes": [*policy["prefixes"], prefixes[1]]})
-    assert "hello" in new[2].here("get", "shared/a")
-    assert "100" in new[2].here("doc get", "contract")
-    new[3].here("put", "oslo/a", "b")

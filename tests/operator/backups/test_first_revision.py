@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp_operator.backups.first_revision import LATEST_REVISION, first_revision, revision_at
+from dwcp_operator.backups.first_revision import (
+    LATEST_REVISION,
+    first_revision,
+    revision_at,
+    shared_revision,
+)
 
 NOW_S = 1_800_000_000
 HOUR_S = 3600
@@ -56,3 +61,13 @@ def test_a_restore_after_one_with_a_fast_clock_still_jumps_ahead() -> None:
 def test_other_sites_accept_the_revision_that_one_has_chosen(now_s: int) -> None:
     chosen = first_revision(5, revision_at(now_s))
     assert first_revision(5, chosen) == chosen
+
+
+@pytest.mark.parametrize("last", [5, revision_at(NOW_S)])
+@pytest.mark.parametrize("written_s", [0, 1_750_000_000, 3_400_000_000, 10**15])
+def test_all_sites_choose_one_revision_whatever_time_the_backup_claims(
+    last: int, written_s: int
+) -> None:
+    revision = shared_revision(last, written_s)
+    assert first_revision(last, revision) == shared_revision(last, written_s)
+    assert last + WRITES < revision < LATEST_REVISION / 2

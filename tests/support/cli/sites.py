@@ -74,6 +74,11 @@ class Site(Local):
         self.root.mkdir(mode=0o700)
         copy.rename(self.root / "site.key")
 
+    def share_backup(self, *options: str) -> str:
+        """The first step of a recovery. Returns the option that names this site's file."""
+        printed = json.loads(self.here("recover", *options, "-o", "json"))
+        return f"--backup={printed['file']}"
+
     def wait_for_policy(self, version: int) -> None:
         def is_done() -> bool:
             status = self.status()

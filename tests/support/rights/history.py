@@ -16,8 +16,6 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-import yaml
-
 from dwcp import Client, Ed25519Signer
 from dwcp.directory import read_directory
 from dwcp.rights import DENIED
@@ -30,7 +28,7 @@ from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_sim.world.memory_records import MemoryRecords
-from support.cli.sites import Site, Sites, agree, policy_of
+from support.cli.sites import Site, Sites
 
 Entry = dict[str, Any]
 Probe = tuple[str, str]
@@ -217,37 +215,17 @@ class History:
         return find_supervisor(read_supervisor(Layout(self._own.root))) is None
 
     def _start_again(self, *, keeps_keys: bool) -> None:
-        """Prepare a new cluster from the volumes of the stopped one."""
-        old = self._operators
-        backups = [self._backup_of(operator) for operator in old]
-        joined = str(self._own.root.with_suffix(".joined"))
-        self._own.here("backup export", *(backup["file"] for backup in backups), "--to", joined)
+        """Start a new cluster from the volumes of the stopped one."""
+        backups = [site.share_backup() for site in self._operators if self._has_sites]
         self._annotations = {}
-        self._operators = [self._sites.new(operator.name) for operator in old]
-        for before, after in zip(old, self._operators, strict=True):
-            if self._has_sites:
-                before.here("recover", "--backup", joined, "--to", str(after.root))
-                manifest = after.root.with_suffix(".recovered.yaml")
-            else:
-                loss = ("--lose-above", str(backups[0]["index"]))
-                before.here("recover", *loss, "--to", str(after.root))
-                manifest = after.root / "manifest.yaml"
-            after.spec = load_manifest(manifest).spec.manifest()
-        if not keeps_keys:  # as at a new place, which has only the backup and the manifest
-            spec = self._own.spec
-            self._operators[0] = self._sites.new(self._own.name)
-            self._own.spec = spec
+        if not keeps_keys:  # as at a new place, which has only the data and the manifest
+            for number, name in enumerate(self._clients):
+                Layout(self._own.root).client_key(number, name).unlink(missing_ok=True)
+        for operator in self._operators:
+            operator.ok("recover", *backups, "--yes")
         if self._has_sites:
-            printed = [operator.create_key() for operator in self._operators]
-            origin = yaml.safe_load(printed[0]["origin"])["origin"]
-            agree(self._operators, policy_of(self._operators, origin=origin))
-
-    def _backup_of(self, operator: Site) -> Entry:
-        volumes = str(operator.root / "members")
-        folder = operator.root.with_suffix(".backups")
-        folder.mkdir()
-        options = ("--volumes", volumes, "--to", str(folder), "-o", "json")
-        return json.loads(operator.here("backup create", *options))
+            for site in self._operators:
+                site.wait_for_policy(1)
 
     # --- the cluster -----------------------------------------------------------------------------
 

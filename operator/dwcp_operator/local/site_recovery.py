@@ -1,0 +1,268 @@
+"""`dwcp recover` at one site of a cluster that several sites share.
+
+The sites trust each other no more than before, so no site prepares anything for the others:
+
+    without --backup    `share_backup` stops the site, and writes its data to a file for all sites
+    with --backup       `replace_site` joins the files, and goes on as in recovery.py
+
+The same files give the same *origin*, the hash of the new cluster's first state. Each site puts the
+origin that it has computed into the policy from its own manifest. The new cluster starts only if
+all sites in that policy have the same policy (cluster/site.py). A hostile site can therefore block
+the recovery until the others leave it out. But it cannot choose the policy, and it cannot remove
+data that another file has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+from pydantic import ValidationError
+
+from dwcp.trust_sources import SHARED_VERIFIER, load_history
+from dwcp.trusted_history import TrustedHistory
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.records import Origin
+from dwcp.wire.signing import ZERO_HASH
+from dwcp.wire.sites import sites_of
+from dwcp_operator.admin.directory import load_chain, load_genesis
+from dwcp_operator.backups.catalog import Catalog
+from dwcp_operator.backups.first_revision import shared_revision
+from dwcp_operator.backups.replay import Replay, Verified
+from dwcp_operator.backups.storage import DirectoryStorage
+from dwcp_operator.cluster.changes import Emit
+from dwcp_operator.local import control, merge, recovery
+from dwcp_operator.local.errors import RefusedChangeError
+from dwcp_operator.local.layout import Layout, as_applied, open_layout, prepare, preview, public_key
+from dwcp_operator.local.optional_cel import check_cel
+from dwcp_operator.local.recovery import Request, Stop, Successor
+from dwcp_operator.local.site_clients import own_list, with_listed_clients
+from dwcp_operator.plan.differences import differences
+from dwcp_operator.plan.settings import restore_problem
+from dwcp_operator.plan.site import first_policy_problem
+from dwcp_operator.resource.cluster import APPLIED_ANNOTATION, ClusterSpec, DWCPCluster
+from dwcp_operator.resource.sites import PolicyOrigin, SharedPolicy
+from dwcp_runtime.files import make_directory, pieces_of
+
+SHARED_FOLDER: Final = "for-other-sites"
+
+
+@dataclass(frozen=True, slots=True)
+class SiteRequest:
+    """The options that only sites have. `emit` shows a line before the user is asked."""
+
+    wanted: DWCPCluster | None
+    genesis: bytes | None
+    emit: Emit
+
+
+class SharedBackup(NamedTuple):
+    """The file that a site passes to the other sites."""
+
+    file: Path
+    verified: Verified
+
+
+def create_if_only_key(layout: Layout, wanted: DWCPCluster | None) -> None:
+    """If the directory has only the site's key, set it up like a new site. Raises LocalError."""
+    if not os.path.lexists(layout.site_key) or layout.cluster_file.exists():
+        return
+    if wanted is None or wanted.spec.site is None:
+        raise RefusedChangeError(
+            f"{layout.root} has only a site's key: name the site's manifest with -f, and the data "
+            "with --backup"
+        )
+    _, lock = prepare(layout.root, _with_spec(wanted, policy=None, bootstrap=None))
+    lock.release()
+
+
+def is_site(layout: Layout, request: Request) -> bool:
+    """True if the recovery needs other sites. Raises AdminError, LocalError."""
+    if layout.genesis.exists():
+        return load_chain(layout.root, request.warn).current.has_sites
+    return open_layout(layout.root).manifest.spec.site is not None
+
+
+def share_backup(layout: Layout, draft: Path, request: Request) -> SharedBackup:
+    """Stop the site, and back up its volumes. `dwcp up` can still start the old members.
+
+    Raises AdminError, BackupError, LocalError, OSError, QuorumAliveError.
+    """
+    recovery.check_no_quorum(layout, request.warn)
+    cluster = open_layout(layout.root).manifest
+    assert cluster.spec.site is not None, "only a site shares a backup"
+    trusted = load_history(None, None, layout.root).with_machines(request.machines)
+    control.down(layout)  # `stopped` alone would let systemd start the old members again
+    with recovery.stopped(layout):
+        verified = recovery.read_data(layout, request.sources(trusted), (), draft)
+    folder = layout.root / SHARED_FOLDER
+    make_directory(folder, 0o700)
+    catalog = Catalog(DirectoryStorage(folder), request.key)
+    name = catalog.next_name(f"{cluster.metadata.name}-{cluster.spec.site.name}", time.time())
+    catalog.add(name, draft)
+    return SharedBackup(folder / name, verified)
+
+
+def replace_site(layout: Layout, draft: Path, request: Request, site: SiteRequest) -> Stop:
+    """Like `recovery.replace_cluster`. Until the sites agree, another run can choose other data."""
+    recovery.check_no_quorum(layout, request.warn)
+    if recovery.is_unfinished(layout) and not request.backups:
+        request.warn(recovery.CONTINUES)
+        return Stop(is_service=False)
+    if not request.backups:
+        raise RefusedChangeError(
+            "this site has no data of its own: name the other sites' files, or the last backup, "
+            "with --backup"
+        )
+    return recovery.ask_and_switch(layout, request, partial(_read, layout, draft, request, site))
+
+
+def _read(layout: Layout, draft: Path, request: Request, site: SiteRequest) -> Successor:
+    """Join the backups in `draft`, and check that this site can start from the result."""
+    site_key = public_key(layout.site_key)
+    cluster = _wanted_manifest(layout, site)
+    policy = _policy_of(cluster)
+    check_cel(layout.root, cluster)
+    control.check_machine(layout.root, cluster)
+
+    old = _old_cluster(layout)
+    trusted = load_history(site.genesis, None, old.root) if old else TrustedHistory(site.genesis)
+    trusted = trusted.with_machines((*request.machines, *cluster.spec.machine_names))
+    sources = request.sources(trusted)
+    if old is not None:
+        chain = load_chain(old.root, request.warn)
+        verified = recovery.read_data(old, sources, request.backups, draft)
+    else:
+        verified = sources.recover((), request.backups, draft)
+        chain = verified.importer.documents.chain
+        if site.genesis is None and not has_signed(chain, site_key):
+            raise RefusedChangeError(
+                "this site's key does not show that the backup is from your cluster: ask a site "
+                "that you trust for the old genesis hash, and add --genesis HASH"
+            )
+        asyncio.run(recovery.check_members(deepcopy(chain)))
+        listed = with_listed_clients(cluster.spec, chain.records, site_key)
+        for sentence in merge.kept_clients(cluster.spec.manifest(), listed.manifest()):
+            site.emit(f"As in the backup, {sentence}")
+        cluster = _with_spec(cluster, clients=listed.clients)
+    if layout.genesis.exists():
+        recovery.check_not_repeated(layout, verified.origin)
+
+    shared = _replay(draft, verified, trusted, _revision(verified, old, site))
+    origin = msgspec.structs.replace(shared.origin, loss=shared.accepted_loss)
+    cluster = _with_spec(cluster, policy=_first_policy(policy, origin))
+    manifest = recovery.next_manifest(layout, cluster, shared, trusted)
+    problem = first_policy_problem(manifest.spec, site_key, None, is_creator=False)
+    if problem := problem or restore_problem(origin, manifest.spec):
+        raise RefusedChangeError(f"{problem}\nCorrect your manifest, and pass it with -f")
+    recovery.check_room(layout, origin, manifest)
+    _show_policy(_policy_of(manifest), chain, site.emit)
+    return Successor(verified, origin, manifest, recovery.dropped_keys(layout, cluster, chain))
+
+
+# --- the data ------------------------------------------------------------------------------------
+
+
+def _old_cluster(layout: Layout) -> Layout | None:
+    """Find the records and volumes of this site's newest cluster. A first try has moved them."""
+    if layout.genesis.exists():
+        return layout
+    former = (Layout(file.parent) for file in layout.former.glob(f"*/{layout.genesis.name}"))
+    return max(former, key=_first_revision_of, default=None)
+
+
+def _first_revision_of(cluster: Layout) -> int:
+    origin = load_genesis(cluster.root).origin
+    return 0 if origin is None else origin.revision
+
+
+def has_signed(chain: RecordChain, site_key: bytes) -> bool:
+    """True if this site took part in the cluster. All members must have signed its genesis.
+
+    The site's line in a policy proves nothing, because a forger can copy it.
+    """
+    genesis = chain.genesis
+    # A list in a genesis cannot name that genesis, so it could be a copy too. But its members sign
+    # only the genesis that their own site gives them.
+    first = own_list(genesis, site_key)
+    if first is not None and first.is_signed(ZERO_HASH, site_key, SHARED_VERIFIER):
+        return any(entry.member in genesis.members for entry in first.members)
+    lists = filter(None, (own_list(record, site_key) for record in chain.records))
+    return any(listed.is_signed(genesis.hash(), site_key, SHARED_VERIFIER) for listed in lists)
+
+
+def _revision(verified: Verified, old: Layout | None, site: SiteRequest) -> int:
+    """Choose the first revision. The user's manifest can ask for a higher one."""
+    # If the backup is from before an earlier recovery, don't repeat that recovery's revisions.
+    used = max(verified.revision, _first_revision_of(old) if old else 0)
+    named = _policy_of(site.wanted).origin if site.wanted else None
+    return max(shared_revision(used, verified.wall_ms / 1000), named.revision if named else 0)
+
+
+def _replay(draft: Path, verified: Verified, trusted: TrustedHistory, revision: int) -> Verified:
+    """Read the joined backup again, without anything that only this site knows."""
+    machines = trusted.machines(verified.importer.record(0))
+    only_genesis = TrustedHistory(verified.origin.genesis, machines=machines)
+    replay = Replay(only_genesis, starts_cluster=True, revision=revision)
+    replay.take_stored("the joined backups", pieces_of(draft))
+    return replay.finish()
+
+
+# --- the manifest --------------------------------------------------------------------------------
+
+
+def _wanted_manifest(layout: Layout, site: SiteRequest) -> DWCPCluster:
+    """Merge the user's file into the stored manifest, as `dwcp up` does, but store nothing."""
+    if (wanted := site.wanted) is None:
+        return open_layout(layout.root).manifest
+    policy = _policy_of(wanted)
+    # Leave the policy out, because `preview` would check it as a policy for the old cluster.
+    update = preview(layout, _with_spec(wanted, policy=None, bootstrap=None))
+    for change in update.changes:
+        if not change.startswith("spec.policy"):
+            site.emit(f"Change: {change}")
+    metadata = update.cluster.metadata
+    annotations = {**metadata.annotations, APPLIED_ANNOTATION: as_applied(wanted)}
+    metadata = metadata.model_copy(update={"annotations": annotations})
+    return _with_spec(update.cluster.model_copy(update={"metadata": metadata}), policy=policy)
+
+
+def _with_spec(cluster: DWCPCluster, **fields: object) -> DWCPCluster:
+    try:
+        spec = ClusterSpec.model_validate(cluster.spec.model_copy(update=fields).manifest())
+    except ValidationError as error:
+        raise RefusedChangeError(
+            f"the manifest does not fit this site's clients ({error.errors()[0]['msg']}): remove "
+            "the new clients from spec.clients, and add them later"
+        ) from None
+    return cluster.model_copy(update={"spec": spec})
+
+
+def _policy_of(cluster: DWCPCluster) -> SharedPolicy:
+    if cluster.spec.policy is None:
+        raise RefusedChangeError(
+            "the manifest has no spec.policy: add the new cluster's policy, and pass it with -f"
+        )
+    return cluster.spec.policy
+
+
+def _first_policy(policy: SharedPolicy, origin: Origin) -> SharedPolicy:
+    named = PolicyOrigin(revision=origin.revision, hash=origin.hash().hex())
+    return policy.model_copy(update={"version": 1, "founder": None, "origin": named})
+
+
+def _show_policy(wanted: SharedPolicy, chain: RecordChain, emit: Emit) -> None:
+    policy = wanted.encoded()
+    names = ", ".join(site.name for site in policy.sites)
+    emit(f"The new cluster starts when all of these sites have recovered: {names}.")
+    emit("To leave out a site, remove it from spec.policy, and pass that manifest with -f.")
+    if (before := sites_of(chain.current)) is not None:
+        comparable = msgspec.structs.replace(before.policy, founder=None, origin=policy.origin)
+        emit(f"Changes to the policy: {'; '.join(differences(comparable, policy)) or 'none'}.")
