@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -36,7 +36,7 @@ from dwcp.trust_sources import load_history
 from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import quorum
-from dwcp.wire.records import Origin
+from dwcp.wire.records import EpochRecord, Origin
 from dwcp_operator.admin.directory import Warn, load_admin_key, load_chain, load_genesis
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.local_restore import bootstrap_of
@@ -246,10 +246,17 @@ def _read(layout: Layout, draft: Path, request: Request) -> Successor:
     return Successor(verified, origin, manifest, dropped_keys(layout, stored, chain))
 
 
+def _volumes_left(layout: Layout, records: Iterable[EpochRecord]) -> list[Path]:
+    """The volumes of these records' members. A replica that never got to join does not count."""
+    volumes = {layout.volume(member.name) for record in records for member in record.members}
+    return sorted(volume for volume in volumes if any(volume.glob("*")))
+
+
 def read_data(layout: Layout, sources: Sources, backups: Sequence[str], draft: Path) -> Verified:
     """Read the volumes and backups. Add the losses that only the supervisor knows about."""
     history = _verified_history(layout)
-    volumes = [layout.members] if any(layout.members.glob("*/*")) else []
+    records = list(load_chain(layout.root, sources.warn).records) if layout.genesis.exists() else []
+    volumes = [layout.members] if _volumes_left(layout, records) else []
     if not volumes and not backups:
         raise BackupError(
             f"no volume is left in {layout.members}: name a backup with "
@@ -259,7 +266,7 @@ def read_data(layout: Layout, sources: Sources, backups: Sequence[str], draft: P
     # Members that went back may have written a longer log since. It must not win against the log
     # that has the lost writes.
     if history is not None and history.went_back and not backups:
-        present = sorted(key.parent for key in layout.members.glob(f"*/{IDENTITY_FILE}"))
+        present = _volumes_left(layout, records[-1:])
         intact = [volume for volume in present if volume.name not in history.lacking]
         left_out = [volume.name for volume in present if volume not in intact]
         if intact and left_out:

@@ -97,7 +97,7 @@ def test_states_that_differ_are_named_and_the_keys_are_recovered(tmp_path: Path,
         local.here("down")
         local.dwcp("up", "--detach", "--timeout=1s")
         local.wait("the cause", lambda: "not deterministic" in str(local.status()["conditions"]))
-        named = [int(number) for number in re.findall(r"\d+", message)]
+        named = [int(number) for number in re.findall(r"(?:entry|entries|to) (\d+)", message)]
         assert named[0] <= recover(local, acknowledged) <= named[-1]
 
 

@@ -136,6 +136,7 @@ def test_an_encrypted_backup_replaces_all_volumes(stopped: Local, original: Path
     assert "--key-file" in stopped.refused("recover", backup, "--yes")
     assert "compared with the volumes" in stopped.refused("recover", backup, key)
     shutil.rmtree(stopped.root / "members")
+    (stopped.root / "members" / "never-joined" / "wal").mkdir(parents=True)
     assert "--backup" in stopped.refused("recover", "--yes")
     stopped.ok("recover", backup, key, "--yes")
     assert balance(stopped) == "2"
