@@ -102,11 +102,13 @@ class ServedBackup:
 
     The new members download the backup from a temporary server. `state` is the state of that
     server. `origin` identifies the backup. `problem` is an error message, or empty.
+    `cluster_version` is the version of the data. It is needed only until there is a genesis.
     """
 
     state: Source = Source.ABSENT
     origin: Origin | None = None
     problem: str = ""
+    cluster_version: int = 1
 
 
 class Platform(SecretStore, Protocol):

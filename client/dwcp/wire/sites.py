@@ -335,15 +335,20 @@ def client_claim(site: str, name: str) -> bytes:
     return unscoped("site-client", f"{name}.{site}".encode())
 
 
-def founding_record(cluster: str, policy: Policy, lists: Sequence[SiteList]) -> EpochRecord:
+def founding_record(
+    cluster: str, policy: Policy, lists: Sequence[SiteList], version_min: int = 1
+) -> EpochRecord:
     """Build the genesis from a valid policy. `lists` must be sorted like the policy's sites.
 
     The genesis gets the oldest possible cluster version, so that sites with different releases
-    build the same record.
+    build the same record. `version_min` is the version of the backup that they restore, if any.
     """
     fields = Sites(policy, tuple(lists)).record_fields()
     cluster_id = digest("sites", fields["encoded_sites"])[:CLUSTER_ID_BYTES]
     versions = range(1, CLUSTER_VERSION + 1)
+    oldest_version = min(
+        version for version in versions if not settings_problem(policy.encoded_settings, version)
+    )
     return EpochRecord(
         cluster_id=cluster_id,
         cluster=cluster,
@@ -355,10 +360,6 @@ def founding_record(cluster: str, policy: Policy, lists: Sequence[SiteList]) -> 
         start_hash=start_hash(cluster_id),
         leader=0,
         previous=policy.origin or ZERO_HASH,
-        version=min(
-            version
-            for version in versions
-            if not settings_problem(policy.encoded_settings, version)
-        ),
+        version=max(oldest_version, version_min),
         **fields,
     )

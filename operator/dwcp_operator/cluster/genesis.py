@@ -63,6 +63,8 @@ class Genesis:
         """The epoch records that were verified so far."""
         self.origin: Origin | None = None
         """A verified description of the backup, if the cluster is restored from a backup."""
+        self.version_min = 1
+        """The cluster version of that backup. A new genesis must not have a lower one."""
         self.published = False
         """True when clients can read the fully signed genesis."""
         self._site: Standing | None = None
@@ -253,7 +255,7 @@ class Genesis:
     async def create(self, identities: Mapping[str, Identity]) -> None:
         """Create the genesis from the members' verified identities, and store it.
 
-        Raises ActionError if a genesis is already stored.
+        Raises ActionError if a genesis is already stored, or if the backup needs newer code.
         """
         admin = self._keyring.admin().key
         record = self._record(identities, admin.public_key)
@@ -275,6 +277,11 @@ class Genesis:
         version = min(
             CLUSTER_VERSION, *(identity.cluster_version for identity in identities.values())
         )
+        if version < self.version_min:
+            raise ActionError(
+                f"the backup has cluster version {self.version_min}, but the operator or a member "
+                f"supports only version {version}: update it"
+            )
         return EpochRecord(
             cluster_id=cluster_id,
             cluster=cluster.metadata.name,

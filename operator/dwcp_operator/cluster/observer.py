@@ -162,6 +162,7 @@ class Observer:
         backup = await self._platform.served_backup(begun=signed)
         if backup.origin or backup.state is Source.ABSENT:  # spec.bootstrap may have changed
             self._genesis.origin = backup.origin
+            self._genesis.version_min = backup.cluster_version
         if backup.problem:
             self.problems["backup"] = backup.problem
         dns_problem = self._dns.problem(members, time.monotonic())

@@ -220,7 +220,7 @@ class SiteAgent:
             # started with that machine. Otherwise a mistyped name could end up in the genesis.
             if policy.settings.machine and not all(up):
                 return replace(notice, obstacle=LACKS_CODE)
-            proposal = notices.proposal()
+            proposal = notices.proposal(self._genesis.version_min)
             origin = self._genesis.origin
             origin_hash = origin.hash() if origin else None
             if proposal and policy.origin != origin_hash:
@@ -393,7 +393,7 @@ class SiteAgent:
             return
         # A member signs only one genesis in its life. So wait until all sites propose the same
         # genesis. Until then, a site may still change its list.
-        record = notices.proposal()
+        record = notices.proposal(self._genesis.version_min)
         all_notices = map(notices.of, notices.standing.everybody)
         if record is None or not all(
             notice and notice.genesis == record.hash() for notice in all_notices

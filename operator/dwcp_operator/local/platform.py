@@ -33,6 +33,7 @@ from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.epoch_chain import read_records
 from dwcp.wire.records import Origin, decode_genesis, is_complete
+from dwcp_operator.backups.cluster_version import cluster_version_of
 from dwcp_operator.cluster.keys import Keyring, site_public_key
 from dwcp_operator.errors import ActionError, UnreadableError
 from dwcp_operator.local import merge, ports
@@ -82,6 +83,7 @@ from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_runtime.addresses import split_address
 from dwcp_runtime.files import PUBLIC, make_directory, replace_file, sync_directory, write_once
+from dwcp_runtime.wire.backup import BackupDamagedError
 
 IDENTITY_FILE: Final = "identity.key"
 WRITTEN_LAST: Final = "member.json"
@@ -543,10 +545,17 @@ class LocalPlatform:
 
     async def served_backup(self, *, begun: bool) -> ServedBackup:
         """The backup to restore. It was verified when the directory was created."""
-        del begun
-        if (origin := _read(self._layout.origin)) is None:
+        if (encoded := _read(self._layout.origin)) is None:
             return ServedBackup()
-        return ServedBackup(Source.SERVING, _decode_origin(origin))
+        origin = _decode_origin(encoded)
+        if begun:
+            return ServedBackup(Source.SERVING, origin)
+        try:
+            version = cluster_version_of(self._layout.backup, origin)
+        except (BackupDamagedError, OSError) as error:
+            problem = f"{self._layout.backup} cannot be read ({error}): put the backup there again"
+            return ServedBackup(Source.STARTING, problem=problem)
+        return ServedBackup(Source.SERVING, origin, cluster_version=version)
 
     async def serve_backup(self) -> None:
         """Make the backup available to members that start after this call."""

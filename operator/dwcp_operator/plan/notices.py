@@ -143,7 +143,7 @@ class Notices:
         lists = tuple(notice.listed for notice in notices if notice and notice.listed)
         return lists if len(lists) == len(notices) and not any(self.obstacles()) else None
 
-    def proposal(self) -> EpochRecord | None:
+    def proposal(self, version_min: int = 1) -> EpochRecord | None:
         """The first record of a new cluster (its genesis), computed from the lists of all sites."""
         policy = self.standing.pending
         lists = self.lists()
@@ -151,7 +151,7 @@ class Notices:
             return None
         if site_rules.keys_problem(Sites(policy, lists)):
             return None
-        return founding_record(self.standing.cluster, policy, lists)
+        return founding_record(self.standing.cluster, policy, lists, version_min)
 
     def anchor(self) -> tuple[bytes, bytes, list[str]] | None:
         """Identify the cluster to join, if enough sites vouch for it.

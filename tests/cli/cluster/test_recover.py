@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -16,10 +17,11 @@ from urllib.request import urlopen
 
 import pytest
 
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp_operator.backups.encryption import write_key
 from dwcp_operator.backups.replay import Verified
 from dwcp_operator.local import recovery, switch
-from dwcp_operator.local.control import newest_record
+from dwcp_operator.local.control import newest_record, read_only_platform
 from dwcp_operator.local.errors import LocalError, RefusedChangeError
 from dwcp_operator.local.layout import Layout, open_layout, prepare, read_cluster
 from dwcp_operator.local.processes import find_members
@@ -169,6 +171,12 @@ def test_the_service_starts_the_new_cluster(stopped: Local, original: Path) -> N
             assert balance(stopped) == "2"
         finally:
             stopped.here("down")
+
+
+def test_the_supervisor_learns_the_cluster_version_of_the_data(stopped: Local) -> None:
+    replace_cluster(stopped.root)
+    platform = read_only_platform(Layout(stopped.root))
+    assert asyncio.run(platform.served_backup(begun=False)).cluster_version == CLUSTER_VERSION
 
 
 def test_a_refusal_changes_nothing(stopped: Local, monkeypatch: pytest.MonkeyPatch) -> None:

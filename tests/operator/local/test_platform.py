@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import SignedGenesis, check_genesis, is_complete
 from dwcp_operator.cluster.genesis import Genesis
@@ -302,3 +303,12 @@ async def test_a_refused_field_in_the_stored_manifest_is_reported(layout: Layout
         file.write("  gateway: {users: {secretName: people}}\n")
     (refusal,) = (await platform_of(layout)).state.refusals
     assert "spec.gateway.users is refused" in refusal
+
+
+async def test_no_genesis_has_a_lower_version_than_its_backup(layout: Layout) -> None:
+    await Keyring(await platform_of(layout)).create_missing()
+    genesis = await genesis_of(layout)
+    genesis.version_min = CLUSTER_VERSION + 1
+    with pytest.raises(ActionError, match="the backup has cluster version"):
+        await genesis.create(IDENTITIES)
+    assert not layout.record.exists()
