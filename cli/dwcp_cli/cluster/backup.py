@@ -523,11 +523,13 @@ def serve(
 
     The operator runs this command in a Pod. For a local cluster, use `restore`.
 
-    Several sources are merged in the same way as in `export`. A SOURCE can also be the https URL of
-    another backup server. All sources must come from the same cluster. Use --genesis or --data to
-    require a particular cluster.
+    Several sources are merged in the same way as in `export`. All must come from the same cluster.
+    Use --genesis or --data to require a particular cluster.
+
+    If the only SOURCE is a member's volume, the command serves the volume's pieces, unchecked. If
+    the sources are the https URLs of such readers, it makes the backup from their pieces.
     """
-    from dwcp_operator.backups.server import prepare_backup, serve_backup
+    from dwcp_operator.backups.server import prepare_backup, serve_backup, serve_volume
     from dwcp_operator.backups.sources import Sources
     from dwcp_runtime.certificates import TlsFiles
 
@@ -541,11 +543,15 @@ def serve(
         key = encryption.read_key(key_file)
         sources = Sources(trusted, warn, key, at, revision, tls, accepts_unproven=accepts_unproven)
         file = Path(scratch, "backup")
+        files = TlsFiles.in_directory(tls)
+        # Do not look for a member's files, because the volume may have lost them all.
+        is_for_backups = bool(genesis or at or compare or accepts_loss)
+        if len(names) == 1 and Path(names[0]).is_dir() and not is_for_backups:
+            asyncio.run(serve_volume(Path(names[0]), file, *listen, origin_port, files))
+            return
         origin, loss = prepare_backup(sources, names, compare, file, accepts_loss=accepts_loss)
         click.echo(f"serving entry {origin.index} on {join_address(*listen)}")
-        asyncio.run(
-            serve_backup(file, origin, loss, *listen, origin_port, TlsFiles.in_directory(tls))
-        )
+        asyncio.run(serve_backup(file, origin, loss, *listen, origin_port, files))
 
 
 def _print_removed(url: str) -> None:

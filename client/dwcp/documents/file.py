@@ -110,6 +110,17 @@ class DocumentFile:
             hashes = self._db.execute("SELECT hash FROM waiting").fetchall()
         return Loaded(store, damaged, frozenset(row[0] for row in hashes))
 
+    def dumps(self) -> Iterator[Dump]:
+        """Yield each document's rows, unchecked, for a recovery. Raises DocumentFileError."""
+        with _as_file_errors(self.path):
+            images = dict(self._db.execute("SELECT name, image FROM documents"))
+            names = [row[0] for row in self._db.execute("SELECT DISTINCT name FROM operations")]
+            for name in dict.fromkeys((*images, *names)):
+                image = images.get(name)
+                operations, _ = self._operations(name)
+                if isinstance(name, str) and isinstance(image, bytes | None):
+                    yield Dump(name, image, operations, ())
+
     def enter(self, genesis: bytes, names: Iterable[str]) -> set[str]:
         """Record that the file now belongs to the cluster `genesis`. Raises DocumentFileError.
 

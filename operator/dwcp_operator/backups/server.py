@@ -1,24 +1,35 @@
 """Serves a verified backup over TLS during a restore.
 
 On Kubernetes, this server runs in its own Pod. The members of the new cluster download their
-initial data from it.
+initial data from it. In a recovery, the server gets the data from *readers*: Pods that each serve
+the pieces of one old volume (pool/reader.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
+import re
 import signal
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Final
 
 import msgspec
 from aiohttp import web
 from prometheus_client import CollectorRegistry
 
 from dwcp.wire.records import Origin
-from dwcp_operator.backups.sources import Sources
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.pool.reader import is_backup_statement, is_reader
+from dwcp_operator.backups.sources import Sources, unseen_data
+from dwcp_replica.durable.pieces import Piece
+from dwcp_replica.node.stopped_member import pieces_on, signers_on
 from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
+from dwcp_runtime.wire.backup import PART_BYTES_MAX
+
+_QUOTED_NAME: Final = re.compile(r"""(?<!\w)(['"])(?:\\.|[^\\])*?\1""")
+"""A loss can quote the names of documents, which strangers must not learn."""
 
 
 def prepare_backup(
@@ -37,7 +48,7 @@ def prepare_backup(
     they have data that `file` lacks, this function fails, unless `accepts_loss` is set. Raises
     BackupError, AdminError, OSError.
     """
-    if all(name.startswith("https://") for name in names):
+    if all(map(is_reader, names)):
         verified = sources.recover(names, (), file)
     elif accepts_loss:
         verified = sources.recover(compare, names, file)
@@ -46,7 +57,10 @@ def prepare_backup(
         if compare:
             # The volumes need not be proven genuine, because their data is never served.
             compared = dataclasses.replace(sources, accepts_unproven=True)
-            verified.check_contains(compared.recover(compare, (), file.with_name("own")))
+            own = compared.recover(compare, (), file.with_name("own"))
+            verified.check_contains(own)
+            for loss in unseen_data(verified, own):
+                raise BackupError(f"the volumes may have more than the backup: {loss.text}")
     return msgspec.structs.replace(verified.origin, loss=verified.accepted_loss), verified.loss
 
 
@@ -59,31 +73,68 @@ async def serve_backup(
     and `/loss` are served on `origin_port`, and are open to anybody. They return only metadata,
     such as the backup's hashes and sizes.
     """
-    assert tls.authority is not None, "serving a decrypted backup requires client certificates"
 
     async def get_origin(_request: web.Request) -> web.Response:
         return web.Response(body=msgspec.msgpack.encode(origin), content_type="application/msgpack")
 
     async def get_loss(_request: web.Request) -> web.Response:
-        return web.Response(text=loss)
+        return web.Response(text=_QUOTED_NAME.sub("(name hidden)", loss))
 
     async def get_backup(_request: web.Request) -> web.FileResponse:
         return web.FileResponse(file)
 
+    private = [web.get("/backup", get_backup)]
+    public = [web.get("/origin", get_origin), web.get("/loss", get_loss)]
+    await _serve(host, port, private, origin_port, public, tls)
+
+
+async def serve_volume(
+    volume: Path, file: Path, host: str, port: int, probe_port: int, tls: TlsFiles
+) -> None:
+    """Be the reader of a volume until SIGTERM arrives. Raises OSError.
+
+    `file` must be in a temporary directory. `port` requires a client certificate. `probe_port`
+    serves nothing, and opens when the reader is ready.
+    """
+    await asyncio.to_thread(_save_pieces, volume, file)
+    signers = {signer.public_key.hex(): signer for signer in signers_on(volume)}
+
+    async def get_pieces(_request: web.Request) -> web.FileResponse:
+        return web.FileResponse(file)
+
+    async def sign(request: web.Request) -> web.Response:
+        signer = signers.get(request.match_info["key"])
+        message = await request.read()
+        if signer is None or not is_backup_statement(message):
+            raise web.HTTPForbidden
+        return web.Response(body=signer.sign(message))
+
+    private = [web.get("/backup", get_pieces), web.post("/sign/{key}", sign)]
+    await _serve(host, port, private, probe_port, [], tls)
+
+
+def _save_pieces(volume: Path, file: Path) -> None:
+    with file.open("wb") as out:
+        out.writelines(piece.encode() for piece in pieces_on(volume))
+        out.write(Piece("end").encode())
+
+
+async def _serve(
+    host: str,
+    private_port: int,
+    private: list[web.RouteDef],
+    public_port: int,
+    public: list[web.RouteDef],
+    tls: TlsFiles,
+) -> None:
+    assert tls.authority is not None, "serving unencrypted data requires client certificates"
     tls_for_anybody = TlsFiles(tls.certificate, tls.key)
-    ports = [
-        (port, [web.get("/backup", get_backup)], tls),
-        (
-            origin_port,
-            [web.get("/origin", get_origin), web.get("/loss", get_loss)],
-            tls_for_anybody,
-        ),
-    ]
+    ports = [(private_port, private, tls), (public_port, public, tls_for_anybody)]
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with AsyncExitStack() as running:
         for number, routes, files in ports:
-            app = web.Application()
+            app = web.Application(client_max_size=PART_BYTES_MAX)
             app.add_routes(routes)
             runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
             await runner.setup()

@@ -5,7 +5,6 @@ A source can be:
 - a backup file
 - a directory or bucket of backups, together with the time to restore
 - the volume of a stopped member
-- the URL of a backup server (server.py)
 
 Each source is converted to an ordinary backup, and verified by replay.py. A backup holds a log and
 the clients' shared documents. Document edits are not in the log. The combined backup gets the
@@ -24,20 +23,29 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from dwcp.keys import key_range
-from dwcp.trusted_history import RefutedError, TrustedHistory
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.operations import KeyValue
-from dwcp_operator.admin.directory import Warn, load_genesis
+from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups import documents
 from dwcp_operator.backups.catalog import Catalog, time_text
-from dwcp_operator.backups.errors import BackupError, RefutedBackupError
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.pool.trial import Output
 from dwcp_operator.backups.predecessors import Predecessors
 from dwcp_operator.backups.replay import Replay, Verified, keep_newest
 from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
-from dwcp_replica.durable.rekey import MEMBER
-from dwcp_replica.node.restore_backup import read_source
+from dwcp_replica.node.stopped_member import is_volume
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.files import pieces_of, replacing
 from dwcp_runtime.wire.backup import framed
+
+
+def unseen_data(backup: Verified, own: Verified) -> Iterator[Loss]:
+    """Describe the data on the volumes that is not in `own`, and may not be in the backup."""
+    for loss in own.losses:
+        is_cut = loss.reason in ("stuck-entry", "damaged-until")
+        is_unread = loss.reason in ("unused-volumes", "other-history-from")
+        if is_unread or (is_cut and loss.value > backup.origin.index):
+            yield loss
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +57,7 @@ class Sources:
     - `at`: the point in time to restore
     - `revision`: the new cluster's first revision. It is given if several organizations restore a
       shared cluster, because all of them must start at the same revision.
-    - `tls`: a directory with the certificates for connecting to a backup server
+    - `tls`: a directory with the certificates for connecting to readers (pool/reader.py)
     - `accepts_unproven`: whether the user accepts data that was signed only by former members
     - `entry_s_max`: the time limit for executing one log entry of a volume
     """
@@ -103,21 +111,20 @@ class Sources:
             text = f"the backup cannot be compared with the volumes: {error}"
             yield Loss("unused-volumes", len(volumes), text)
             return
-        if problem := backup.missing_from(own):
+        problem = backup.missing_from(own)
+        if backup.origin.genesis != own.origin.genesis:
+            problem = f"is from an earlier cluster, and lacks all {own.origin.index} entries"
+        if problem:
             text = f"compared with the volumes, the backup {problem}"
             yield Loss("volumes-have-more", own.origin.index, text)
+        yield from unseen_data(backup, own)
 
     def _recover_volumes(self, names: Sequence[str], path: Path) -> Verified:
-        if len(names) > 1 or names[0].startswith("https://"):
-            return replace(self, accepts_unproven=True, at=None).assemble(names, path)
-        folder = Path(names[0])
-        genesis = load_genesis(folder if (folder / MEMBER).exists() else folder.parent).record
-        volumes = Volumes(folder, None, self.entry_s_max, "--until", self.warn)
-        with TemporaryDirectory() as scratch, self._replay(path) as replay:
-            file = Path(scratch, "backup")
-            losses = volumes.recover(genesis, self.trusted, file).losses
-            replay.take_stored(names[0], pieces_of(file))
-            return replace(replay.finish(), losses=losses)
+        output = Output(path, starts_cluster=True, revision=self.revision)
+        return self._volumes(names).recover(self.trusted, output)
+
+    def _volumes(self, names: Sequence[str]) -> Volumes:
+        return Volumes(names, None, self.entry_s_max, "--until", self.warn, tls=self.tls)
 
     def _join(self, names: Sequence[str], path: Path) -> Verified:
         # Keep the sources' documents in files, because together they may not fit in memory.
@@ -127,6 +134,10 @@ class Sources:
             for name in names:
                 verified = self._read(name, draft)
                 files.extend(documents.split(verified.importer.documents, draft.parent))
+                # The joined backup cannot show that a volume was damaged.
+                for loss in verified.losses:
+                    if loss not in verified.importer.losses:
+                        self.warn(f"{name}: {loss.text}")
                 yield name, verified
 
         with TemporaryDirectory() as scratch, ExitStack() as stack:
@@ -164,28 +175,11 @@ class Sources:
             yield Replay(self.trusted, at_ms, out, starts_cluster=True, revision=self.revision)
 
     def _read(self, name: str, path: Path) -> Verified:
-        if self.tls is not None and name.startswith("https://"):
-            pieces = read_source(name, self.tls)
-        elif self.at is None and Path(name, MEMBER).is_file():
-            pieces = self._backup_of(Path(name))
-        else:
-            _, verified = self._read_stored(name, path)
-            return verified
-        with self._replay(path) as replay:
-            replay.take_stored(name, pieces)
-            return replay.finish()
-
-    def _backup_of(self, volume: Path) -> Iterator[bytes]:
-        with TemporaryDirectory() as scratch:
-            file = Path(scratch, "backup")
-            genesis = load_genesis(volume).record
-            volumes = Volumes(volume, None, ENTRY_S_MAX, "--until", self.warn)
-            try:
-                self.trusted.check_genesis(genesis)
-            except RefutedError as error:
-                raise RefutedBackupError(f"{volume}: {error}") from None
-            volumes.take(genesis, self.trusted, file)
-            yield from pieces_of(file)
+        if self.at is None and is_volume(Path(name)):
+            output = Output(path, starts_cluster=True, revision=self.revision)
+            return self._volumes([name]).write(self.trusted, output)
+        _, verified = self._read_stored(name, path)
+        return verified
 
     def _read_stored(self, name: str, path: Path | None) -> tuple[Replay, Verified]:
         catalog, chains, is_named = Catalog.find(name, self.key)

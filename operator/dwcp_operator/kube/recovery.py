@@ -4,7 +4,7 @@ The new members download their data from the *restore Pod*. That Pod reads eithe
 volumes of an earlier cluster. Starting from the old volumes is called a *recovery*.
 
 The old volumes are usually in different zones, so no single Pod can mount them all. Each volume
-therefore gets a *reader*: a Pod that serves the volume's content in the format of a backup.
+therefore gets a *reader*: a Pod that serves the volume's pieces (backups/pool/reader.py).
 
     old volume --> reader --+
     old volume --> reader --+--> restore Pod --> new members

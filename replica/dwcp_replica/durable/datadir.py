@@ -269,6 +269,11 @@ def check_version(path: Path) -> None:
     genesis = path / _GENESIS
     if genesis.exists() and has_other_format(genesis.read_bytes()):
         raise ForeignDirectory(f"{path}: {OTHER_FORMAT}")
+    check_cluster_version(path)
+
+
+def check_cluster_version(path: Path) -> None:
+    """Raise ForeignDirectory if the member's cluster has a version that this code lacks."""
     numbers = (marker.name.removeprefix(_VERSION) for marker in path.glob(f"{_VERSION}*"))
     version = max((int(number) for number in numbers if number.isdecimal()), default=1)
     if problem := version_problem(version):

@@ -128,7 +128,7 @@ def read_payloads(file: BinaryIO) -> Iterator[bytes]:
     header = SegmentHeader.decode(file.read(HEADER_BYTES))
     ordinal = header.first
     while data := file.read(FRAME_BYTES):
-        frame = _frame_at(header, data, 0)
+        frame = frame_at(header, data, 0)
         payload = file.read(frame.length if frame else 0)
         actual = (len(payload), ordinal, zlib.crc32(payload, header.seed))
         if frame is None or actual != (frame.length, frame.ordinal, frame.crc):
@@ -164,7 +164,7 @@ def _looks_torn(header: SegmentHeader, data: bytes, offset: int) -> bool:
     ends too early, or the missing part is filled with zeros up to the end of a sector. Any other
     wrong bytes are real damage, even in the last record.
     """
-    frame = _frame_at(header, data, offset)
+    frame = frame_at(header, data, offset)
     end = offset + FRAME_BYTES + (frame.length if frame else 0)
     starts = range(offset - offset % SECTOR_BYTES, end, SECTOR_BYTES)
     sectors = (data[max(start, offset) : start + SECTOR_BYTES] for start in starts)
@@ -174,11 +174,12 @@ def _looks_torn(header: SegmentHeader, data: bytes, offset: int) -> bool:
 
 def _frames_after(header: SegmentHeader, data: bytes, offset: int) -> Iterator[_Frame]:
     while (offset := data.find(header.marker, offset + 1)) != -1:
-        if frame := _frame_at(header, data, offset):
+        if frame := frame_at(header, data, offset):
             yield frame
 
 
-def _frame_at(header: SegmentHeader, data: bytes, offset: int) -> _Frame | None:
+def frame_at(header: SegmentHeader, data: bytes, offset: int) -> _Frame | None:
+    """Decode the fields before a record's payload. Returns None if they are damaged."""
     frame = data[offset : offset + _FRAME.size]
     crc = data[offset + _FRAME.size : offset + FRAME_BYTES]
     if not frame.startswith(header.marker) or crc != _CRC.pack(zlib.crc32(frame, header.seed)):

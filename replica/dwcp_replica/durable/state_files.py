@@ -360,7 +360,7 @@ class StateDirectory:
 def _open_live(path: Path, map_bytes: int) -> LmdbRecords:
     if (path / _HEADER).exists():
         try:
-            if _restore_header(path):
+            if restore_header(path):
                 return LmdbRecords(path / _LIVE, map_bytes)
         except (FileNotFoundError, *_DAMAGE):
             pass
@@ -379,7 +379,7 @@ def _open_live(path: Path, map_bytes: int) -> LmdbRecords:
     return records
 
 
-def _restore_header(path: Path) -> bool:
+def restore_header(path: Path) -> bool:
     """Put the saved header pages back into the LMDB file.
 
     Returns False if the file is truncated, or is older than the saved pages.

@@ -73,8 +73,10 @@ async def restore(
         ) from None
 
 
-def read_source(source: str, tls: Path | None) -> Iterator[bytes]:
+def read_source(source: str, tls: Path | None, body: bytes | None = None) -> Iterator[bytes]:
     """Stream a file or a URL in chunks, so that the backup needs no room on the volume.
+
+    With a `body`, the request is a POST.
 
     Raises OSError or HTTPException if reading fails. Raises RestoreError for a URL without TLS.
     """
@@ -90,7 +92,7 @@ def read_source(source: str, tls: Path | None) -> Iterator[bytes]:
     request = Request(source)  # noqa: S310 - it only splits the URL
     with closing(HTTPSConnection(request.host, context=context)) as connection:
         connection.sock = connect_blocking(connection.host, connection.port, READ_S_MAX, context)
-        connection.request("GET", request.selector)
+        connection.request("GET" if body is None else "POST", request.selector, body)
         with connection.getresponse() as response:
             if response.status != 200:
                 raise OSError(f"HTTP Error {response.status}: {response.reason}")

@@ -1,121 +1,151 @@
-"""Makes a backup from the volume of a stopped member, to recover a cluster that has no quorum.
+"""Splits the volume of a stopped member into pieces, to recover a cluster that has no quorum.
 
-This module opens the log and the state as a member does at startup, but executes no entries.
-Opening can modify files, for example by cutting off the damaged end of the log. The volume may hold
-the last copy of the data, and may be mounted read-only. So all work is done on a temporary copy.
+Each file is read on its own, so a damaged file does not hide the others. Nothing is verified here.
+The volume may hold the last copy of the data, and may be mounted read-only, so it is never changed.
 """
 
 from __future__ import annotations
 
-import os
+import errno
 import shutil
-from collections.abc import Generator
-from contextlib import ExitStack, closing
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Final
 
 import msgspec
 
-from dwcp.crdt import Rules
-from dwcp.documents.file import DocumentFile
+from dwcp.directory import GENESIS_FILE
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.epoch_chain import PackedRecords
-from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
-from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_replica.durable.datadir import check_cluster_version
 from dwcp_replica.durable.faults import ForeignDirectory
-from dwcp_replica.durable.rekey import KEY, MEMBER, MemberFile
-from dwcp_replica.durable.space import SPARE
+from dwcp_replica.durable.files import NO_SPACE
+from dwcp_replica.durable.pieces import Piece, damage
+from dwcp_replica.durable.rekey import KEY, MEMBER, NEXT
+from dwcp_replica.durable.salvage import log_pieces, state_pieces, within_one_bit
+from dwcp_replica.durable.state_files import restore_header
 from dwcp_replica.node.results_file import ResultsFile
-from dwcp_replica.node.startup import recover
-from dwcp_replica.store.backup.documents import Holding, holdings_of
-from dwcp_replica.store.backup.state import full_parts
-from dwcp_runtime.wire.backup import FORMAT, BackupHead, BackupPart, SkippedCommands
+from dwcp_runtime.files import pieces_of
 
-_DOCUMENTS = "documents.db"
-_NOT_NEEDED = shutil.ignore_patterns("archive", SPARE, f"{_DOCUMENTS}*", "lost+found", "*.tmp")
-
-
-def _left_out(folder: str, names: list[str]) -> set[str]:
-    """Tell `copytree` which files to skip, and check that the others are safe to copy."""
-    left_out = _NOT_NEEDED(folder, names)
-    for name in set(names) - left_out:
-        _check_regular(Path(folder, name))
-    return left_out
+DOCUMENT_FILES: Final = ("documents.db", "documents.db-wal")
+_STATE_FILE: Final = "state/live/data.mdb"
+_OUR_ERRORS: Final = frozenset({*NO_SPACE, errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE})
+"""The volume is not to blame for these errors, so they must not cost any of its data."""
 
 
-def _check_regular(path: Path) -> None:
-    """Refuse links and devices: a link to /dev/zero would be copied until the disk is full."""
-    if path.is_symlink() or not (path.is_file() or path.is_dir()):
-        raise ForeignDirectory(f"{path.name} is not a regular file")
+def is_volume(path: Path) -> bool:
+    """True if this directory has, or once had, a member's data."""
+    return any((path / name).exists() for name in (MEMBER, "wal", _STATE_FILE))
 
 
 def volumes_in(path: Path) -> list[Path]:
     """Find the member volumes at `path`: either `path` itself, or its direct subdirectories."""
-    if (path / MEMBER).exists():
+    if is_volume(path):
         return [path]
-    return sorted(file.parent for file in path.glob(f"*/{MEMBER}"))
+    return sorted(
+        folder for folder in path.glob("*") if folder.name != "lost+found" and is_volume(folder)
+    )
 
 
-def has_key(volume: Path) -> bool:
-    """True if the volume has its member's signing key. A removed member erases that key."""
-    return os.path.lexists(volume / KEY)
+def is_retired(volume: Path) -> bool:
+    """True if the member was removed from its cluster, and has erased its key."""
+    return (volume / "removed.json").exists() and not (volume / KEY).exists()
 
 
-def documents_of(volume: Path, rules: Rules) -> tuple[list[Holding], Signer]:
-    """Read the shared documents and the signing key from a volume.
+def signers_on(volume: Path) -> list[Signer]:
+    """Load the volume's signing keys. During a change of keys there are two."""
+    signers: list[Signer] = []
+    for name in (KEY, NEXT):
+        with suppress(OSError, ValueError):
+            signers.append(_signer(volume, _regular(volume, volume / name).read_bytes()))
+    return signers
 
-    The documents are not verified. For the possible errors, see `backup_of`.
-    """
+
+def _signer(volume: Path, stored: bytes) -> Signer:
+    """Decode a key file, and repair it if member.json shows how. Raises ValueError."""
+    with suppress(OSError):
+        member = _regular(volume, volume / MEMBER).read_bytes()
+        for variant in within_one_bit(stored):
+            with suppress(ValueError):
+                signer = _decode_key(variant)
+                if signer.public_key.hex().encode() in member:
+                    return signer
+    return _decode_key(stored)
+
+
+def _decode_key(text: bytes) -> Signer:
+    seed = bytes.fromhex(text.decode())
+    if len(seed) != 32:
+        raise ValueError("a key has 32 bytes")
+    return Ed25519Signer(seed)
+
+
+def pieces_on(volume: Path) -> Iterator[Piece]:
+    """Yield all that can be read. Raises OSError if there is no room for a copy of the state."""
+    try:
+        check_cluster_version(volume)
+    except ForeignDirectory as error:
+        yield Piece("refusal", str(error).removeprefix(f"{volume}: ").encode())
+        return
+    for signer in signers_on(volume):
+        yield Piece("key", signer.public_key)
+    segments = sorted(volume.glob("wal/*.seg"))
+    if not segments:
+        yield damage("the log is missing")
+    readers: dict[Path, Callable[[Path], Iterator[Piece]]] = {
+        volume / GENESIS_FILE: _genesis,
+        **dict.fromkeys(segments, _segment),
+        volume / _STATE_FILE: _state,
+        volume / "results": _marks,
+        **{volume / name: _documents for name in DOCUMENT_FILES},
+    }
+    for path, read in readers.items():
+        try:
+            if path.exists():
+                yield from read(_regular(volume, path))
+        except ForeignDirectory as error:
+            yield damage(str(error))
+        except OSError as error:
+            if error.errno in _OUR_ERRORS:
+                raise
+            yield damage(f"{path.name} cannot be read: {error.strerror}")
+
+
+def _regular(volume: Path, path: Path) -> Path:
+    """Refuse links and devices: a link to /dev/zero would be copied until the disk is full."""
+    if path.resolve() != volume.resolve() / path.relative_to(volume) or not path.is_file():
+        raise OSError(errno.EINVAL, "it is not a regular file")
+    return path
+
+
+def _genesis(path: Path) -> Iterator[Piece]:
+    yield Piece("genesis", path.read_bytes())
+
+
+def _segment(path: Path) -> Iterator[Piece]:
+    return log_pieces(path.name, path.read_bytes())
+
+
+def _state(path: Path) -> Iterator[Piece]:
+    state = path.parent.parent
     with TemporaryDirectory() as scratch:
-        for path in (volume / KEY, *volume.glob(f"{_DOCUMENTS}*")):
-            _check_regular(path)
-            shutil.copyfile(path, Path(scratch, path.name))
-        with closing(DocumentFile(Path(scratch, _DOCUMENTS))) as file:
-            return holdings_of(file.load(rules).store), Ed25519Signer.load(volume / KEY)
+        live = Path(scratch, path.parent.name)
+        live.mkdir()
+        shutil.copyfile(path, live / path.name)
+        # Undo an unsynced commit, as a member does at startup. If that fails, read on.
+        with suppress(OSError, struct.error):
+            shutil.copyfile(_regular(state, state / "header"), Path(scratch, "header"))
+            restore_header(Path(scratch))
+        yield from state_pieces(live)
 
 
-def backup_of(
-    volume: Path, genesis: EpochRecord, skip_commands_from: int | None
-) -> Generator[BackupPart, None, None]:
-    """Generate a backup from the saved state and the agreed log entries that come after it.
+def _marks(path: Path) -> Iterator[Piece]:
+    yield Piece("marks", msgspec.msgpack.encode(ResultsFile(path.parent).read(0)))
 
-    The backup is not verified.
 
-    `skip_commands_from` is an optional log index, for clusters with a user-defined state machine.
-    A restore will skip that machine's commands from this index on. The index is signed and stored
-    in the backup.
-
-    The temporary directory needs room for a copy of the volume. Raises OSError and the errors in
-    durable/faults.py. A damaged or hostile volume can cause other exceptions, too.
-    """
-    with ExitStack() as stack:
-        copy = Path(stack.enter_context(TemporaryDirectory())) / volume.name
-        shutil.copytree(volume, copy, ignore=_left_out, copy_function=shutil.copyfile)
-        member = msgspec.json.decode((copy / MEMBER).read_bytes(), type=MemberFile)
-        directory = DataDirectory.open(copy, name=member.name, cluster=genesis.cluster)
-        stack.enter_context(closing(directory))
-        signed = directory.genesis
-        if signed is None or signed.record != genesis:
-            raise ForeignDirectory("it does not belong to this cluster")
-        recovered = recover(directory, genesis)
-        stack.callback(recovered.state.close)
-        if recovered.wal is not None:
-            stack.callback(recovered.wal.close)
-        outline = recovered.core.outline(recovered.checkpoints.saved)
-        if outline is None or recovered.store.is_fetching_state:
-            raise ForeignDirectory("it has no certified state")
-        results = ResultsFile(copy).read(recovered.checkpoints.saved)
-        records = PackedRecords.of(recovered.core.certified)
-        skipped = None
-        if skip_commands_from is not None:
-            signer, _ = recovered.keys.of(recovered.core.record)
-            sig = signer.sign(
-                SkippedCommands.signing_bytes(genesis.hash(), skip_commands_from, results)
-            )
-            skipped = SkippedCommands(skip_commands_from, signer.public_key, sig)
-        head = BackupHead(
-            FORMAT, signed, records, outline.checkpoint, outline.body, results, skipped
-        )
-        snapshot = None if outline.is_empty else recovered.checkpoints.view()
-        yield from full_parts(head, outline, snapshot)
+def _documents(path: Path) -> Iterator[Piece]:
+    for chunk in pieces_of(path):
+        yield Piece("documents", chunk, path.name.encode())

@@ -60,6 +60,10 @@ _decode_latest: Callable[[bytes], tuple[MachineSetting, bytes]] = decoder(
 )
 
 
+class OtherResultsError(MachineError):
+    """A replayed entry has other results than the first time."""
+
+
 class UnnamedMachineError(MachineError):
     """A backup needs a machine that the user has not approved, so we refuse to import its code."""
 
@@ -160,7 +164,7 @@ class ResultMarks:
             if mark.revision != expected.revision and self.keys_differ_from is None:
                 self.keys_differ_from = mark.index
         elif mark.hash != expected.hash:
-            raise MachineError(
+            raise OtherResultsError(
                 f"the machine gives other results than before at entry {mark.index}. If you have "
                 "changed it, go back to the previous code, and put your change in a new version. "
                 "If not, it is not deterministic: see docs/how-to/recover.md#if-the-states-differ"

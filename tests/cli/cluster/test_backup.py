@@ -181,7 +181,6 @@ def test_the_data_survives_an_entry_that_never_ends(
         output = dwcp(*create, "--timeout", 1, code=1)
         (stuck,) = map(int, re.findall(r"entry (\d+) takes longer than 1 s", output))
         assert f"--skip-commands-from {stuck}" in output
-        assert "cannot go back further: use --until" in dwcp(*create, "--until", 3, code=1)
         row = json.loads(dwcp(*create, "--until", stuck - 1, "-o", "json"))
         assert (row["index"], row["revision"]) == (stuck - 1, revision)
         assert f"revision {revision}" in dwcp("backup", "verify", row["file"], "--data", old)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import subprocess
 from contextlib import ExitStack
@@ -13,10 +14,11 @@ from msgspec.structs import replace
 
 from dwcp import Client
 from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.records import EpochRecord, Origin, scope_of
+from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.pool.reader import VolumeSource
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.volumes import Volumes
@@ -30,7 +32,7 @@ from dwcp_runtime.certificates import pinning_context
 from dwcp_runtime.wire.log import Entry, batch_digest
 from dwcp_runtime.wire.peer import PrePrepare
 from dwcp_torture.lies import honest, honest_reply
-from support.backups.pods import SETTINGS, as_process, running, served_origin
+from support.backups.pods import SETTINGS, as_process, running, served_origin, wait_for_port
 from support.kube.backups import mounted
 from support.kube.subjects import subject
 from support.replica.backups import from_backup, keys
@@ -75,6 +77,7 @@ def take(
     return taken
 
 
+@pytest.mark.thorough
 def test_the_backup_comes_from_the_newest_volume(stopped: Stopped, tmp_path: Path) -> None:
     folder, genesis = stopped
     assert take(folder, genesis, tmp_path / "all").revision == PUTS + 1
@@ -100,20 +103,18 @@ def test_damaged_volumes_do_not_hide_a_good_one(stopped: Stopped, tmp_path: Path
     (third / "genesis.msgpack").write_bytes(b"\xc1")
     warnings: list[str] = []
     assert take(folder, stopped[1], tmp_path / "backup", warn=warnings.append).revision == PUTS + 1
-    assert [warning.partition(" is not used")[0] for warning in warnings] == [
-        str(first),
-        str(third),
-    ]
+    assert warnings == [f"the volume {third.name} is damaged: its genesis is damaged or missing"]
 
 
 @pytest.mark.thorough
-def test_a_former_members_volume_causes_one_warning(stopped: Stopped, tmp_path: Path) -> None:
+def test_a_former_members_volume_is_no_loss(stopped: Stopped, tmp_path: Path) -> None:
     folder = Path(shutil.copytree(stopped[0], tmp_path / "members"))
     former = volumes_in(folder)[3]
     (former / "identity.key").unlink()
+    (former / "removed.json").write_text('{"epoch": 1}')
     warnings: list[str] = []
     assert take(folder, stopped[1], tmp_path / "backup", warn=warnings.append).revision == PUTS + 1
-    assert warnings == [f"{former} is not used: it has no key, as is usual for a former member"]
+    assert warnings == []
 
 
 @pytest.mark.thorough
@@ -130,12 +131,14 @@ def test_a_volume_cannot_make_the_command_copy_other_files(
 ) -> None:
     folder = Path(shutil.copytree(stopped[0], tmp_path / "members"))
     first = volumes_in(folder)[0]
-    (first / "wal" / "bait").symlink_to("/dev/null")  # /dev/zero would fill the disk
+    (first / "wal" / "bait.seg").symlink_to("/dev/null")  # /dev/zero would fill the disk
     warnings: list[str] = []
     assert take(folder, stopped[1], tmp_path / "backup", warn=warnings.append).revision == PUTS + 1
-    assert warnings == [f"{first} is not used: bait is not a regular file"]
+    problem = "bait.seg cannot be read: it is not a regular file"
+    assert warnings == [f"the volume {first.name} is damaged: {problem}"]
 
 
+@pytest.mark.thorough
 def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
     stopped: Stopped, tmp_path: Path
 ) -> None:
@@ -172,19 +175,21 @@ def test_a_recovery_from_a_backup_names_what_only_the_volumes_have(
 async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
     stopped: Stopped, tmp_path: Path
 ) -> None:
-    """The newest volume has dropped its documents, and the other one lacks the last puts."""
+    """The newest volume has lost its documents and state, and the other one lacks the last puts."""
     held, genesis = restore.new_secret(subject()), stopped[1].hash().hex()
     secrets = {subject().restore_secret: data_of(held)}
     for name, number, dropped in (("behind", 3, "nothing"), ("liar", 1, "documents*")):
         volume, ignore = volumes_in(stopped[0])[number], shutil.ignore_patterns(dropped)
         shutil.copytree(volume, tmp_path / name / "backup", ignore=ignore)
+    shutil.rmtree(tmp_path / "liar/backup/state")
 
-    def serve(pod: Object, name: str, side: str) -> tuple[str, Origin]:
-        port, open_port = free_port(), free_port()
+    def serve(pod: Object, name: str) -> tuple[str, int, subprocess.Popen]:
+        port = free_port()
+        open_port = free_port()
         command, env = as_process(pod, secrets, tmp_path / name, port)
         process = stack.enter_context(running([*command, f"--origin-port={open_port}"], env))
-        trust = pinning_context(data_of(held)[f"{side}.crt"])
-        return f"https://127.0.0.1:{port}/backup#{name}", served_origin(open_port, trust, process)
+        wait_for_port(open_port, process)
+        return f"https://127.0.0.1:{port}/backup#{name}", open_port, process
 
     def refusal(offered: str) -> str:
         source = {"claim": "backups", "file": "offered", "genesisHash": genesis}
@@ -196,12 +201,20 @@ async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
 
     with ExitStack() as stack:
         reader = reader_pod(subject(), "old", SETTINGS)
-        urls = [serve(reader, name, "member")[0] for name in ("behind", "liar")]
+        urls = [serve(reader, name)[0] for name in ("behind", "liar")]
         assert "lacks edits of the document 'notes'" in refusal("liar")
         assert "the backup ends at entry" in refusal("behind")
-        url, origin = serve(restore_pod(subject(), SETTINGS, urls), "joined", "server")
+        wiped, _, _ = serve(reader, "wiped")
+        pod = restore_pod(subject(), SETTINGS, [*urls, wiped])
+        url, open_port, process = serve(pod, "joined")
+        origin = served_origin(open_port, pinning_context(data_of(held)["server.crt"]), process)
         assert origin.documents_bytes > 0
-        assert origin.loss == f"writes-after={origin.index} document-copies=2"
+        assert origin.loss == f"writes-after={origin.index} document-copies=2 unused-volumes=1"
+        source = VolumeSource(urls[0], mounted(held, "server", tmp_path / "server"))
+        (signer,) = source.signers([stopped[1].members[3].identity])
+        vote = scope_of(stopped[1], stopped[1]).signing_bytes("commit", b"a vote")
+        with pytest.raises(OSError, match="403"):
+            await asyncio.to_thread(signer.sign, vote)
         tls = mounted(held, "member", tmp_path / "tls")
         async with from_backup(tmp_path / "new", url, origin, tls) as new:
             assert len(await keys(new, await new.bootstrap())) == PUTS

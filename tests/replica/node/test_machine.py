@@ -193,18 +193,16 @@ async def test_a_volume_that_lags_or_has_no_marks_does_not_hide_wrong_code(
         for place in others:
             await cluster.stop(place)
 
-    warnings: list[str] = []
-    volumes = Volumes(tmp_path / "old", None, 60, "--until", warnings.append)
+    volumes = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail)
     monkeypatch.setattr(Bank, "fee", 1)
     with pytest.raises(BackupError, match="other results"):
         volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
     (others[0].data / "results").unlink()
-    volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
-    assert "other results" in warnings[-2]
-    assert "--skip-commands-from" in warnings[-1]
+    with pytest.raises(BackupError, match=r"other results.* --skip-commands-from"):
+        volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
     volumes.is_for_resource = True
-    volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
-    assert "set spec.fromVolume.skipCommandsFrom to" in warnings[-1]
+    with pytest.raises(BackupError, match=r"set spec\.fromVolume\.skipCommandsFrom to"):
+        volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
     beyond = Volumes(tmp_path / "old", 10**6, 60, "--until", print, is_for_resource=True)
     with pytest.raises(BackupError, match=r"set spec\.fromVolume\.until to"):
         beyond.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import ssl
 import subprocess
 import sys
@@ -61,6 +62,15 @@ def as_process(
         if ref["key"] in secrets[ref["name"]] or not ref["optional"]:
             env[variable["name"]] = secrets[ref["name"]][ref["key"]].decode()
     return [*container["command"], *map(moved, container["args"])], env
+
+
+def wait_for_port(port: int, process: subprocess.Popen) -> None:
+    def missing() -> str:
+        assert process.poll() is None
+        with socket.socket() as probe:
+            return "the port is closed" if probe.connect_ex(("127.0.0.1", port)) else ""
+
+    wait_until(missing, timeout_s=60)
 
 
 def served_origin(port: int, trust: ssl.SSLContext, process: subprocess.Popen) -> Origin:

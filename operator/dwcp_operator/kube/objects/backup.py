@@ -201,7 +201,7 @@ def server_metadata(subject: Subject, name: str) -> Object:
 def reader_pod(
     subject: Subject, claim: str, settings: PodSettings, records_map: str | None = None
 ) -> Object:
-    """The Pod that serves an old member's volume as a backup. Only the restore Pod may read it."""
+    """The Pod that serves the pieces of an old volume. Only the restore Pod may read it."""
     arguments = [_VOLUME, _ACCEPT_UNPROVEN]  # the restore Pod will compare all readers' data
     body = _server(subject, subject.reader(claim), arguments, restore_keys.MEMBER, settings)
     _add_records(body, records_map)

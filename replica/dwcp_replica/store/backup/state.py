@@ -32,6 +32,7 @@ from __future__ import annotations
 import errno
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -79,6 +80,7 @@ from dwcp_runtime.wire.backup import (
     SkippedCommands,
 )
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest, decode_batch
+from dwcp_runtime.wire.state import StateRange
 
 HEADER_BYTES: Final = 170
 SAVE_BYTES: Final = 4 * 1024 * 1024
@@ -108,7 +110,7 @@ def full_parts(head: BackupHead, outline: Outline, view: View | None) -> Iterato
     if view is None:
         yield BackupRecords(())
     else:
-        yield from _record_parts(view)
+        yield from record_parts(view.table().ranges, partial(_records_in, view))
     for entry in outline.entries:
         yield BackupEntries((entry,))
     yield BackupEnd(outline.certificate)
@@ -135,14 +137,21 @@ def incremental_parts(
     yield BackupEnd(outline.certificate if outline.entries else outline.checkpoint)
 
 
-def _record_parts(view: View) -> Iterator[BackupRecords]:
+def _records_in(view: View, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
+    if not view.is_open:
+        raise ViewLostError
+    return view.records_in(range_)
+
+
+def record_parts(
+    ranges: Iterable[StateRange], records_in: Callable[[StateRange], Iterable[tuple[bytes, bytes]]]
+) -> Iterator[BackupRecords]:
+    """Generate the parts that hold a state."""
     pairs: list[tuple[bytes, bytes]] = []
     bounds: list[bytes] = []
     size = 0
-    for range_ in view.table().ranges:
-        if not view.is_open:
-            raise ViewLostError
-        records = list(view.records_in(range_))
+    for range_ in ranges:
+        records = list(records_in(range_))
         pairs += records
         if range_.low:
             bounds.append(range_.low)

@@ -1,0 +1,122 @@
+"""Puts a certified state together from the records of all volumes.
+
+A checkpoint's digest covers a table of key *ranges*. Each range has the hash of its *listing*, and
+the listing has the hashes of the range's records (consensus/state_ranges.py). So each record can
+come from any volume, even from one that has saved a different checkpoint.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from dwcp.wire.signing import HASH_BYTES
+from dwcp_replica.consensus.state_ranges import (
+    RangeTable,
+    hashes_in,
+    listing_hash,
+    range_hash,
+    record_hash,
+    record_size,
+)
+from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.digest import LISTING
+from dwcp_runtime.wire.state import StateRange
+
+_SCHEMA: Final = """
+PRAGMA journal_mode=OFF;
+CREATE TABLE records (hash BLOB PRIMARY KEY, key BLOB, value BLOB);
+CREATE TABLE listings (hash BLOB PRIMARY KEY, listing BLOB);
+CREATE TABLE copies (volume INTEGER, key BLOB, hash BLOB, size INTEGER, PRIMARY KEY (volume, key))
+    WITHOUT ROWID;
+"""
+
+
+class StatePool:
+    """The pieces of all states. Volumes are numbered. All methods raise sqlite3.Error."""
+
+    def __init__(self) -> None:
+        # Without a name, SQLite uses a temporary file that cannot outlive the process.
+        self._db = sqlite3.connect("")
+        self._db.executescript(_SCHEMA)
+        self._ranges: defaultdict[int, dict[bytes, StateRange]] = defaultdict(dict)
+        """For each volume, its intact ranges by their lower bounds."""
+
+    def close(self) -> None:
+        """Delete the temporary file."""
+        self._db.close()
+
+    def add_record(self, volume: int, key: bytes, value: bytes) -> None:
+        """Add a record that may be damaged."""
+        hash_ = record_hash(key, value)
+        copy = (volume, key, hash_, record_size(key, value))
+        self._db.execute("INSERT OR IGNORE INTO records VALUES (?, ?, ?)", (hash_, key, value))
+        self._db.execute("INSERT OR IGNORE INTO copies VALUES (?, ?, ?, ?)", copy)
+
+    def add_node(self, volume: int, name: bytes, node: bytes) -> None:
+        """Add a listing or a range that may be damaged (store/digest.py)."""
+        if name.startswith(LISTING):
+            row = (listing_hash(node), node)
+            self._db.execute("INSERT OR IGNORE INTO listings VALUES (?, ?)", row)
+            return
+        with suppress(msgspec.DecodeError, RecursionError):
+            range_ = msgspec.msgpack.decode(node[HASH_BYTES:], type=StateRange)
+            if range_hash(range_) == node[:HASH_BYTES]:
+                self._ranges[volume][range_.low] = range_
+
+    def table_of(self, volume: int) -> RangeTable:
+        """The ranges of a volume's state. A lost range is computed from the volume's records."""
+        ranges = []
+        end: bytes | None = b""
+        for low, range_ in sorted(self._ranges[volume].items()):
+            if end is None or low < end or (range_.high is not None and range_.high <= low):
+                continue
+            if low > end:
+                computed, _ = self._compute(volume, end, low)
+                ranges.append(computed)
+            ranges.append(range_)
+            end = range_.high
+        if end is not None:
+            computed, _ = self._compute(volume, end, None)
+            ranges.append(computed)
+        return RangeTable(ranges, [range_hash(range_) for range_ in ranges])
+
+    def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the range's records in key order. Raises BackupFaultError if one is missing."""
+        records = []
+        for hash_ in set(hashes_in(self._listing(range_))):
+            found = self._db.execute("SELECT key, value FROM records WHERE hash = ?", (hash_,))
+            if (record := found.fetchone()) is None:
+                raise BackupFaultError("a record is damaged on every volume")
+            records.append(record)
+        yield from sorted(records)
+
+    def _listing(self, range_: StateRange) -> bytes:
+        if not range_.count:
+            return b""
+        found = self._db.execute("SELECT listing FROM listings WHERE hash = ?", (range_.listing,))
+        if (row := found.fetchone()) is not None:
+            return bytes(row[0])
+        for volume in self._ranges:
+            computed, listing = self._compute(volume, range_.low, range_.high)
+            if computed == range_:
+                return listing
+        raise BackupFaultError("a range of records is damaged on every volume")
+
+    def _compute(self, volume: int, low: bytes, high: bytes | None) -> tuple[StateRange, bytes]:
+        """Compute a range and its listing from the records of one volume."""
+        query = "SELECT key, hash, size FROM copies WHERE volume = ? AND key >= ? ORDER BY key"
+        hashes = []
+        size_bytes = 0
+        for key, hash_, record_bytes in self._db.execute(query, (volume, low)):
+            if high is not None and key >= high:
+                break
+            hashes.append(hash_)
+            size_bytes += record_bytes
+        listing = b"".join(sorted(hashes))
+        return StateRange(low, high, len(hashes), size_bytes, listing_hash(listing)), listing
