@@ -98,6 +98,13 @@ def sync_names(directory: Path) -> None:
             os.close(fd)
 
 
+def drop_cache(fd: int) -> None:
+    """Ask Linux to forget its copy of a file's synced pages, so that reads reach the disk."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def lock(fd: int, *, wait: bool = False) -> None:
     """Lock a file until it is closed, or the process ends.
 

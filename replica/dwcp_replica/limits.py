@@ -80,6 +80,8 @@ class NodeLimits:
     unsaved_bytes_max: int = 128 * 1024 * 1024
     """The maximum size of the unsaved state changes kept in memory while the disk is full."""
     volume_poll_s: float = 1.0
+    scrub_pause_s_max: float = 600.0
+    """The longest pause between two checks of the files for damage (node/scrubbing.py)."""
     settle_s: float = 10.0
     """Disk space is returned to the file system only after it has been unused for this long."""
 

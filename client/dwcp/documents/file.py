@@ -79,12 +79,19 @@ class DocumentFile:
         """Open or create the file. Raises DocumentFileError."""
         self.path = path
         self._write_lock = threading.Lock()
-        self._is_synced = True
         self._lock_path = path.resolve().with_name(path.name + ".lock")
         self._lock = _locked(self._lock_path)
-        with ExitStack() as on_failure, _as_file_errors(path):
-            on_failure.callback(os.close, self._lock)
-            self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+        try:
+            self._connect()
+        except BaseException:
+            os.close(self._lock)
+            raise
+        system.private_files[self._lock_path] = lambda: self._lock
+
+    def _connect(self) -> None:
+        self._is_synced = True
+        with ExitStack() as on_failure, _as_file_errors(self.path):
+            self._db = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
             on_failure.callback(self._db.close)
             self._db.execute("PRAGMA fullfsync=ON")  # for macOS, see system.sync_file
             # Shrink the file when rows are deleted, and shrink the WAL after a large write.
@@ -95,7 +102,6 @@ class DocumentFile:
             self._db.execute("PRAGMA synchronous=FULL")
             self._db.executescript(_SCHEMA)
             on_failure.pop_all()
-        system.private_files[self._lock_path] = lambda: self._lock
 
     def load(self, rules: Rules) -> Loaded:
         """Read all documents. Raises DocumentFileError."""
@@ -140,10 +146,10 @@ class DocumentFile:
     def _load_one(self, store: DocumentStore, rules: Rules, name: str, head: _Head | None) -> int:
         """Load one document into the store. Returns the number of damaged rows."""
         if head is None:
-            head = _head(name, None, 0)
+            head = head_row(name, None, 0)
         _, image, incarnation, _ = head
         damaged = 0
-        if head != _head(name, image, incarnation):
+        if head != head_row(name, image, incarnation):
             # The CRC does not match, so drop the image. Keeping the incarnation is safe, because
             # the operations' signatures cover it. If it is wrong, `receive` rejects the operations.
             image = None
@@ -190,7 +196,7 @@ class DocumentFile:
             # replaced a document and removed its outdated operations from the caller's list. We
             # must not write those operations back.
             _insert(db, list(operations))
-            heads = (_head(name, None, number) for name, number in (incarnations or {}).items())
+            heads = (head_row(name, None, number) for name, number in (incarnations or {}).items())
             db.executemany("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?)", heads)
             db.executemany(
                 "INSERT OR IGNORE INTO waiting VALUES (?)", [(digest,) for digest in waiting]
@@ -289,7 +295,7 @@ def _replace(db: sqlite3.Connection, dump: Dump) -> None:
     db.execute("DELETE FROM clusters WHERE name = ?", (dump.name,))
     db.execute("DELETE FROM documents WHERE name = ?", (dump.name,))
     if dump.image or dump.incarnation:
-        row = _head(dump.name, dump.image, dump.incarnation)
+        row = head_row(dump.name, dump.image, dump.incarnation)
         db.execute("INSERT INTO documents VALUES (?, ?, ?, ?)", row)
     _insert(db, ((dump.name, operation) for operation in dump.operations))
 
@@ -300,7 +306,8 @@ def _insert(db: sqlite3.Connection, operations: Iterable[tuple[str, Operation]])
     db.executemany("INSERT INTO operations(name, operation, crc) VALUES (?, ?, ?)", rows)
 
 
-def _head(name: str, image: bytes | None, incarnation: int) -> _Head:
+def head_row(name: str, image: bytes | None, incarnation: int) -> _Head:
+    """The row of a document in the table `documents`, with its CRC."""
     crc = zlib.crc32(str(incarnation).encode())
     crc = zlib.crc32(image or b"", crc)
     return name, image, incarnation, crc

@@ -21,7 +21,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Final, cast, get_args
+from typing import Final, Literal, cast, get_args
 
 from prometheus_client import Counter, Gauge, Histogram, generate_latest
 from prometheus_client.core import (
@@ -42,6 +42,8 @@ from dwcp_runtime.metrics import new_registry
 from dwcp_runtime.refusals import Refusals
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
+CheckedFile = Literal["log", "identity", "documents"]
+"""The files that node/scrubbing.py checks. `identity` stands for keys, genesis and invitation."""
 _FSYNC_BUCKETS_S: Final = (
     0.00005,
     0.0001,
@@ -404,6 +406,11 @@ class ReplicaMetrics:
             "Other processes that tried to open the data directory since this replica started.",
         )
         self.wal_damage = self._counter("wal_damage", "Damage found in the log.", ("kind",))
+        self.file_damage = self._counter(
+            "file_damage", "Times that a running member has found damage in its files.", ("file",)
+        )
+        for file in get_args(CheckedFile):  # an alert sees no increase in a series that starts at 1
+            self.file_damage.labels(file)
         self.fsync_seconds = self._histogram(
             "wal_fsync_seconds",
             "Time to write and sync one group of log records.",

@@ -31,6 +31,7 @@ PARTS: Final = {
     "connections": Part("voting: keeps the connections to the other members", vital=True),
     "sync": Part("voting: makes the state durable, so that the log can be cut", vital=True),
     "volume": Part("watching the free space, and giving unused space back"),
+    "scrubbing": Part("finding and repairing damage in the files that the next start needs"),
     "genesis": Part("asking other members for the genesis, before the first start"),
     "farewells": Part("closing the connections of former members"),
     "proofs": Part("saving proofs that members have lied"),

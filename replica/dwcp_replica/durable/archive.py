@@ -26,8 +26,8 @@ from msgspec import Struct
 
 from dwcp.wire.chain import EntryHeader
 from dwcp_replica.consensus.effects import BranchRecord, ElectionRecord, EntryRecord, Record
-from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
-from dwcp_replica.durable.files import NO_SPACE
+from dwcp_replica.durable.faults import DiskFailure
+from dwcp_replica.durable.files import NO_SPACE, raise_if_exhausted
 from dwcp_replica.durable.segment import (
     SALT_BYTES,
     SegmentError,
@@ -69,13 +69,14 @@ class Archive:
         """The size of an epoch's evidence. Does not block."""
         return sum(size for name, size in self._sizes.copy().items() if _epoch_of(name) == epoch)
 
-    def add(self, segments: Sequence[Path], binding: bytes) -> None:
+    def add(self, segments: Sequence[Path], binding: bytes) -> list[str]:
         """Archive the evidence in these log files. `binding` identifies the member (wal.py).
 
-        Raises DiskFailure and ForeignDirectory.
+        Returns a description of each damaged file. Raises DiskFailure and ForeignDirectory.
         """
+        damage: list[str] = []
         try:
-            for epoch, kept in _evidence(segments, self.first_epoch).items():
+            for epoch, kept in _evidence(segments, self.first_epoch, damage).items():
                 number = int(segments[-1].stem)
                 header = SegmentHeader(number, 1, binding, secrets.token_bytes(SALT_BYTES))
                 data = header.encode() + encode_record(header, 1, msgspec.msgpack.encode(kept))
@@ -90,6 +91,7 @@ class Archive:
                 raise DiskFailure(f"cannot write to {self.path}: {error}") from error
             _log.warning("evidence-dropped", extra={"detail": str(error)})
         self.prune()
+        return damage
 
     def prune(self) -> None:
         """Delete the evidence that is no longer needed, or does not fit. Raises OSError."""
@@ -109,13 +111,13 @@ def _epoch_of(name: str) -> int:
     return int(name[:16])
 
 
-def _evidence(segments: Sequence[Path], first_epoch: int) -> dict[int, Archived]:
-    """The evidence in these segments, by epoch."""
+def _evidence(segments: Sequence[Path], first_epoch: int, damage: list[str]) -> dict[int, Archived]:
+    """The evidence in these segments, by epoch. Any damage is added to `damage`."""
     # The inner dicts drop duplicates and keep the order.
     headers: defaultdict[int, dict[EntryHeader, None]] = defaultdict(dict)
     elections: defaultdict[int, dict[bytes, AnyElection]] = defaultdict(dict)
     for path in segments:
-        for record in _records(path):
+        for record in _records(path, damage):
             match record:
                 case EntryRecord(entry):
                     headers[entry.header.epoch][entry.header] = None
@@ -131,10 +133,14 @@ def _evidence(segments: Sequence[Path], first_epoch: int) -> dict[int, Archived]
     }
 
 
-def _records(path: Path) -> Iterator[Record]:
+def _records(path: Path, damage: list[str]) -> Iterator[Record]:
     """Read record by record. Loading a whole segment at once would fragment the memory."""
-    with path.open("rb") as file:
-        try:
+    try:
+        with path.open("rb") as file:
             yield from map(_decoder.decode, read_payloads(file))
-        except SegmentError as error:
-            raise ForeignDirectory(f"{path} is damaged ({error}): replace this member") from error
+    except (OSError, SegmentError) as error:
+        raise_if_exhausted(error)
+        # A newer segment has all that the member needs, so deleting this one repairs the log. If we
+        # stopped instead, the next start would find the damage, and the member could never vote.
+        damage.append(f"{path.name}: {error}")
+        _log.warning("evidence-dropped", extra={"detail": damage[-1]})

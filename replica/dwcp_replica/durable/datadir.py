@@ -2,8 +2,8 @@
 
 A member is identified by its signing key. The key is created at the first start and never leaves
 the volume. The log contains the member's votes. If a member kept its key but lost its log, it could
-contradict its own votes. So a directory with missing parts is refused, never repaired, and the
-member has to be replaced under a new name.
+contradict its own votes. So a directory with missing parts is refused, and the member has to be
+replaced under a new name. Only a running member can repair files, because it knows their content.
 
 - `LOCK`: locked while a process runs. It contains the process id.
 - `refusals`: one line for each other process that has found the directory locked
@@ -23,6 +23,7 @@ member has to be replaced under a new name.
 from __future__ import annotations
 
 import os
+import threading
 from pathlib import Path
 from typing import Final
 
@@ -41,18 +42,19 @@ from dwcp.wire.records import (
 from dwcp_replica.durable import rekey
 from dwcp_replica.durable.faults import (
     DirectoryLocked,
+    DiskFailure,
     ForeignDirectory,
     GenesisConflict,
     LostIdentity,
     MissingDirectory,
     RemovedMember,
 )
-from dwcp_replica.durable.files import disk_errors, write_all
+from dwcp_replica.durable.files import disk_errors, has_content, write_all
 from dwcp_replica.durable.rekey import MEMBER as _MEMBER
 from dwcp_replica.durable.rekey import MemberFile, write_member
 from dwcp_replica.durable.space import SPARE
 from dwcp_runtime import self_signed
-from dwcp_runtime.files import DRAFTS, PUBLIC, make_directory, replace_file, sync_directory
+from dwcp_runtime.files import DRAFTS, PRIVATE, PUBLIC, make_directory, replace_file, sync_directory
 from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
 
 _LOCK: Final = "LOCK"
@@ -95,6 +97,11 @@ class DataDirectory:
         # Delete temporary files from before a crash. We hold the lock, so nobody is writing them.
         for draft in list(path.rglob(DRAFTS)):
             draft.unlink()
+        self._contents: dict[str, bytes] = {}
+        """The small files that the next start needs, by name."""
+        self._changing = threading.RLock()
+        """Keeps a repair, which runs on another thread, from bringing back an erased key."""
+        self._remember(*_KEYS, rekey.NEXT, _MEMBER, _GENESIS, _INVITATION)
 
     @classmethod
     def open(cls, path: Path, *, name: str, cluster: str) -> DataDirectory:
@@ -120,7 +127,42 @@ class DataDirectory:
 
     def close(self) -> None:
         """Unlock the directory."""
-        os.close(self._lock_fd)
+        with self._changing:
+            self._contents.clear()
+            os.close(self._lock_fd)
+
+    def is_in_place(self) -> bool:
+        """False if the directory has been deleted, moved or replaced since it was opened."""
+        try:
+            return os.path.samestat(self.lock_path.stat(), os.fstat(self._lock_fd))
+        except OSError:
+            return False
+
+    def damaged_files(self) -> list[str]:
+        """The names of the small files that have changed or cannot be read. Blocks."""
+        with self._changing:
+            contents = self._contents.items()
+            return [name for name, data in contents if not has_content(self.path / name, data)]
+
+    def repair_files(self) -> None:
+        """Write the damaged small files again. Blocks. Raises DiskFull and DiskFailure."""
+        with self._changing, disk_errors(f"repair the files in {self.path}", can_wait=True):
+            self._repair_files()
+
+    def _repair_files(self) -> None:
+        for name in self.damaged_files():
+            if not self.is_in_place():
+                raise DiskFailure(f"{self.path} was deleted or replaced: the replica must stop")
+            mode = PUBLIC if name == "tls.crt" else PRIVATE
+            replace_file(self.path / name, self._contents[name], mode=mode)
+
+    def _remember(self, *names: str) -> None:
+        """Note the content of files that have just been checked, written or removed."""
+        for name in names:
+            try:
+                self._contents[name] = (self.path / name).read_bytes()
+            except FileNotFoundError:
+                self._contents.pop(name, None)
 
     @property
     def signer(self) -> Ed25519Signer:
@@ -145,15 +187,22 @@ class DataDirectory:
 
     def make_next_key(self) -> Ed25519Signer:
         """Create the member's next key, or return it if it exists. Raises DiskFailure."""
-        with disk_errors(f"make a key in {self.path}"):
-            self._next = rekey.make_next_key(self.path)
+        if self._next is None:
+            with self._changing, disk_errors(f"make a key in {self.path}"):
+                self._next = rekey.make_next_key(self.path)
+                self._remember(rekey.NEXT)
         return self._next
 
     def adopt_next_key(self) -> None:
         """Switch to the member's next key, and erase the old key. Raises DiskFailure."""
         assert self._next is not None, "there is no next key to adopt"
-        with disk_errors(f"change the key in {self.path}"):
+        with self._changing, disk_errors(f"change the key in {self.path}"):
+            self._repair_files()  # with a flipped bit, the next key's file holds another valid key
+            changed = (rekey.KEY, rekey.NEXT, _MEMBER)
+            for name in changed:  # if the change fails halfway, no repair may undo a part of it
+                del self._contents[name]
             self._member = rekey.adopt(self.path, self._member)
+            self._remember(*changed)
         self._signer = self._next
         self._next = None
 
@@ -197,8 +246,10 @@ class DataDirectory:
             self._store(name, b"")
 
     def _store(self, name: str, data: bytes) -> None:
-        with disk_errors(f"write {self.path / name}"):
+        with self._changing, disk_errors(f"write {self.path / name}"):
             replace_file(self.path / name, data)
+            if data:  # an empty marker has no content to damage
+                self._contents[name] = data
 
     @property
     def state_path(self) -> Path:
@@ -249,7 +300,8 @@ class DataDirectory:
 
         Raises DiskFailure.
         """
-        with disk_errors(f"erase the key in {self.path}"):
+        with self._changing, disk_errors(f"erase the key in {self.path}"):
+            self._contents.clear()
             # The keys must be erased, because a thief could use them to sign a false history
             # (epochs.md, Changing members). Write removed.json first. If we crash in between, the
             # next start finds that file and erases the keys.

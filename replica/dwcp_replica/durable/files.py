@@ -40,6 +40,23 @@ def write_all(fd: int, data: bytes) -> None:
         view = view[written_bytes:]
 
 
+def raise_if_exhausted(error: Exception) -> None:
+    """Raise `error` if it means a lack of descriptors or memory, which is not a file's fault."""
+    if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
+        raise error
+
+
+def has_content(path: Path, content: bytes) -> bool:
+    """True if the file can be read from the disk, and has exactly this content. Raises OSError."""
+    try:
+        with path.open("rb") as file:
+            system.drop_cache(file.fileno())
+            return file.read(len(content) + 1) == content
+    except OSError as error:
+        raise_if_exhausted(error)
+        return False
+
+
 def erase_file(path: Path) -> None:
     """Overwrite and delete a file durably. Does nothing if it doesn't exist.
 

@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from dwcp_replica.durable.files import has_content
 from dwcp_replica.durable.segment import DamageKind, SegmentError, SegmentHeader, scan_segment
 from dwcp_replica.durable.sync_mark import read_sync_mark
 from dwcp_runtime.files import replace_file
@@ -87,7 +88,7 @@ def store_state(directory: Path, state: LogState) -> None:
     """
     path = directory / STATE
     data = msgspec.json.encode(state)
-    if not path.exists() or path.read_bytes() != data:
+    if not has_content(path, data):
         replace_file(path, data)
 
 

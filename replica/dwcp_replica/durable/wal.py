@@ -29,6 +29,8 @@ In some cases, the loss of a synced record looks exactly like an unfinished writ
 unnoticed (docs/design/storage.md). The replica may then contradict a lost vote, so it counts as one
 of the faulty members that the protocol tolerates.
 
+A running replica still knows its promises, so it can repair its log (node/scrubbing.py).
+
 *Errors.* After a failed sync, the replica must stop. The kernel may mark the unwritten pages as
 clean, so that the next sync succeeds without writing them (PostgreSQL's "fsyncgate", 2018). After a
 restart, the replica would read these pages from the kernel's cache and believe that they are on
@@ -69,6 +71,7 @@ from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Record
 from dwcp_replica.durable.faults import DiskFailure, DiskFull, ForeignDirectory, LogDamaged
 from dwcp_replica.durable.files import NO_SPACE, disk_errors, write_all
+from dwcp_replica.durable.log_check import WrittenLog
 from dwcp_replica.durable.recovery import (
     SYNC_FAILED,
     Damage,
@@ -261,6 +264,10 @@ class Wal:
         """The size of all segments in bytes."""
         return self._other_bytes + self.size_bytes
 
+    def written(self) -> WrittenLog:
+        """Describe the log for a check. Call this on the thread that writes."""
+        return WrittenLog(self._directory, self._state, self._next)
+
     def start_over(self, records: Sequence[Record]) -> int:
         """Begin a new segment with records that replace all earlier ones, and sync it.
 
@@ -301,7 +308,8 @@ class Wal:
                 raise DiskFull(f"no room to cut the log in {self._directory}") from error
             raise self._fail(f"cannot cut the log: {error}") from error
         self._state = state
-        self._other_bytes -= sum(path.stat().st_size for path in paths)
+        # Measure the segments that stay. The old ones may be damaged, or even missing.
+        self._other_bytes = sum(path.stat().st_size for path in self.segments_before(self.segment))
         retire(paths, archive, retention_bytes)
         for dropped in sorted(self._directory.glob("*.dropped"))[:-DROPPED_FILES_MAX]:
             dropped.unlink()

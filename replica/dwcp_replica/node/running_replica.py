@@ -65,6 +65,7 @@ from dwcp_replica.node.mesh import LEAVING_S_MAX, Mesh
 from dwcp_replica.node.mode_agent import ModeAgent
 from dwcp_replica.node.orders import Refusal, order_fault, sites_order_fault
 from dwcp_replica.node.readiness import Readiness
+from dwcp_replica.node.scrubbing import FileScrubber
 from dwcp_replica.node.standing import Standing
 from dwcp_replica.node.startup import Recovered
 from dwcp_replica.node.supervisor import TaskSupervisor, Work
@@ -146,6 +147,9 @@ class RunningReplica:
         self._set_up_network(recovered, signer)
         sign_as = (genesis.hash(), lambda: self.standing.signer)
         self.volume = VolumeKeeper(directory.path, recovered, self.engine, self.compactor, sign_as)
+        self._scrubber = FileScrubber(
+            directory, self.engine, self.compactor, self.documents, metrics
+        )
         self.events = EventReporter(
             directory, self.engine, metrics, self.supervisor, lambda: self.record, self._name
         )
@@ -247,6 +251,7 @@ class RunningReplica:
             ("connections", self.mesh.dialer.run),
             ("sync", self.volume.sync_forever),
             ("volume", self.volume.run),
+            ("scrubbing", self._scrubber.run),
             ("farewells", self.mesh.dismiss),
             ("failures", self._failures.run),
             ("comparison", self._compare_states),
@@ -404,7 +409,11 @@ class RunningReplica:
             _log.warning("documents-not-handed-over")
 
     async def flush(self) -> None:
-        """Finish the pending writes and messages. Waits at most FLUSH_S_MAX."""
+        """Check the files. Then wait at most FLUSH_S_MAX for the pending writes and messages."""
+        try:
+            await self._scrubber.run_before_stop()
+        except Exception as error:  # noqa: BLE001 - this part is not vital
+            self.supervisor.note("scrubbing", error)
         self.engine.inbox.put(Stopping())
         await self._wait_until(FLUSH_S_MAX, lambda: self.engine.idle)
 

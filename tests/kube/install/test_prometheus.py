@@ -47,6 +47,7 @@ RAISED_BY = {
         "dwcp_documents_share_bytes": "100 100 100 100",
     },
     "DWCPLimitReached": {"dwcp_refusals_total": "+1 +1 +1 0", "dwcp_ready": "1 1 1 1"},
+    "DWCPFileDamaged": {"dwcp_file_damage_total": "0 +1 0 0"},
     "DWCPInternalError": {"dwcp_internal_errors_total": "+1 +1 +1 +1"},
     "DWCPLeaderChanges": {"dwcp_elections_total": "+1 +1 +1 +1"},
 }

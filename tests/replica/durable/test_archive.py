@@ -11,7 +11,6 @@ from dwcp.wire.status import EvidenceView
 from dwcp_replica.consensus.effects import EntryRecord
 from dwcp_replica.durable import proofs
 from dwcp_replica.durable.archive import Archive
-from dwcp_replica.durable.faults import ForeignDirectory
 from dwcp_replica.durable.wal import Wal
 from support.durable.logs import BINDING, read_archive
 from support.durable.logs import entry_record as entry
@@ -95,15 +94,20 @@ def test_the_headers_of_removed_entries_are_archived(tmp_path: Path) -> None:
     assert set(kept) == wanted
 
 
-def test_a_damaged_segment_is_not_removed(tmp_path: Path) -> None:
+def test_a_damaged_segment_does_not_keep_the_log_from_being_cut(tmp_path: Path) -> None:
     wal, segment = written(tmp_path)
     path = tmp_path / "wal" / f"{2:016d}.seg"
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)
-    with pytest.raises(ForeignDirectory, match="damaged"):
-        cut(wal, segment, tmp_path)
-    assert (tmp_path / "wal" / f"{1:016d}.seg").exists()
+    cut(wal, segment, tmp_path)
+    wal.close()
+    _, _, damage = Wal.open(tmp_path / "wal", binding=BINDING)
+    assert damage is None
+    archived = {
+        header.index for kept in read_archive(tmp_path / "archive") for header in kept.headers
+    }
+    assert {1, 30} <= archived, "the evidence in the other segments is kept"
 
 
 def test_the_archive_keeps_only_epochs_that_are_needed_up_to_a_limit(tmp_path: Path) -> None:

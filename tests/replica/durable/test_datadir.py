@@ -5,6 +5,7 @@ import os
 import ssl
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -17,12 +18,14 @@ from dwcp.wire.records import SignedGenesis
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import (
     DirectoryLocked,
+    DiskFailure,
     ForeignDirectory,
     GenesisConflict,
     LostIdentity,
     MissingDirectory,
 )
-from support.store.driver import make_genesis
+from support.durable.logs import flip_bit
+from support.store.driver import GENESIS, make_genesis
 
 SIGNATURE = b"s" * 64
 OTHER = b"t" * 64
@@ -245,3 +248,44 @@ def test_a_directory_of_a_newer_cluster_version_is_refused(tmp_path: Path) -> No
     marker.rename(tmp_path / "cluster-version-99")
     with pytest.raises(ForeignDirectory, match="the cluster version is 99"):
         open_directory(tmp_path)
+
+
+def test_an_open_directory_repairs_each_of_its_small_files(tmp_path: Path) -> None:
+    with closing(open_directory(tmp_path)) as directory:
+        directory.store_genesis(SignedGenesis(GENESIS, SIGNATURE, (b"",) * 4))
+    with closing(open_directory(tmp_path)) as directory:
+        directory.store_invitation(b"invitation")
+        directory.make_next_key()
+        paths = list(tmp_path.glob("[a-z]*.*"))
+        assert len(paths) == 7
+        for path in paths:
+            before = (path.read_bytes(), path.stat().st_mode)
+            flip_bit(path, 5)
+            assert directory.damaged_files() == [path.name]
+            directory.repair_files()
+            assert (path.read_bytes(), path.stat().st_mode) == before
+
+
+def test_a_repair_brings_back_no_erased_key(tmp_path: Path) -> None:
+    with closing(open_directory(tmp_path)) as directory:
+        next_key = directory.make_next_key()
+        flip_bit(tmp_path / "identity.next", 5)
+        directory.adopt_next_key()
+        assert directory.damaged_files() == []
+        assert Ed25519Signer.load(tmp_path / "identity.key").seed == next_key.seed
+        directory.retire(7)
+        directory.repair_files()
+        assert not list(tmp_path.glob("identity.*"))
+
+
+def test_a_repair_leaves_another_directory_at_the_same_path_alone(tmp_path: Path) -> None:
+    path = tmp_path / "volume"
+    path.mkdir()
+    with closing(open_directory(path)) as directory:
+        path.rename(tmp_path / "moved")
+        path.mkdir()
+        make(path)
+        other_key = (path / "identity.key").read_bytes()
+        with pytest.raises(DiskFailure, match="replaced"):
+            directory.repair_files()
+        assert (path / "identity.key").read_bytes() == other_key

@@ -25,7 +25,9 @@ def test_the_log_survives_a_power_failure_at_every_step() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scenario", ["log", "damaged-log", "state", "evidence", "keys"])
+@pytest.mark.parametrize(
+    "scenario", ["log", "damaged-log", "state", "evidence", "keys", "repaired-log", "repaired-keys"]
+)
 def test_no_power_failure_breaks_a_promise(scenario: str) -> None:
     assert cut_at_every_step(scenario, secrets.randbits(32)) > 30
 
@@ -38,9 +40,10 @@ def test_documents_and_state_survive_with_the_syncs_of_sqlite_and_lmdb(tmp_path:
     source, library = Path(power_failures.__file__).with_name("syncs.c"), tmp_path / "syncs.so"
     subprocess.run(["gcc", "-shared", "-fPIC", "-nostdlib", "-o", library, source], check=True)
     print(f"to replay, copy {library} and name it in LD_PRELOAD")
+    scenarios = ("documents", "repaired-documents", "state")
     seed = str(secrets.randbits(32))
     subprocess.run(
-        [sys.executable, "-m", power_failures.__name__, seed, "documents", "state"],
+        [sys.executable, "-m", power_failures.__name__, seed, *scenarios],
         env=os.environ | {"LD_PRELOAD": "./syncs.so", "PYTHONPATH": os.pathsep.join(sys.path)},
         cwd=tmp_path,  # LD_PRELOAD allows no spaces
         check=True,
@@ -48,6 +51,10 @@ def test_documents_and_state_survive_with_the_syncs_of_sqlite_and_lmdb(tmp_path:
 
 
 BUGS = {
+    "a damaged log is cut without its replacement": (
+        (Wal, "start_over", "self.append(records)"),
+        ("repaired-log", "forgotten a vote"),
+    ),
     "the defragmented copy is not synced": (
         (StateDirectory, "copy", "system.sync_file(file.fileno())"),
         ("state", "neither in the log nor in the state"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import msgspec
@@ -60,3 +61,11 @@ def read_archive(archive: Path) -> list[Archived]:
         with path.open("rb") as file:
             found += [msgspec.msgpack.decode(one, type=Archived) for one in read_payloads(file)]
     return found
+
+
+def flip_bit(path: Path, offset: int, bit: int = 0) -> None:
+    """Damage a file in place, and durably."""
+    with path.open("r+b") as file:
+        (byte,) = os.pread(file.fileno(), 1, offset)
+        os.pwrite(file.fileno(), bytes([byte ^ 1 << bit]), offset)
+        os.fsync(file.fileno())

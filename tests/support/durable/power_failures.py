@@ -14,6 +14,7 @@ import errno
 import logging
 import os
 import resource
+import sqlite3
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -31,13 +32,23 @@ from dwcp.wire.records import SignedGenesis
 from dwcp.wire.status import EvidenceView
 from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.datadir import DataDirectory
-from dwcp_replica.durable.faults import DiskFull, RemovedMember
+from dwcp_replica.durable.document_file import MemberDocumentFile
+from dwcp_replica.durable.faults import DiskFull, LostIdentity, RemovedMember
 from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.durable.wal import Wal
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from support.durable.forgetful_disk import Program, Promises, run
-from support.durable.logs import entry_record, open_wal, read, read_archive, records, segment, write
+from support.durable.logs import (
+    entry_record,
+    flip_bit,
+    open_wal,
+    read,
+    read_archive,
+    records,
+    segment,
+    write,
+)
 from support.replica.config import config_at
 from support.store.driver import GENESIS
 from support.wait import until
@@ -287,6 +298,76 @@ def start_documents(root: Path, promises: Promises) -> None:
         promises["commits"] = len(file.ages())
 
 
+# --- repairs by a running member -----------------------------------------------------------------
+
+
+def repair_log(root: Path, promises: Promises) -> None:
+    wal, _, _ = open_wal(root / "wal")
+    with closing(wal), closing(StateDirectory.open(root / "state", MAP_BYTES)) as state:
+        wal.append(_RECORDS)
+        wal.sync()
+        promises["vote"] = _RECORDS[-1]
+        flip_bit(segment(root / "wal"), 1000)
+        compactor = LogCompactor(wal, state, Archive(root / "archive"), config_at(root))
+        asyncio.run(_check_and_cut_log(compactor))
+        promises["is repaired"] = True
+
+
+async def _check_and_cut_log(compactor: LogCompactor) -> None:
+    with ThreadPoolExecutor(1) as disk:
+        task = asyncio.create_task(compactor.run(disk))
+        await compactor.check(disk, 0)
+        assert not compactor.intact.is_set()
+        await compactor.start_over([_RECORDS[-1]], 0, disk)
+        await until(compactor.intact.is_set, what="the log is repaired")
+        task.cancel()
+
+
+def start_repaired_log(root: Path, promises: Promises) -> None:
+    found, damage = read(root / "wal")
+    if damage is not None and not damage.harmless:
+        assert "is repaired" not in promises, "the repair is lost"
+    elif "vote" in promises:
+        assert promises["vote"] in found, "a member that has forgotten a vote is not mute"
+
+
+def repair_keys(root: Path, promises: Promises) -> None:
+    with _open_member(root) as member:
+        _keep_promises(member, promises)
+        promises["is damaged"] = True
+        flip_bit(root / "identity.key", 10)
+        flip_bit(root / "tls.crt", 10)
+        member.repair_files()
+        promises["is damaged"] = False
+
+
+def start_repaired_keys(root: Path, promises: Promises) -> None:
+    try:
+        start_keys(root, promises)
+    except LostIdentity:
+        assert promises.get("is damaged"), "the repair is lost"
+
+
+def repair_documents(root: Path, promises: Promises) -> None:
+    """Needs syncs.c. Only memory has the first document, as if its row were damaged."""
+    lost, intact, later = (Dump(name, b"x" * 6000, (), ()) for name in ("lost", "intact", "later"))
+    with closing(MemberDocumentFile(root / "documents.db")) as file:
+        file.replace(intact)
+        promises["intact"] = True
+        file.rebuild([lost, intact])
+        promises["lost"] = True
+        file.replace(later)
+        promises["later"] = True
+
+
+def start_repaired_documents(root: Path, promises: Promises) -> None:
+    with closing(MemberDocumentFile(root / "documents.db")) as file:
+        list(file.check())
+    with closing(sqlite3.connect(file.path)) as db:
+        names = {name for (name,) in db.execute("SELECT name FROM documents")}
+    assert names >= set(promises), "a document is lost"
+
+
 SCENARIOS: Final[dict[str, tuple[Program, Program]]] = {
     "log": (write_log, start_log),
     "damaged-log": (damage_log, start_damaged_log),
@@ -294,6 +375,9 @@ SCENARIOS: Final[dict[str, tuple[Program, Program]]] = {
     "evidence": (write_evidence, start_evidence),
     "keys": (write_keys, start_keys),
     "documents": (write_documents, start_documents),
+    "repaired-log": (repair_log, start_repaired_log),
+    "repaired-keys": (repair_keys, start_repaired_keys),
+    "repaired-documents": (repair_documents, start_repaired_documents),
 }
 
 if __name__ == "__main__":

@@ -329,6 +329,13 @@ def _member_alerts(subject: Subject) -> Iterator[Object]:
         f"{where}: shared documents use more than 80% of the space allowed for them.",
     )
     yield _alert(
+        "DWCPFileDamaged",
+        f"max by (pod) (increase(dwcp_file_damage_total{selector}[1h])) > 0",
+        "0m",
+        "warning",
+        f"{where}: {{{{ $labels.pod }}}} has found damage in its files. Check its disk.",
+    )
+    yield _alert(
         "DWCPInternalError",
         f"max(increase(dwcp_internal_errors_total{selector}[1h])) > 0",
         "0m",

@@ -210,6 +210,11 @@ class DocumentThread:
         await self._run_in_turn("hand-over", self.member.hand_over)
         return True
 
+    async def scrub(self, pause_s: float) -> None:
+        """Check the documents' file, and repair it. See `DocumentWriter.scrub`."""
+        # Jobs wait until the documents are loaded. An earlier repair would write an empty file.
+        await self._run_in_turn("scrubbing", partial(self.member.writer.scrub, pause_s))
+
     def deliver(self, request: DocumentChange) -> None:
         """Apply a change from the log: new operations, or a document's creation or deletion."""
         if not isinstance(request, DocumentRequest):

@@ -5,7 +5,7 @@ operation is *pending* until it is synced to disk. The member must not confirm a
 to a client, because a crash could still lose the operation.
 
 One extra thread does all writes, in order. If the disk is full, a write is retried until there is
-room. Any other file error raises DiskFailure.
+room. A damaged file is written again from memory. Any other file error raises DiskFailure.
 """
 
 from __future__ import annotations
@@ -20,8 +20,11 @@ from typing import Final
 
 from dwcp.crdt import Document, DocumentStore, Operation
 from dwcp.documents.errors import DocumentFileError, DocumentFileFull
-from dwcp.documents.file import DocumentFile, Marks
+from dwcp.documents.file import Marks
+from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.durable.document_file import MemberDocumentFile, is_damage
 from dwcp_replica.durable.faults import DiskFailure
+from dwcp_replica.node.damage import report_damage, report_repair, report_repair_put_off, run_steps
 
 SAVED_AT_ONCE_MAX: Final = 4096
 DISK_FULL_RETRY_S: Final = 1.0
@@ -36,11 +39,21 @@ class DocumentWriter:
     """
 
     def __init__(
-        self, file: DocumentFile, store: DocumentStore, on_saved: Callable[[bytes], None]
+        self,
+        file: MemberDocumentFile,
+        store: DocumentStore,
+        on_saved: Callable[[bytes], None],
+        metrics: ReplicaMetrics,
     ) -> None:
         self.file = file
         self.pending: set[bytes] = set()
         """The hashes of the operations that are queued or being written."""
+        self.incomplete: list[Document] = []
+        """The documents that were loaded with a gap.
+
+        The operations after the gap wait until it is filled. A repair would drop their rows.
+        """
+        self._metrics = metrics
         self._store = store
         self._on_saved = on_saved
         self._queued: deque[tuple[Document, Operation]] = deque()
@@ -102,12 +115,12 @@ class DocumentWriter:
             dumps = [self._store.find(name).parts() for name in names]
             return self._on_thread(partial(self.file.replace_all, dumps))
 
-        await _retry_if_disk_full(write)
+        await self._retry(write)
 
     async def keep_ages(self, ages: Mapping[str, Marks]) -> None:
         """Save the arrival times of operations, by document, and wait until they are on disk."""
         keep = partial(self.file.keep_ages, ages)
-        await _retry_if_disk_full(partial(self._on_thread, keep))
+        await self._retry(partial(self._on_thread, keep))
 
     def close(self) -> None:
         """Wait for a write that is under way, and close the file."""
@@ -118,7 +131,7 @@ class DocumentWriter:
         count = min(len(self._queued), SAVED_AT_ONCE_MAX)
         batch = [self._queued.popleft() for _ in range(count)]
         try:
-            await _retry_if_disk_full(partial(self._append, batch))
+            await self._retry(partial(self._append, batch))
         except Exception:
             self._queued.extendleft(reversed(batch))
             raise
@@ -147,16 +160,45 @@ class DocumentWriter:
                 waiter.set_result(None)
         self._on_saved(operation_hash)
 
+    async def _retry(self, write: Callable[[], asyncio.Future[None]]) -> None:
+        """Run a write. Repeat it while the disk is full, and once after repairing damage."""
+        is_logged = False
+        is_repaired = False
+        while True:
+            try:
+                return await write()
+            except DocumentFileFull as error:
+                if not is_logged:
+                    _log.error("documents-disk-full", extra={"detail": str(error)})
+                is_logged = True
+                await asyncio.sleep(DISK_FULL_RETRY_S)
+            except DocumentFileError as error:
+                may_repair = is_damage(error) and not is_repaired
+                is_repaired = may_repair and await self._repair(error)
+                if not is_repaired:
+                    raise DiskFailure(str(error)) from error
 
-async def _retry_if_disk_full(write: Callable[[], asyncio.Future[None]]) -> None:
-    is_logged = False
-    while True:
+    async def scrub(self, pause_s: float) -> None:
+        """Check the file between writes, and repair it if it is damaged. Raises DiskFailure."""
         try:
-            return await write()
+            await run_steps(self.file.check(), self._thread, pause_s)
+        except DocumentFileError as error:
+            await self._repair(error)
+
+    async def _repair(self, damage: DocumentFileError) -> bool:
+        """Write all documents to a new file. Returns False if that has to wait."""
+        report_damage(self._metrics, "documents", str(damage))
+        for document in self.incomplete:
+            if len(document.held) and self._store.find(document.name) is document:
+                report_repair_put_off("documents", "edits that were lost have not been fetched yet")
+                return False
+        dumps = [document.parts() for document in self._store]
+        try:
+            await self._on_thread(partial(self.file.rebuild, dumps))
         except DocumentFileFull as error:
-            if not is_logged:
-                _log.error("documents-disk-full", extra={"detail": str(error)})
-            is_logged = True
-            await asyncio.sleep(DISK_FULL_RETRY_S)
+            report_repair_put_off("documents", str(error))
+            return False
         except DocumentFileError as error:
             raise DiskFailure(str(error)) from error
+        report_repair("documents")
+        return True

@@ -41,7 +41,7 @@ from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.document_state import Contested
 from dwcp.crdt.replication.exchanges import RETRY_MS, DocumentUpdate, Link
 from dwcp.documents.errors import DocumentFileError, log_failure
-from dwcp.documents.file import DocumentFile, Marks
+from dwcp.documents.file import Marks
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits import Allowance
 from dwcp.wire.documents.frontiers import Frontier
@@ -70,6 +70,7 @@ from dwcp_replica.documents.gossip import CLIENTS, CONTROL_MAX
 from dwcp_replica.documents.quotas import Quotas, share_bytes
 from dwcp_replica.documents.receipt_waiters import ReceiptWaiters
 from dwcp_replica.documents.site_quotas import SiteQuotas
+from dwcp_replica.durable.document_file import MemberDocumentFile
 from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net.throttle import BYTE_S, CHECK_S, peer_allowance
@@ -126,7 +127,7 @@ class MemberDocuments:
             self.genesis.hash(), verifier, self.authors, self._failed, on_conflict=self._contested
         )
         try:
-            file = DocumentFile(path)
+            file = MemberDocumentFile(path)
         except DocumentFileError as error:
             raise ForeignDirectory(str(error)) from error
         self.store = DocumentStore(self.rules)
@@ -147,7 +148,7 @@ class MemberDocuments:
         self._receipt_waiters = ReceiptWaiters(self.gossip, self._receipt, self._send_receipt)
         self._holders: dict[bytes, set[bytes]] = {}
         """The peers (by public key) that have confirmed each operation that `hand_over` offers."""
-        self.writer = DocumentWriter(file, self.store, self._receipt_waiters.saved)
+        self.writer = DocumentWriter(file, self.store, self._receipt_waiters.saved, metrics)
         self.views = DocumentViews(self.store, self.gossip.parts, records[-1], metrics)
         self.enter(records[-1], me, signer)
 
@@ -169,6 +170,7 @@ class MemberDocuments:
                 (time_s, newest) for time_s, newest in marks if newest in document.graph
             )
         self.ages.update({name: marks for name, marks in ages.items() if name not in self.store})
+        self.writer.incomplete = [document for document in loaded.store if len(document.held)]
         if loaded.damaged:
             self._metrics.document_damage.inc(loaded.damaged)
             _log.error("documents-damaged", extra={"rows": loaded.damaged})

@@ -10,6 +10,8 @@ log, the consensus engine (runner.py) calls `is_due`. If a compaction is due, it
    they can later prove that a member has lied.
 
 A crash between the steps is harmless, because the old segments are still there.
+
+The summary comes from memory, so a compaction also repairs a damaged log (node/scrubbing.py).
 """
 
 from __future__ import annotations
@@ -17,15 +19,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Final
 
 from dwcp_replica.consensus.effects import Record
 from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.faults import DiskFull
+from dwcp_replica.durable.segment import SegmentError
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.durable.wal import Wal
 from dwcp_replica.node.config import NodeConfig
+from dwcp_replica.node.damage import report_repair, run_steps
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.volume import Shares
 
@@ -68,6 +73,34 @@ class LogCompactor:
         self._pending: tuple[int, int] | None = None
         """During a compaction: the number of the new segment, and the index of the saved state."""
         self._asked = asyncio.Event()
+        self.on_damage: Callable[[str], None] = lambda _detail: None
+        self.intact = asyncio.Event()
+        """Clear from the discovery of damage until a compaction has removed it."""
+        self.intact.set()
+        self._suspect_segment = 0
+        """The newest segment that may have this damage."""
+
+    async def check(self, disk: Executor, pause_s: float) -> None:
+        """Read the whole log. If it is damaged, a compaction becomes due."""
+        if self._wal is None:
+            return
+        loop = asyncio.get_running_loop()
+        before = await loop.run_in_executor(disk, self._wal.written)
+        try:
+            await run_steps(before.check(), None, pause_s)
+        except SegmentError as error:
+            after = await loop.run_in_executor(disk, self._wal.written)
+            if after.state != before.state:
+                # Segments were added or removed while we read, which can look like damage.
+                await self.check(disk, pause_s)
+                return
+            self._note_damage(before.state.segment, str(error))
+            self._is_wanted = True
+
+    def _note_damage(self, segment: int, detail: str) -> None:
+        self._suspect_segment = segment
+        self.intact.clear()
+        self.on_damage(detail)
 
     def clear_damage(self) -> None:
         """Stop marking the log as damaged. Call this when the replica can safely vote again."""
@@ -88,7 +121,8 @@ class LogCompactor:
 
     def compact_soon(self) -> None:
         """Compact at the next opportunity, unless it would free next to nothing."""
-        self._is_wanted = self.log_bytes >= SOON_BYTES_MIN
+        if self.log_bytes >= SOON_BYTES_MIN:
+            self._is_wanted = True
 
     @property
     def log_bytes(self) -> int:
@@ -166,7 +200,10 @@ class LogCompactor:
             # the old segments to rebuild it.
             await asyncio.to_thread(self._state.sync)
             # Archiving is slow. Keep it off the disk thread, where it would delay log writes.
-            await asyncio.to_thread(self.archive.add, wal.segments_before(segment), wal.binding)
+            old_segments = wal.segments_before(segment)
+            damage = await asyncio.to_thread(self.archive.add, old_segments, wal.binding)
+            if damage and self.intact.is_set():
+                self._note_damage(segment - 1, damage[0])
             await asyncio.get_running_loop().run_in_executor(
                 disk, wal.remove_before, segment, self.archive.path, retention_bytes
             )
@@ -176,6 +213,9 @@ class LogCompactor:
         self.snapshot_index = saved
         self._kept_bytes = wal.total_bytes
         _log.info("log-cut", extra={"index": saved, "removed_bytes": before - wal.total_bytes})
+        if not self.intact.is_set() and segment > self._suspect_segment:
+            self.intact.set()
+            report_repair("log")
 
     def _postpone(self, error: DiskFull) -> None:
         """Give up until the log has grown enough for another compaction."""

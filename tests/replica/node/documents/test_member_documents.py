@@ -50,6 +50,7 @@ from dwcp_runtime.wire.gossip import Receipts, decode_frame
 from support.client.inside import offline_synchronizer
 from support.client.members import Members, signer
 from support.client_changes import with_client
+from support.durable.logs import flip_bit
 from support.factor import scaled
 from support.replica.mutations import mutated
 from support.wait import until
@@ -321,3 +322,52 @@ async def test_an_edit_that_a_member_passes_on_needs_its_authors_right(
         member.connect(1, RecordingSink())
         member.take(1, message, 1000)
         assert member.store.find("notes").has(edit.operation) == is_valid
+
+
+@pytest.mark.slow
+async def test_no_flipped_bit_in_the_file_survives_a_check_and_costs_an_edit(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "documents.db"
+    async with member_at(tmp_path) as member:
+        await member.submit("notes", OPERATIONS)
+    content = path.read_bytes()
+    used = [offset for offset, byte in enumerate(content) if byte not in b"\0thre"]
+    draw = Random(SEED)
+    for offset in draw.choices(used, k=scaled(60)):
+        path.write_bytes(content)
+        async with member_at(tmp_path) as member:
+            flip_bit(path, offset, draw.randrange(8))
+            await member.writer.scrub(0)
+        async with member_at(tmp_path) as member:
+            assert tuple(member.store.find("notes").graph.hashes) == HASHES, offset
+            await member.writer.rewrite(["notes"])
+
+
+async def test_a_write_that_runs_into_damage_repairs_the_file(tmp_path: Path) -> None:
+    path = tmp_path / "documents.db"
+    async with member_at(tmp_path) as member:
+        await member.submit("notes", OPERATIONS[:2])
+        await member.writer.scrub(0)
+        with path.open("r+b") as file:
+            file.seek(4096)
+            file.write(bytes(path.stat().st_size - 4096))
+        member.writer.file._db.execute("PRAGMA shrink_memory")
+        assert await member.submit("notes", OPERATIONS[2:])
+    async with member_at(tmp_path) as member:
+        assert tuple(member.store.find("notes").graph.hashes) == HASHES
+
+
+async def test_a_repair_waits_for_the_edits_that_were_lost_before_the_start(tmp_path: Path) -> None:
+    path = tmp_path / "documents.db"
+    async with member_at(tmp_path) as member:
+        await member.submit("notes", OPERATIONS)
+    flip_bit(path, path.read_bytes().index(OPERATIONS[0].body))
+    async with member_at(tmp_path) as member:
+        await member.writer.scrub(0)
+    async with member_at(tmp_path) as member:
+        await member.submit("notes", OPERATIONS[:1])
+        await member.writer.scrub(0)
+        loaded = member.writer.file.load(member.rules)
+        assert tuple(loaded.store.find("notes").graph.hashes) == HASHES
+        assert not loaded.damaged
