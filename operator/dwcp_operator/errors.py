@@ -22,7 +22,7 @@ class UnreadableError(Exception):
 
 
 class UndecidedError(Exception):
-    """The operator cannot tell whether a new resource should use an earlier cluster's volumes.
+    """It is not yet decided which cluster the resource stands for, so no member may start.
 
-    The user must decide. The message explains the choices.
+    Either a new resource has found an earlier cluster's volumes, or a recovery is being prepared.
     """

@@ -106,6 +106,7 @@ NOT_FOLLOWED = {
         "cli/plugin/cluster.py: kubectl hibernate",
         "cli/plugin/cluster.py: kubectl status",
         "cli/plugin/top.py: kubectl status",
+        "operator/kube/recovery_request.py: kubectl hibernate",
     },
     GUIDES: {
         "cli/servers/migrate.py: migrate status",
@@ -137,6 +138,10 @@ NOT_FOLLOWED = {
     },
     "tests/cli/diagnostics/test_evidence.py": {"console/src/evidence.tsx: evidence"},
     "tests/gateway/auth/test_accounts.py": {"gateway/auth/account_store.py: gateway disable-auth"},
+    "tests/kube/backups/test_recovery.py": {
+        "operator/kube/recovery_request.py: kubectl recover",
+        "operator/kube/retained.py: kubectl recover",
+    },
     "tests/operator/backups/test_local_restore.py": {"operator/backups/local_restore.py: up"},
     "tests/release/test_upgrade.py": {"operator/local/changes.py: restart"},
 }

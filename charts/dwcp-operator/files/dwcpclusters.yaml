@@ -6929,6 +6929,141 @@ spec:
                 type: array
                 items:
                   type: string
+              recovery:
+                description: The state of the recovery that the annotation dwcp.dev/recover asks for.
+                type: object
+                required:
+                - request
+                - phase
+                - message
+                properties:
+                  request:
+                    description: The annotation's value, without the consent.
+                    type: string
+                  phase:
+                    description: How far the recovery is. The members are stopped in every phase except
+                      Refused. Until Switching, you can withdraw the request by removing the annotation.
+                    type: string
+                    enum:
+                    - Refused
+                    - Reading
+                    - Failed
+                    - WaitingForConsent
+                    - Switching
+                  message:
+                    description: What the operator is doing, what is wrong, or what would be lost.
+                    type: string
+                  preview:
+                    description: Identifies the result that `message` describes. To accept it, add `,accept=PREVIEW`
+                      to the annotation.
+                    type: string
+              recoveredFrom:
+                description: The cluster that the last such recovery has replaced.
+                type: object
+                required:
+                - clusterId
+                - genesisHash
+                - successorId
+                properties:
+                  clusterId:
+                    description: The id of the former cluster. Its volumes and keys have it in the label
+                      dwcp.dev/cluster-id.
+                    type: string
+                  genesisHash:
+                    description: The genesis hash of the former cluster.
+                    type: string
+                  successorId:
+                    description: The id of the cluster that replaces it.
+                    type: string
+                  members:
+                    description: The former members whose volumes are read.
+                    type: array
+                    items:
+                      type: string
+                  backup:
+                    description: 'The backup that supplies the data. Absent: the volumes supply it.'
+                    type: object
+                    required:
+                    - file
+                    properties:
+                      claim:
+                        description: PersistentVolumeClaim with the backups.
+                        type: string
+                        pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                        maxLength: 253
+                        minLength: 1
+                        x-kubernetes-validations:
+                        - message: 'is reserved for a member''s volume, which holds its signing key: use
+                            another claim'
+                          rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
+                      bucket:
+                        description: Bucket with the backups, instead of a claim.
+                        type: object
+                        required:
+                        - url
+                        properties:
+                          url:
+                            description: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
+                              The bucket must exist.
+                            type: string
+                            pattern: ^(s3|gs|az)://[a-z0-9][a-z0-9._-]*(/[A-Za-z0-9_./-]*)?$
+                            maxLength: 512
+                          endpoint:
+                            description: 'URL of the store. If you set it, you must also set secretName.
+                              Absent: the cloud provider''s standard endpoint. With http://, backups cross
+                              the network in plain text unless keySecretName is set.'
+                            type: string
+                            pattern: ^https?://[!-#%-~]+$
+                            maxLength: 512
+                          region:
+                            description: 'Region of an S3 bucket. Absent: the region that EKS gives the
+                              Pod, or else us-east-1.'
+                            type: string
+                            pattern: ^[A-Za-z0-9_-]+$
+                            maxLength: 63
+                          storageAccount:
+                            description: Storage account of an Azure container.
+                            type: string
+                            pattern: ^[a-z0-9]+$
+                            maxLength: 24
+                          secretName:
+                            description: 'Secret with the credentials. S3 needs AWS_ACCESS_KEY_ID and
+                              AWS_SECRET_ACCESS_KEY, and accepts AWS_SESSION_TOKEN. Google needs GOOGLE_SERVICE_ACCOUNT_KEY.
+                              Azure needs AZURE_STORAGE_ACCOUNT_KEY. Add ca.crt if a private authority
+                              issued the store''s certificate. Absent: the Pod uses the cloud identity
+                              of the ServiceAccount in the cluster''s jobPodTemplate.'
+                            type: string
+                            pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                            maxLength: 253
+                            minLength: 1
+                            x-kubernetes-validations:
+                            - message: 'is reserved for the operator''s Secrets: use a name that does
+                                not end in -client, -client-NAME, -gateway-ca, -gateway-tls, -ID-WORD
+                                (where ID is eight hex digits) or ten digits'
+                              rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                      keySecretName:
+                        description: 'Secret with the encryption key in its entry `backup.key`. Create
+                          the key with `dwcp backup keygen`. Absent: the backups are not encrypted.'
+                        type: string
+                        pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                        maxLength: 253
+                        minLength: 1
+                        x-kubernetes-validations:
+                        - message: 'is reserved for the operator''s Secrets: use a name that does not
+                            end in -client, -client-NAME, -gateway-ca, -gateway-tls, -ID-WORD (where ID
+                            is eight hex digits) or ten digits'
+                          rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                      file:
+                        description: Path of the backup, relative to the volume or to bucket.url.
+                        type: string
+                        maxLength: 512
+                      acceptUnproven:
+                        description: 'Whether the backup is used even if only former members have signed
+                          it. Default: false.'
+                        type: boolean
+                  preview:
+                    description: The id of the accepted preview.
+                    type: string
               store:
                 description: The size of the store, and its quota.
                 type: object

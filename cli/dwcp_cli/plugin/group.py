@@ -43,6 +43,7 @@ SECTIONS: Final[Sections] = {
         "mode": Lazy("changes:mode", "Choose Raft or PBFT, or let the network decide."),
         "hibernate": Lazy("changes:hibernate", "Stop all members, or start them again."),
         "backup": Lazy("changes:backup", "Take a backup now."),
+        "recover": Lazy("recover:recover", "Recover from a lost quorum or inconsistent data."),
         "archive": Lazy("audit:archive", "Check and manage the archives of the audit trail."),
     },
     "Connect other programs": {
@@ -69,6 +70,7 @@ EXAMPLES: Final = {
     "mode": ["demo Internet"],
     "hibernate": ["on demo", "off demo"],
     "backup": ["demo", "demo --claim backups"],
+    "recover": ["demo", "demo --backup nightly"],
     "audit": ["demo --prefix ledger/", "demo s3://audit/demo/trail.audit --since 7d"],
     "archive": ["list demo"],
     "archive verify": ["demo s3://audit/demo/trail.audit"],

@@ -604,6 +604,8 @@ class Reconciler:
             "storage_size": state.storage_size,
             "gateway": state.gateway,
             "retained_volumes": newest_names([*state.retained.values()]),
+            "recovery": before.recovery if before else None,
+            "recovered_from": before.recovered_from if before else None,
             "admin_key": admin_key,
             "certificates": certificate_status(certificates),
         }

@@ -153,7 +153,7 @@ def is_discarded(snapshot: KubeSnapshot, name: str, node: NodeState | None = Non
     # the volume now holds data.
     is_founded = (
         subject.present is not None
-        or subject.adopted_id is not None
+        or subject.is_adopted
         or bool(snapshot.status and snapshot.status.membership)
     )
     if is_founded and (subject.used is None or name in subject.used):

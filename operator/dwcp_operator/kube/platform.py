@@ -75,6 +75,7 @@ from dwcp_operator.kube.objects.site import peer_address
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
 from dwcp_operator.kube.placement import Places
 from dwcp_operator.kube.pull_secret import PullSecret
+from dwcp_operator.kube.recovery_request import RecoveryRound, how_to_recover
 from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours, is_recovered, read, storage_size
 from dwcp_operator.kube.volumes import VolumeCache
 from dwcp_operator.kube.writer import TakenError, Writer
@@ -90,7 +91,7 @@ from dwcp_operator.platform import (
 )
 from dwcp_operator.resource import applicability
 from dwcp_operator.resource.applicability import Environment
-from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster, StatusCondition
+from dwcp_operator.resource.cluster import ClusterStatus, StatusCondition
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.resource.secret_ids import SecretId
 from dwcp_operator.secret_store import Secret
@@ -191,8 +192,8 @@ class KubePlatform:
             joining=snapshot.subject.joining,
             orphans=snapshot.orphans,
             retained=snapshot.retained,
-            is_adopted=snapshot.subject.adopted_id is not None,
-            how_to_recover=_how_to_recover(snapshot.subject.cluster),
+            is_adopted=snapshot.subject.is_adopted,
+            how_to_recover=how_to_recover(snapshot.subject),
             is_recovered=is_recovered(snapshot),
             concerns=snapshot.concerns,
             storage_size=storage_size(snapshot),
@@ -203,10 +204,10 @@ class KubePlatform:
         )
 
     async def read(self) -> bool:
-        """Read everything. Returns False if the resource was deleted or recreated.
+        """Read everything. Returns False if the resource was deleted, recreated or recovered.
 
         Raises ApiError if a request fails, and UnreadableError if the resource cannot be used.
-        Raises UndecidedError if the user must decide what to do with an earlier cluster's volumes.
+        Raises UndecidedError while no member may start, because the user must decide first.
         """
         # Optional objects, such as those for monitoring, may be left over from an older spec. Look
         # for them in the first round, and keep looking while any of them exist.
@@ -222,6 +223,14 @@ class KubePlatform:
             return False
         if self._snapshot is not None and self._subject.uid != snapshot.subject.uid:
             return False  # a new resource with the same name starts from scratch
+        if snapshot.subject.source and before and before.subject.source != snapshot.subject.source:
+            return False  # so does the successor of a recovered cluster
+        settings = self._settings
+        snapshot = await RecoveryRound(
+            self._writer, self._events, self._http, settings.pod, settings.access_mode, snapshot
+        ).run(has_observed=before is not None)
+        if snapshot is None:
+            return False
         snapshot = await sites.prepared(self._writer, snapshot)
         pod_refusals = await self._admission(snapshot).refusals()
         self._refusals = tuple(filter(None, (snapshot.subject.refusal, *pod_refusals)))
@@ -760,10 +769,4 @@ class KubePlatform:
 
     async def drop_backup(self) -> None:
         """Delete the Pods that serve the backup. Their Service is deleted with the DWCPCluster."""
-        await recovery.stop(self._writer, self._current)
-
-
-def _how_to_recover(cluster: DWCPCluster) -> str:
-    if cluster.spec.site is not None:
-        return "see docs/how-to/sites-on-kubernetes.md#recover-from-a-lost-quorum"
-    return f"run `kubectl dwcp recover {cluster.metadata.name} -n {cluster.metadata.namespace}`"
+        await recovery.stop(self._writer, self._subject)

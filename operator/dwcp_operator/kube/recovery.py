@@ -16,6 +16,7 @@ cannot read. It reports the problem, and the user decides.
 from __future__ import annotations
 
 import re
+import shlex
 from dataclasses import replace
 
 from dwcp_operator.errors import ActionError
@@ -29,11 +30,12 @@ from dwcp_operator.kube.member_state import (
     termination_message,
 )
 from dwcp_operator.kube.objects import backup
-from dwcp_operator.kube.objects.names import MANAGER, MANAGER_LABEL, SERVE_PORT, Object
+from dwcp_operator.kube.objects.names import MANAGER, MANAGER_LABEL, SERVE_PORT, Object, Subject
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.retained import records_in
 from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
 from dwcp_operator.kube.writer import Writer
+from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, RecoveryRequest
 
 
 async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -> None:
@@ -45,7 +47,7 @@ async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -
     old = replace(subject, adopted_id=subject.recovered_from)
     old_pods = sorted(name for name in snapshot.sources if (POD.kind, name) in snapshot.taken)
     if old_pods:
-        await _check_not_stuck(writer, subject.namespace, old_pods)
+        await check_not_stuck(writer, subject.namespace, old_pods)
         return  # wait until the old members are gone, because they could still write to the volumes
     records = records_in(await writer.api.get(CONFIG_MAP, old.namespace, old.genesis_map))
     last_members = (
@@ -63,14 +65,14 @@ async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -
             f"no volume of the cluster {old.cluster_id} is left: restore its volumes. To start "
             "without them, delete this resource and create it again"
         )
-    urls = [await _url(writer, claim, pod) for claim, pod in pods.items()]
+    urls = [await _url(writer, snapshot, claim, pod) for claim, pod in pods.items()]
     if all(urls):
         if source := subject.first_backup:
             records_map = await _records_map_of(writer, subject.namespace, source.genesis_hash)
         await writer.create_pod(backup.restore_pod(subject, settings, urls, records_map))
 
 
-async def _check_not_stuck(writer: Writer, namespace: str, names: list[str]) -> None:
+async def check_not_stuck(writer: Writer, namespace: str, names: list[str]) -> None:
     """Raise ActionError if one of these Pods will not end without the user's help."""
     for name in names:
         pod = await writer.api.get(POD, namespace, name)
@@ -108,16 +110,30 @@ async def follow_readers(writer: Writer, snapshot: KubeSnapshot, server_pod: Obj
         await writer.delete(server_pod)
 
 
-async def stop(writer: Writer, snapshot: KubeSnapshot) -> None:
+async def stop(writer: Writer, subject: Subject) -> None:
     """Delete the readers and the restore Pod. Raises ApiError."""
-    subject = snapshot.subject
     for pod in await writer.api.list(POD, subject.namespace, {backup.READER_LABEL: subject.name}):
         if is_ours(subject, pod) and not is_terminating(pod):
             await writer.delete(pod)
 
 
-def advice(pod: Object, claim: str) -> str:
+def annotate_command(subject: Subject, annotation: str) -> str:
+    """The command that sets or removes an annotation of the resource."""
+    where = f"{subject.name} -n {subject.namespace}"
+    return f"`kubectl annotate dwcp {where} --overwrite {shlex.quote(annotation)}`"
+
+
+def how_to_accept(subject: Subject, preview: str) -> str:
+    """Tell the user how to consent to a preview."""
+    value = RecoveryRequest.of(subject.cluster.metadata.annotations).accepting(preview)
+    return f"To accept this loss: {annotate_command(subject, f'{RECOVER_ANNOTATION}={value}')}"
+
+
+def advice(snapshot: KubeSnapshot, pod: Object, claim: str) -> str:
     """Tell the user what to do after a reader or the restore Pod has failed."""
+    source = snapshot.subject.source
+    if source is not None and not source.preview:
+        return "To leave out a member's volume, recover with --without MEMBER"
     name = pod["metadata"]["name"]
     namespace = pod["metadata"]["namespace"]
     return (
@@ -126,7 +142,7 @@ def advice(pod: Object, claim: str) -> str:
     )
 
 
-async def _url(writer: Writer, claim: str, pod: Object) -> str:
+async def _url(writer: Writer, snapshot: KubeSnapshot, claim: str, pod: Object) -> str:
     """The reader's URL, or "" if the reader is still starting. Raises ActionError."""
     url = pod_url(pod, SERVE_PORT)
     if url and container_status(pod, backup.CONTAINER).get("ready") and not is_terminating(pod):
@@ -140,5 +156,7 @@ async def _url(writer: Writer, claim: str, pod: Object) -> str:
     if not why and has_ended(pod):
         why = "its Pod has ended"
     if why:
-        raise ActionError(f"the volume {claim} cannot be read: {why}. {advice(pod, claim)}")
+        raise ActionError(
+            f"the volume {claim} cannot be read: {why}. {advice(snapshot, pod, claim)}"
+        )
     return ""

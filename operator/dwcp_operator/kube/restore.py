@@ -9,9 +9,10 @@ origin becomes part of the new cluster's initial configuration.
 
 from __future__ import annotations
 
+import hashlib
 import ssl
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import aiohttp
 import msgspec
@@ -20,7 +21,7 @@ from dwcp.net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.records import Origin
 from dwcp_operator.cluster.probe import NEARBY_S_MAX
-from dwcp_operator.errors import StoreError
+from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube import recovery
 from dwcp_operator.kube.api import POD, POLICY, SECRET, SERVICE
 from dwcp_operator.kube.member_state import is_terminating, pod_url, termination_message
@@ -33,6 +34,7 @@ from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import Source
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.platform import ServedBackup
+from dwcp_operator.resource.recovery import TEXT_LENGTH_MAX, RecoveryRequest
 from dwcp_runtime.certificates import pinning_context
 from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem
 
@@ -41,12 +43,21 @@ _FILES: Final = {f"{side}.{part}" for side in (SERVER, MEMBER) for part in ("key
 _decode_origin: Callable[[bytes], Origin] = canonical_decoder_of(Origin)
 
 
+class Preview(NamedTuple):
+    """The result of a recovery. The user reads `loss`, and consents by repeating `id`."""
+
+    id: str
+    loss: str
+    index: int
+    """The last log entry that is kept."""
+
+
 def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Awaitable[object]]]:
     """Reconcile the objects that the server and the members need for a restore."""
     subject = snapshot.subject
     if not subject.restores:
         if subject.adopted_id is None and snapshot.find(POLICY, subject.restore_name):
-            yield "removal of the restore", _remove(writer, subject)
+            yield "removal of the restore", remove(writer, subject)
         return
     # Recreate the Secret with the TLS keys if it is missing or lacks a file. Do this even after the
     # restore, because the members' Pods still mount those files, and cannot start without them.
@@ -64,16 +75,22 @@ def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Await
         yield f"{body['kind']} of the restore", writer.ensure(snapshot, body)
 
 
+def is_current(subject: Subject, server_pod: Object) -> bool:
+    """True unless the server is about to be replaced."""
+    return not (is_terminating(server_pod) or _is_outdated(subject, server_pod))
+
+
 def _is_outdated(subject: Subject, server_pod: Object) -> bool:
     """True if the spec's restore settings have changed since the server was started."""
     annotations: dict[str, str] = server_pod["metadata"].get("annotations", {})
     return annotations.get(SPEC_HASH) != backup.restore_hash(subject)
 
 
-async def _remove(writer: Writer, subject: Subject) -> None:
+async def remove(writer: Writer, subject: Subject) -> None:
     """Delete the objects of a restore that was cancelled before the cluster was bootstrapped."""
+    await recovery.stop(writer, subject)
     # Delete the NetworkPolicy last. As long as it exists, `actions` repeats this cleanup.
-    for kind in (POD, SECRET, SERVICE, POLICY):
+    for kind in (SECRET, SERVICE, POLICY):
         name = subject.restore_secret if kind is SECRET else subject.restore_name
         existing = await writer.api.get(kind, subject.namespace, name)
         if existing and is_ours(subject, existing):
@@ -113,25 +130,93 @@ async def served_backup(
         return ServedBackup()
     if begun:
         return ServedBackup(Source.SERVING)
-    url = pod_url(server_pod, ORIGIN_PORT)
-    keys = snapshot.find(SECRET, snapshot.subject.restore_secret)
-    if url is None or keys is None or _is_outdated(snapshot.subject, server_pod):
+    server = _server(http, snapshot)
+    if server is None:
         return ServedBackup(Source.STARTING)
+    try:
+        origin = await _origin(server, snapshot.subject)
+        await _check_consent(server, snapshot.subject, origin)
+    except MemberError as error:
+        return ServedBackup(Source.STARTING, problem=_why_silent(snapshot, error))
+    except ActionError as error:
+        return ServedBackup(Source.STARTING, problem=str(error))
+    return ServedBackup(Source.SERVING, origin)
+
+
+async def preview(http: aiohttp.ClientSession, snapshot: KubeSnapshot) -> Preview | None:
+    """Ask the server what a recovery would lose. None while it starts. Raises ActionError."""
+    server = _server(http, snapshot)
+    if server is None:
+        return None
+    try:
+        origin = await _origin(server, snapshot.subject)
+        return Preview(_preview_id(snapshot.subject, origin), await _loss(server), origin.index)
+    except MemberError as error:
+        if problem := _why_silent(snapshot, error):
+            raise ActionError(problem) from None
+        return None
+
+
+def _server(http: aiohttp.ClientSession, snapshot: KubeSnapshot) -> MemberClient | None:
+    subject = snapshot.subject
+    server_pod = snapshot.find(POD, subject.restore_name)
+    keys = snapshot.find(SECRET, subject.restore_secret)
+    if server_pod is None or keys is None or not is_current(subject, server_pod):
+        return None
+    url = pod_url(server_pod, ORIGIN_PORT)
+    if url is None:
+        return None
     # Check the server's certificate. An impostor could offer an older backup of the same cluster,
     # and that backup would pass all other checks.
-    server = MemberClient(http, name, url, server_trust(keys), NEARBY_S_MAX)
-    try:
-        origin = await server.fetch("/origin", _decode_origin, bytes_max=BRIEF_BYTES_MAX)
-    except MemberError as error:
-        ended = termination_message(server_pod, backup.CONTAINER)
-        problem = f"{name} cannot serve the backup: {ended}" if ended else ""
-        if ended and snapshot.subject.recovered_from:
-            problem += f". {recovery.advice(server_pod, 'NAME')}"
-        if isinstance(error.__cause__, aiohttp.ClientSSLError):
-            problem = f"{name} does not show its TLS certificate: delete the Pod to get a new one"
-        return ServedBackup(Source.STARTING, problem=problem)
-    if wanted := snapshot.subject.first_backup:
+    return MemberClient(http, subject.restore_name, url, server_trust(keys), NEARBY_S_MAX)
+
+
+async def _origin(server: MemberClient, subject: Subject) -> Origin:
+    """Raises MemberError, and ActionError if the data does not fit the spec."""
+    origin = await server.fetch("/origin", _decode_origin, bytes_max=BRIEF_BYTES_MAX)
+    if subject.source is None and (wanted := subject.first_backup):
         origin = msgspec.structs.replace(origin, loss=wanted.accepted_loss)
-    if misfit := restore_problem(origin, snapshot.subject.cluster.spec):
-        return ServedBackup(Source.STARTING, problem=misfit)
-    return ServedBackup(Source.SERVING, origin)
+    if misfit := restore_problem(origin, subject.cluster.spec):
+        raise ActionError(misfit)
+    return origin
+
+
+async def _loss(server: MemberClient) -> str:
+    text = await server.fetch("/loss", bytes.decode)
+    return text.strip()[:TEXT_LENGTH_MAX]
+
+
+def _preview_id(subject: Subject, origin: Origin) -> str:
+    """Identify the data and the loss. Unlike the origin's hash, this is the same at any time."""
+    backup_file = subject.first_backup.file if subject.first_backup else None
+    facts = (origin.genesis, origin.index, origin.entry, origin.commands_skipped_from, origin.loss)
+    encoded = msgspec.msgpack.encode((subject.cluster_id, backup_file, facts))
+    return hashlib.sha256(encoded).hexdigest()[:16]
+
+
+async def _check_consent(server: MemberClient, subject: Subject, origin: Origin) -> None:
+    """Raise ActionError if the server was restarted, and now has a result that nobody accepted."""
+    if subject.source is None:
+        return
+    preview_id = _preview_id(subject, origin)
+    request = RecoveryRequest.of(subject.cluster.metadata.annotations)
+    if preview_id not in (subject.source.preview, request.consent):
+        raise ActionError(
+            f"the result of the recovery has changed since you accepted it: {await _loss(server)}. "
+            f"{recovery.how_to_accept(subject, preview_id)}"
+        )
+
+
+def _why_silent(snapshot: KubeSnapshot, error: MemberError) -> str:
+    """Why the server has not answered. Empty if it may still be starting."""
+    name = snapshot.subject.restore_name
+    if isinstance(error.__cause__, aiohttp.ClientSSLError):
+        return f"{name} does not show its TLS certificate: delete the Pod to get a new one"
+    server_pod = snapshot.find(POD, name) or {}
+    ended = termination_message(server_pod, backup.CONTAINER)
+    if not ended:
+        return ""
+    problem = f"{name} cannot serve the backup: {ended}"
+    if snapshot.sources:
+        problem += f". {recovery.advice(snapshot, server_pod, 'NAME')}"
+    return problem

@@ -43,11 +43,13 @@ from dwcp_operator.kube.objects.names import (
     Object,
     Subject,
     genesis_map_name,
+    successor_id,
 )
-from dwcp_operator.kube.objects.storage import copy_patch, is_original, is_unused
+from dwcp_operator.kube.objects.storage import copy_patch, is_original, is_replaced, is_unused
 from dwcp_operator.plan.adoption import TAG_LENGTH, Doubt, NewResource, Retained, decide
 from dwcp_operator.plan.history import VerifiedHistory
 from dwcp_operator.resource.cluster import BOOTSTRAP_ANNOTATION
+from dwcp_operator.resource.recovery import RecoverySource
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
 
@@ -90,6 +92,17 @@ def id_in(status: Mapping[str, Any]) -> str | None:
     return cluster_id
 
 
+def accepted_source(raw: Mapping[str, Any]) -> RecoverySource | None:
+    """The last recovery that was accepted for this resource, according to its status."""
+    stored = (raw.get("status") or {}).get("recoveredFrom")
+    if stored is None:
+        return None
+    source = RecoverySource.from_any_release(stored)
+    # A backup tool may have copied the status from an earlier resource.
+    is_ours = source.successor_id == successor_id(raw["metadata"]["uid"], source.cluster_id)
+    return source if is_ours else None
+
+
 async def identify(
     api: KubeApi, raw: Object, subject: Subject, objects: Sequence[Object]
 ) -> Subject:
@@ -103,6 +116,8 @@ async def identify(
     status = raw.get("status") or {}
     decisions: Counter[_Decision] = Counter()
     for resource in objects:
+        if is_replaced(resource):
+            continue
         cluster_id = label(resource, CLUSTER_ID_LABEL)
         if cluster_id and (controller_of(resource) == own.uid or cluster_id == own.cluster_id):
             decisions[_Decision(cluster_id, label(resource, RECOVERED_LABEL))] += 1
@@ -192,6 +207,9 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
     if foreign := sorted(name for name in volumes if not old.has_named(name)):
         obstacle = f"spec.site.name does not match the site of its member {foreign[0]}"
     names = (member.name for member in last.members)
+    if any(map(is_replaced, claims)):
+        obstacle = "a recovery has replaced it"
+    history = verified_history(kept)
     original_backup = secrets.data_of(kept).get(genesis.BACKUP)
     return replace(
         retained,
@@ -199,16 +217,17 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         # A site needs no quorum of its own: the other sites can replace its lost members.
         quorum=0 if last.has_sites else quorum(len(last.members), last.trust),
         obstacle=obstacle,
-        has_lost_history=_has_lost_history(kept),
+        has_lost_history=history is not None and history.went_back,
         has_other_backup=genesis.backup_of(old) not in (b"", original_backup),
     )
 
 
-def _has_lost_history(kept: Object) -> bool:
+def verified_history(kept: Object | None) -> VerifiedHistory | None:
+    """The highest position that the operator has verified, from the cluster's ConfigMap."""
     try:
-        return msgspec.json.decode(genesis.history_in(kept) or b"", type=VerifiedHistory).went_back
+        return msgspec.json.decode(genesis.history_in(kept) or b"", type=VerifiedHistory)
     except msgspec.DecodeError:
-        return False  # a damaged history is reported later, in the adopted cluster's status
+        return None  # the cluster's status reports a damaged history
 
 
 def member_claims(old: Subject, claims: Sequence[Object]) -> dict[str, Object]:
@@ -283,10 +302,13 @@ def concerns(
     again = "delete this resource and create it again: its status will show the next steps"
     if subject.cluster.spec.storage.reclaim == "Delete":
         again = f"set spec.storage.reclaim to Retain to keep the current volumes, {again}"
+    recover = f"`kubectl dwcp recover {subject.name} -n {subject.namespace}`"
+    if subject.cluster.spec.site is not None:
+        recover = again
     if members := sorted(member_claims(subject, copies).keys() & {*subject.members}):
         message = (
             f"the volumes of {', '.join(members)} are copies and count as lost, because they may "
-            f"have forgotten votes. If no quorum is left, you can recover their data: {again}"
+            f"have forgotten votes. If no quorum is left, you can recover their data: {recover}"
         )
         yield Concern(EventReason.RETAINED_VOLUMES, "Copied volumes unused", message)
     late = {
@@ -294,6 +316,7 @@ def concerns(
         for claim in copies
         if label(claim, CLUSTER_ID_LABEL) not in (subject.cluster_id, subject.recovered_from)
         and not is_unused(claim)
+        and not is_replaced(claim)
         and claim["metadata"].get("creationTimestamp", "") >= created
     }
     if late and not resource.choice:

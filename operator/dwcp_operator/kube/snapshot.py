@@ -173,6 +173,9 @@ def subject_of(raw: Mapping[str, Any], refusal: str | None = None) -> Subject:
         return subject_of({**raw, "spec": spec}, first_problem(error))
     adopted_id = None if cluster_id == uid.replace("-", "") else cluster_id
     subject = Subject(cluster, uid, adopted_id=adopted_id, domain=cluster_domain(), refusal=refusal)
+    source = retained.accepted_source(raw)
+    if source is not None and source.successor_id == cluster_id:
+        subject = replace(subject, recovered_from=source.cluster_id, source=source)
     present = tuple(filter(subject.has_named, membership["names"])) if membership else None
     return replace(subject, present=present, joining=tuple(membership.get("joining") or ()))
 
@@ -203,11 +206,9 @@ async def read(
     objects = [resource for listed in lists for resource in listed]
     retained.mark_refilled(objects)
     earlier = list(before.objects.values()) if before else []
-    if before and subject.uid in map(retained.controller_of, earlier):
-        subject = retained.bound(subject, before.subject.cluster_id, before.subject.recovered_from)
-    else:
-        subject = await retained.identify(api, raw, subject, objects)
+    if subject.uid not in map(retained.controller_of, earlier):
         earlier = []
+    subject = await _identified(api, raw, subject, objects, before if earlier else None)
     by_name = [*_wanted_by_name(subject), *extra_objects(subject, only_asked=not extras)]
     by_name += gateway_objects(subject, only_asked=not extras)
     own_reads = asyncio.gather(*(api.get(kind, namespace, wanted) for kind, wanted in by_name))
@@ -237,11 +238,27 @@ async def read(
     ]
     old = replace(subject, adopted_id=subject.recovered_from)
     sources = frozenset(retained.member_claims(old, claims) if subject.recovered_from else ())
+    if subject.source is not None:
+        sources &= frozenset(subject.source.members)
     concerns = tuple(retained.concerns(raw, subject, claims, leftovers))
     # We don't need managedFields any more, and they take much of an object's memory.
     for resource in ours.values():
         resource["metadata"].pop("managedFields", None)
     return KubeSnapshot(subject, raw, ours, taken, secrets, leftovers, sources, concerns)
+
+
+async def _identified(
+    api: KubeApi,
+    raw: Object,
+    subject: Subject,
+    objects: Sequence[Object],
+    before: KubeSnapshot | None,
+) -> Subject:
+    if retained.accepted_source(raw) is not None:
+        return subject  # a recovery changes the labels one by one, so only the status is reliable
+    if before is not None:
+        return retained.bound(subject, before.subject.cluster_id, before.subject.recovered_from)
+    return await retained.identify(api, raw, subject, objects)
 
 
 def _key(resource: Object) -> Key:
@@ -375,12 +392,13 @@ def is_ours(
 def is_recovered(snapshot: KubeSnapshot) -> bool:
     """True if this cluster gets its data from an earlier cluster's volumes.
 
-    It becomes False once the recovery has finished and the user has deleted those volumes.
+    It becomes False once the recovery has finished and the user has deleted those volumes, unless
+    the recovery has used a backup.
     """
     subject = snapshot.subject
     has_genesis = snapshot.find(CONFIG_MAP, subject.genesis_map) is not None
     is_served = snapshot.find(POD, subject.restore_name) is not None
-    is_needed = bool(snapshot.sources) or is_served or not has_genesis
+    is_needed = bool(snapshot.sources or subject.first_backup) or is_served or not has_genesis
     return subject.recovered_from is not None and is_needed
 
 

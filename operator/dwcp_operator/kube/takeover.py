@@ -59,7 +59,7 @@ def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
     - Pods that run on a copied volume.
     """
     subject = snapshot.subject
-    if subject.adopted_id is not None and not (snapshot.status and snapshot.status.cluster_id):
+    if subject.is_adopted and not (snapshot.status and snapshot.status.cluster_id):
         note = f"the cluster {subject.cluster_id} continues on its retained volumes"
         yield "event", events.post(snapshot.raw, EventReason.VOLUMES_ADOPTED, note)
     is_restoring = any(map(is_being_restored, snapshot.leftovers))

@@ -208,6 +208,7 @@ FIELDS: Final[Mapping[str, tuple[Restriction, ...]]] = {
     f"{ANNOTATIONS}dwcp.dev/hand-over": (NOT_IN_TESTS,),
     f"{ANNOTATIONS}dwcp.dev/last-applied": (LOCAL_ONLY, NOT_IN_TESTS),
     f"{ANNOTATIONS}dwcp.dev/paused": (NOT_IN_TESTS,),
+    f"{ANNOTATIONS}dwcp.dev/recover": (KUBERNETES_ONLY,),
     f"{ANNOTATIONS}dwcp.dev/remove-members": (NOT_IN_TESTS,),
     f"{ANNOTATIONS}dwcp.dev/restart": (NOT_IN_TESTS,),
     f"{ANNOTATIONS}dwcp.dev/rotate-admin-key": (NEEDS_ADMIN_KEY, NOT_IN_TESTS),

@@ -71,6 +71,7 @@ from dwcp_operator.resource.pods import (
     machine_setting,
 )
 from dwcp_operator.resource.problems import is_notable
+from dwcp_operator.resource.recovery import RecoverySource, RecoveryStatus
 from dwcp_operator.resource.sites import (
     SLOTS,
     OwnSite,
@@ -592,6 +593,10 @@ class ClusterStatus(Model):
     retained_volumes: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """The PersistentVolumeClaims of former members. Only the newest 64 are listed. They cost money
     and hold a copy of the data, so delete them when the cluster is healthy."""
+    recovery: RecoveryStatus | None = None
+    """The state of the recovery that the annotation dwcp.dev/recover asks for."""
+    recovered_from: RecoverySource | None = None
+    """The cluster that the last such recovery has replaced."""
     store: StoreStatus | None = None
     """The size of the store, and its quota."""
     upgrade: UpgradeStatus | None = None

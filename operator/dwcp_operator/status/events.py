@@ -60,6 +60,7 @@ class EventReason(StrEnum):
     AUTHORITY_REPLACED = "AuthorityReplaced"
     GATEWAYS_NOT_READY = "GatewaysNotReady"
     RESTORED = "Restored"
+    RECOVERY = "Recovery"
     RETAINED_VOLUMES = "RetainedVolumes"
     VOLUMES_ADOPTED = "VolumesAdopted"
     GENESIS_ADOPTED = "GenesisAdopted"

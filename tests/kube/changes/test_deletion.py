@@ -13,6 +13,7 @@ import pytest
 
 from support.backups import velero
 from support.kube import product
+from support.kube.plugin import User
 from support.kube.product import Cluster, Make
 from support.sandbox.cluster import Sandbox
 from support.sandbox.shell import run
@@ -213,13 +214,10 @@ def test_volumes_that_went_back_in_place_are_noticed_and_an_intact_one_is_recove
     assert cluster.status()["summary"] == "History went back"
     assert "Inconsistent" in cluster.events()
 
-    intact, *restored = claims
+    intact = claims[0]
     put_back(cluster, intact, tmp_path / f"new-{intact}")
-    delete(cluster)
-    make("back", mode="Internet").wait_condition("Degraded", "RetainedVolumes")
-    sandbox.kubectl("label", "pvc", *restored, cluster.where, "dwcp.dev/cluster-")
-    answer(cluster, "To recover")
-    cluster.wait_available(120)
+    user = User(cluster, sandbox.kubeconfig, tmp_path)
+    user.run("recover back --without back-1 --without back-2 --without back-3 --yes", timeout_s=300)
     cluster.start_client(image)
     assert cluster.get("key") == "new"
     delete(cluster)

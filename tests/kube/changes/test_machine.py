@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from support.kube.backups import claim, last_of, take
 from support.kube.load import start_in_pod
+from support.kube.plugin import User, advised_recovery
 from support.kube.product import ROOT, Cluster, Make
 from support.pages import BLOCK, DOCS
 from support.sandbox.cluster import Sandbox
@@ -143,34 +143,18 @@ def send(cluster: Cluster, command: bytes) -> subprocess.Popen[str]:
     return start_in_pod(cluster, program)
 
 
-def back_up_without_the_commands(cluster: Cluster) -> dict[str, Any]:
-    """Follow "If the states differ" in the backup guide."""
-    sandbox = cluster.sandbox
-    cluster.patch(hibernate=True)
-    sandbox.wait_until(lambda: ", ".join(cluster.pods()), WAIT_S)
-    volume: dict[str, object] = {"member": f"{cluster.name}-0"}
-    take(sandbox, cluster.namespace, "rescue", cluster=cluster.name, fromVolume=volume)
-    failed = "--for=jsonpath={.status.failures}=1"
-    sandbox.wait("dwcpbackup/rescue", failed, cluster.where, timeout_s=WAIT_S)
-    conditions = sandbox.get("dwcpbackup", "rescue", cluster.where)["status"]["conditions"]
-    complete = next(condition for condition in conditions if condition["type"] == "Complete")
-    print(complete["message"])
-    advice = re.search(r"skipCommandsFrom\D+(\d+)", complete["message"])
-    assert advice is not None
-    volume["skipCommandsFrom"] = int(advice[1])
-    take(sandbox, cluster.namespace, "rescue", cluster=cluster.name, fromVolume=volume)
-    return last_of(sandbox, cluster.namespace, "rescue")
-
-
 def test_keys_outlive_states_that_differ_and_a_command_that_never_ends(
-    make: Make, sandbox: Sandbox, namespace: str, image: str, tmp_path: Path
+    make: Make,
+    sandbox: Sandbox,
+    image: str,
+    tmp_path: Path,
+    tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     code = Path(unsteady.__file__).read_text()
     module = tmp_path / "unsteady.py"
     buggy = build(sandbox, image, module, code)
     machine = {"name": "unsteady:Unsteady", "version": 1}
     broken = make("broken", image=buggy, machine=machine)
-    claim(sandbox, namespace)
     broken.wait_ready(WAIT_S)
     broken.start_client(image)
     assert result_of(send(broken, b"steady")) == [1]
@@ -180,20 +164,19 @@ def test_keys_outlive_states_that_differ_and_a_command_that_never_ends(
     print(broken.condition("Consistent")["message"])
     assert broken.condition("Ready")["status"] == "False"
 
-    last = back_up_without_the_commands(broken)
-    sandbox.kubectl("delete", "dwcpcluster", "broken", broken.where)
-    backup = {"claim": "backups", "file": last["file"], "genesisHash": last["genesisHash"]}
-    rescued = make("rescued", image=buggy, machine=machine, bootstrap={"backup": backup})
-    rescued.wait_ready(WAIT_S)
-    rescued.start_client(image)
-    assert rescued.get("colour") == "blue"
-    assert result_of(send(rescued, b"steady")) == [2], "only the first command was kept"
+    user = User(broken, sandbox.kubeconfig, tmp_path_factory.mktemp("user"))
+    print(user.run(f"{advised_recovery(broken, 'Consistent')} --yes", timeout_s=2 * WAIT_S))
+    assert broken.status()["summary"] == "Healthy"
+    sandbox.kubectl("delete", "pod", "broken-app", broken.where)
+    broken.start_client(image)
+    assert broken.get("colour") == "blue"
+    assert result_of(send(broken, b"steady")) == [2], "only the first command was kept"
 
     fixed = build(sandbox, image, module, f'{code}\ndel _VALUES[b"backtrack"]\n')
-    send(rescued, b"backtrack").communicate(timeout=WAIT_S)
-    rescued.wait_condition("Consistent", "ExecutionStuck", WAIT_S)
-    print(rescued.condition("Consistent")["message"])
-    rescued.patch(image=fixed)
-    rescued.wait_ready(WAIT_S)
-    assert rescued.get("colour") == "blue"
-    assert result_of(send(rescued, b"steady")) == [3]
+    send(broken, b"backtrack").communicate(timeout=WAIT_S)
+    broken.wait_condition("Consistent", "ExecutionStuck", WAIT_S)
+    print(broken.condition("Consistent")["message"])
+    broken.patch(image=fixed)
+    broken.wait_ready(WAIT_S)
+    assert broken.get("colour") == "blue"
+    assert result_of(send(broken, b"steady")) == [3]

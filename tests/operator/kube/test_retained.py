@@ -266,7 +266,7 @@ async def test_copies_that_arrive_late_are_reported_and_never_started(shop: Name
     await shop.run()
     assert "demo-2" not in shop.server.names("pods")
     message = condition(shop.server, "Degraded")["message"]
-    assert re.search("the volumes of demo-2 are copies.*reclaim to Retain.*delete this", message)
+    assert re.search("the volumes of demo-2 are copies.*kubectl dwcp recover demo", message)
 
     shop.server.objects.clear()
     shop.create()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -33,6 +34,14 @@ def shell_environment(sandbox: Sandbox, namespace: str, folder: Path) -> dict[st
         (folder / name).chmod(0o755)
     path = f"{folder}:{Path(sys.executable).parent}:{os.environ['PATH']}"
     return {**sandbox.environment(), "PATH": path}
+
+
+def advised_recovery(cluster: Cluster, condition: str) -> str:
+    """The words after `kubectl dwcp` in the command that this condition prints."""
+    message = cluster.condition(condition)["message"]
+    advice = re.search("`kubectl dwcp (recover [^`]*)`", message)
+    assert advice is not None, message
+    return advice[1]
 
 
 class User:
@@ -66,11 +75,11 @@ class User:
             command, cwd=self.folder, env=self.environment, text=True, **streams
         )
 
-    def run(self, line: str, code: int = 0) -> str:
+    def run(self, line: str, code: int = 0, timeout_s: float = WAIT_S) -> str:
         """Run `kubectl dwcp LINE`. Returns its output, or its errors if `code` is not 0."""
         with self.start(line, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
             try:
-                out, errors = process.communicate(timeout=WAIT_S)
+                out, errors = process.communicate(timeout=timeout_s)
             finally:
                 process.kill()
         assert process.returncode == code, f"{line}\n{out}{errors}"

@@ -220,8 +220,8 @@ def restore_pod(
     `readers` are the URLs of the reader Pods, which serve the old cluster's volumes. The initial
     data comes from one of two sources:
 
-    - If `spec.bootstrap` names a backup, the Pod serves that backup. If there are also readers, the
-      Pod first checks that their volumes contain no data that the backup lacks.
+    - If the user has named a backup, the Pod serves that backup. If there are also readers, the Pod
+      first checks whether their volumes contain data that the backup lacks.
     - Otherwise the Pod combines the readers' data, and serves the result.
 
     `records_map` is the name of the ConfigMap with the old cluster's epoch records, if it still
@@ -242,6 +242,8 @@ def restore_pod(
     # accept unproven data, because the user chose those volumes and the Pod cross-checks them.
     if source is None or source.accept_unproven:
         arguments.append(_ACCEPT_UNPROVEN)
+    if subject.source is not None:
+        arguments.append("--accept-loss")  # the user sees the loss in the preview
     body = _server(subject, subject.restore_name, arguments, restore_keys.SERVER, settings)
     _add_records(body, records_map)
     body["metadata"]["annotations"] = {SPEC_HASH: restore_hash(subject)}
@@ -282,6 +284,8 @@ def restore_hash(subject: Subject) -> str:
     text = subject.cluster.spec.model_dump_json(include=fields, exclude_defaults=True)
     text += subject.cluster.spec.job_image or ""
     text += "".join(subject.cluster.spec.machine_names)
+    if subject.source is not None:
+        text += subject.source.model_dump_json(exclude={"preview"})
     return hashlib.sha256(f"{text}{revision_option(subject)}".encode()).hexdigest()[:16]
 
 

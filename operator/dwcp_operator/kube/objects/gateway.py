@@ -14,7 +14,13 @@ from ipaddress import ip_network
 from typing import Final
 
 from dwcp_operator.kube.objects.disruption import budget
-from dwcp_operator.kube.objects.names import ALL_FAMILIES, Object, Subject, manifest
+from dwcp_operator.kube.objects.names import (
+    ALL_FAMILIES,
+    RECOVERED_LABEL,
+    Object,
+    Subject,
+    manifest,
+)
 from dwcp_operator.kube.objects.pod import (
     TLS_DIRECTORY,
     PodSettings,
@@ -106,6 +112,9 @@ def deployment(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
         "app.kubernetes.io/component": "gateway",
         **selector(subject),
     }
+    if subject.recovered_from is not None:
+        # A gateway keeps the genesis that it started with. The new label restarts it.
+        labels[RECOVERED_LABEL] = subject.recovered_from
     template = {"metadata": {"labels": labels}, "spec": _pod(subject, wanted, settings)}
     certificate = wanted.tls.secret_name or subject.gateway_secret("tls")
     mount(template, _data(subject, wanted), _DATA)

@@ -13,16 +13,19 @@ Terms used here:
 - An *epoch record* is a signed list of the cluster's members. The *genesis* is the first record.
 - A cluster can span several Kubernetes clusters. Each part is a *site*, with its own operator.
 - A new DWCPCluster can *adopt* the volumes of a deleted one, and so continue the same cluster.
-- A *recovery* starts a new cluster with the data from an old cluster's volumes.
+- A *recovery* starts a new cluster with the data from an old cluster's volumes. If the
+  DWCPCluster stays the same, the new cluster is the old one's *successor*.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from dwcp_operator.resource.cluster import API_VERSION, KIND, BackupSource, DWCPCluster
+from dwcp_operator.resource.recovery import RecoverySource
 from dwcp_operator.resource.secret_ids import SecretId
 
 Object = dict[str, Any]
@@ -64,9 +67,11 @@ class Subject:
     joining: tuple[str, ...] = ()
     """The replicas that will become members."""
     adopted_id: str | None = None
-    """The id of the adopted cluster. None if this resource has created the cluster itself."""
+    """The id of an adopted cluster or a successor. None if the id is the resource's UID."""
     recovered_from: str | None = None
     """The id of the earlier cluster whose volumes supplied the initial data."""
+    source: RecoverySource | None = None
+    """The volumes and the backup that supply a successor's initial data."""
     domain: str = DEFAULT_DOMAIN
     """The DNS domain of Kubernetes."""
     next_members: tuple[str, ...] = ()
@@ -108,13 +113,32 @@ class Subject:
         return self.adopted_id or self.uid.replace("-", "")
 
     @property
-    def first_backup(self) -> BackupSource | None:
-        """The backup from which the cluster starts, as set in `spec.bootstrap`.
+    def is_adopted(self) -> bool:
+        """True if an earlier resource has founded the cluster."""
+        if self.recovered_from and self.adopted_id == successor_id(self.uid, self.recovered_from):
+            return False
+        return self.adopted_id is not None
 
-        None during the recovery of a cluster without sites, because the data comes from the old
-        volumes. A cluster with sites recovers from this backup instead, and uses the old volumes
-        only to check the backup.
+    def successor(self) -> Subject:
+        """The cluster that replaces this one in a recovery."""
+        return Subject(
+            self.cluster,
+            self.uid,
+            adopted_id=successor_id(self.uid, self.cluster_id),
+            recovered_from=self.cluster_id,
+            domain=self.domain,
+        )
+
+    @property
+    def first_backup(self) -> BackupSource | None:
+        """The backup from which the cluster starts, or None.
+
+        A recovery ignores `spec.bootstrap`, which describes how the old cluster began. The
+        exception is a site: it names the sites' common backup there.
         """
+        if self.source is not None and self.source.backup is not None:
+            fields = self.source.backup.manifest() | {"genesisHash": self.source.genesis_hash}
+            return BackupSource.model_validate(fields)
         spec = self.cluster.spec
         return spec.restore if spec.site or self.recovered_from is None else None
 
@@ -325,6 +349,11 @@ class Subject:
         is_owned = self.cluster.spec.storage.reclaim == "Delete"
         owned = {"ownerReferences": [self.owner()]} if is_owned else {}
         return self.kept_metadata(name, member) | owned
+
+
+def successor_id(uid: str, cluster_id: str) -> str:
+    """The id of a cluster's successor. It is derived, so every operator process gets the same."""
+    return hashlib.sha256(f"{uid} {cluster_id}".encode()).hexdigest()[:32]
 
 
 def controller_reference(kind: str, name: str, uid: str) -> Object:

@@ -32,6 +32,7 @@ BLANK: Final = "dwcp.dev/blank"
 Its value is the generation of the spec for which the claim was created. The operator removes the
 annotation before it admits the replica to the cluster.
 """
+_REPLACED: Final = "replaced"
 
 
 def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
@@ -114,6 +115,16 @@ def stamp_patch(existing: Mapping[str, Any]) -> Object | None:
 def copy_patch(existing: Mapping[str, Any]) -> Object | None:
     """The merge patch that overwrites the stamp, so that the claim is treated as a copy."""
     return _stamping(existing, "overwritten") if is_stamped(existing) else None
+
+
+def replaced_patch(existing: Mapping[str, Any]) -> Object:
+    """The merge patch that marks a claim of a recovered cluster, so that no member runs on it."""
+    return _stamping(existing, _REPLACED)
+
+
+def is_replaced(existing: Mapping[str, Any]) -> bool:
+    """True if a recovery has replaced the claim's cluster."""
+    return _stamp(existing) == _REPLACED
 
 
 def _stamping(existing: Mapping[str, Any], stamp: str) -> Object:

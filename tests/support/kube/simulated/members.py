@@ -65,6 +65,8 @@ class Members:
         self.disks: dict[str, Disk] = {}
         self.genesis: SignedGenesis | None = None
         self.chain: RecordChain | None = None
+        self.origin = ORIGIN
+        """What the restore Pod serves."""
         self.bugs: list[Exception] = []
         """The operator survives any exception in a request, so the test must ask for them."""
         self._running: dict[str, Disk] = {}
@@ -134,7 +136,7 @@ class Members:
         pod, what = pods.get(parts.hostname), parts.path.rpartition("/")[2]
         if not pod or not self._kube.runs(pod):
             raise ConnectionRefusedError
-        if what != "origin" and pod["metadata"]["name"] not in self._running:
+        if what not in ("origin", "loss") and pod["metadata"]["name"] not in self._running:
             raise ConnectionRefusedError
         try:
             code, body, headers = self._answer(pod, f"{method} {what}", parts.query, data)
@@ -151,7 +153,9 @@ class Members:
 
     def _answer(self, pod: Object, what: str, query: str, data: bytes) -> Answer:
         if what == "GET origin":
-            return 200, msgspec.msgpack.encode(ORIGIN), {}
+            return 200, msgspec.msgpack.encode(self.origin), {}
+        if what == "GET loss":
+            return 200, f"writes after entry {self.origin.index} are lost".encode(), {}
         disk = self._running[pod["metadata"]["name"]]
         first_parameter = query.partition("&")[0]
         value = first_parameter.partition("=")[2]
@@ -191,6 +195,9 @@ class Members:
         places = zip(given.record.members, given.member_sigs, strict=True)
         sigs = tuple(own if m.identity == disk.key.public_key else sig for m, sig in places)
         disk.genesis = replace(given, member_sigs=sigs)
+        if self.chain and given.origin and given.record.cluster_id != self.chain.genesis.cluster_id:
+            assert not self.voters, "an old member runs beside the recovered cluster"
+            self.chain = None
         self.chain = self.chain or RecordChain(given.record, Ed25519Verifier())
         assert self.chain.genesis == given.record, "a second genesis"
         assert bool(given.origin) == ("--restore" in pod["spec"]["containers"][0]["args"])

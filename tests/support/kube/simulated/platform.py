@@ -274,4 +274,6 @@ class Kubernetes(ApiServer):
             shown["lastState"] = {"terminated": {"exitCode": 1, "message": "no file /backup/typo"}}
         elif secrets <= self.names("secrets"):
             self._set_status("pods", pod, phase="Running", podIP=pod["metadata"]["uid"])
+            if container["name"] == "backup":
+                shown["ready"] = True
         self._set_status("pods", pod, containerStatuses=[shown])

@@ -173,7 +173,8 @@ class World:
                 self._operator.touch()
             self.clock.now_s += self._pause_s
             try:
-                self._loop.run_until_complete(self._operator.round())
+                if self._loop.run_until_complete(self._operator.round()) is None:
+                    self.restart_operator()  # a recovery ends the loop
                 if self._pause_s >= JUMP_S and "failingSince" in str(self.status):
                     # Otherwise the next pause would look like a jump of the wall clock.
                     self._loop.run_until_complete(self._operator.round())

@@ -1,0 +1,443 @@
+"""Carries out the annotation dwcp.dev/recover, which replaces a resource's cluster with a new one.
+
+    Reading --> WaitingForConsent --> Switching --> an ordinary restore
+
+A volume may allow only one Pod at a time, so the members stop first. The new cluster's readers and
+restore Pod (recovery.py) then read the volumes, and the status shows what would be lost. Up to this
+point, no volume, key or record has changed. If the user removes the annotation, the old members
+start again.
+
+The commit point is a single write: `status.recoveredFrom`. Kubernetes refuses that write if the
+resource has changed since we read the consent. After it, succession.py hands the resource's objects
+over to the new cluster, whether or not the annotation is still there.
+
+The cluster's ordinary reconciling is suspended in all these phases. Nothing is kept in memory, so
+another operator process can continue at any step.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Final, NoReturn
+
+import aiohttp
+from pydantic import ValidationError
+
+from dwcp_operator.cluster.freshness import is_renewal_due
+from dwcp_operator.cluster.observer import utc_now
+from dwcp_operator.errors import ActionError, RefusedError, UndecidedError
+from dwcp_operator.kube import lost_secrets, recovery, restore, retained, succession
+from dwcp_operator.kube.admission import PodPolicy
+from dwcp_operator.kube.api import BACKUP, CONFIG_MAP, POD, POLICY, SECRET, SERVICE, ApiError
+from dwcp_operator.kube.causes import fault_of
+from dwcp_operator.kube.events import Events
+from dwcp_operator.kube.member_state import is_terminating
+from dwcp_operator.kube.objects import storage
+from dwcp_operator.kube.objects.names import MEMBER_LABEL, Subject
+from dwcp_operator.kube.objects.pod import PodSettings
+from dwcp_operator.kube.pull_secret import PullSecret
+from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
+from dwcp_operator.kube.writer import TakenError, Writer
+from dwcp_operator.plan.history import VerifiedHistory
+from dwcp_operator.resource import rules
+from dwcp_operator.resource.backups import BackupSpec
+from dwcp_operator.resource.cluster import PAUSED_ANNOTATION, ClusterStatus
+from dwcp_operator.resource.manifest import first_problem
+from dwcp_operator.resource.recovery import (
+    RECOVER_ANNOTATION,
+    TEXT_LENGTH_MAX,
+    Phase,
+    RecoveryBackup,
+    RecoveryRequest,
+    RecoverySource,
+    RecoveryStatus,
+    target_of,
+)
+from dwcp_operator.status.cluster_status import has_quorum
+from dwcp_operator.status.events import EventReason
+from dwcp_operator.status.readiness import unusable
+
+_SITES_GUIDE: Final = "docs/how-to/sites-on-kubernetes.md#recover-from-a-lost-quorum"
+_STOPPING: Final = "the members are stopping, so that their volumes can be read"
+_SUMMARIES: Final[dict[Phase, str]] = {
+    "Reading": "Preparing a recovery",
+    "Failed": "Cannot recover",
+    "WaitingForConsent": "Waiting for consent",
+    "Switching": "Recovering",
+}
+
+
+def how_to_recover(subject: Subject) -> str:
+    """The advice for the conditions of a cluster that needs a recovery."""
+    if subject.cluster.spec.site is not None:
+        return f"see {_SITES_GUIDE}"
+    return f"run `kubectl dwcp recover {subject.name} -n {subject.namespace}`"
+
+
+@dataclass(slots=True)
+class RecoveryRound:
+    """One round's work on the annotation. `snapshot` follows our own writes to the status."""
+
+    writer: Writer
+    events: Events
+    http: aiohttp.ClientSession
+    pods: PodSettings
+    access_mode: storage.AccessMode
+    snapshot: KubeSnapshot
+
+    async def run(self, *, has_observed: bool) -> KubeSnapshot | None:
+        """Return the snapshot for ordinary reconciling, or None if the cluster was just replaced.
+
+        `has_observed` is False in a process's first round, when the status may be out of date.
+        Raises UndecidedError while the members must stay stopped. Also raises ApiError and
+        RefusedError.
+        """
+        if source := succession.unfinished(self.snapshot.raw):
+            await self._switch(source)
+            return None
+        if self.snapshot.status is None:
+            return self.snapshot
+        shown = self._status.recovery
+        is_under_way = shown is not None and shown.phase != "Refused"
+        if is_under_way:
+            self._require_unpaused()
+        if self._request.target != target_of(self.snapshot.raw):
+            if is_under_way:
+                await restore.remove(self.writer, self._subject.successor())
+            if shown is not None:
+                await self._write(self._status.model_copy(update={"recovery": None}))
+            return self.snapshot
+        if not is_under_way:
+            # A refusal is final. Otherwise a forgotten annotation would stop all members at the
+            # next brief loss of the quorum.
+            is_refused = shown is not None and shown.request == self._request.text
+            if is_refused or not has_observed or not await self._begin():
+                return self.snapshot
+        await self._switch(await self._commit())
+        return None
+
+    @property
+    def _subject(self) -> Subject:
+        return self.snapshot.subject
+
+    @property
+    def _status(self) -> ClusterStatus:
+        return ClusterStatus.from_any_release(self.snapshot.raw["status"])
+
+    @property
+    def _request(self) -> RecoveryRequest:
+        return RecoveryRequest.of(self._subject.cluster.metadata.annotations)
+
+    @property
+    def _history(self) -> VerifiedHistory | None:
+        return retained.verified_history(self.snapshot.find(CONFIG_MAP, self._subject.genesis_map))
+
+    def _require_unpaused(self) -> None:
+        if self._subject.cluster.paused:
+            raise UndecidedError("the recovery is paused")
+
+    # --- checks ----------------------------------------------------------------------------------
+
+    async def _begin(self) -> bool:
+        """Record whether the request is admitted, before any member stops."""
+        try:
+            self._check_needed()
+            await self._checked_source()
+        except ActionError as error:
+            await self._show("Refused", _lasting_problem(error))
+            return False
+        await self._show("Reading", _STOPPING)
+        return True
+
+    def _check_needed(self) -> None:
+        subject = self._subject
+        if subject.cluster.paused:
+            raise RefusedError(f"the cluster is paused: remove the annotation {PAUSED_ANNOTATION}")
+        status = self._status
+        states = {condition.type: condition.status for condition in status.conditions}
+        if has_quorum(status) and states.get("Consistent") != "False":
+            raise RefusedError(
+                "a quorum of the members votes, so no recovery is needed. To recover anyway, first "
+                f"run `kubectl dwcp hibernate on {subject.name} -n {subject.namespace}`"
+            )
+
+    async def _checked_source(self) -> RecoverySource:
+        """Find the volumes and the backup, and check that a new cluster could start."""
+        subject = self._subject
+        if subject.cluster.spec.site is not None:
+            raise RefusedError(f"a site cannot recover alone: follow the steps in {_SITES_GUIDE}")
+        if unknown := self._request.unknown:
+            raise RefusedError(
+                f"the annotation {RECOVER_ANNOTATION} has the invalid option {unknown[0]!r}: use "
+                "backup=NAME (once), without=MEMBER, accept-unproven or accept=PREVIEW"
+            )
+        records = retained.records_in(self.snapshot.find(CONFIG_MAP, subject.genesis_map))
+        if records is None:
+            problem = f"the ConfigMap {subject.genesis_map} is missing or unreadable"
+            raise RefusedError(f"{problem}: restore it")
+        source = RecoverySource(
+            cluster_id=subject.cluster_id,
+            genesis_hash=records[0].hash().hex(),
+            successor_id=subject.successor().cluster_id,
+            members=await self._readable([member.name for member in records[-1].members]),
+            backup=await self._backup(),
+        )
+        if not source.members and source.backup is None:
+            raise RefusedError("no member's volume is left: name a DWCPBackup with --backup")
+        policy = PodPolicy.of(self.writer.api, self.pods, self.snapshot)
+        await policy.job(source.backup)
+        await policy.member()
+        if tls_problem := lost_secrets.members_tls_problem(self.snapshot):
+            raise RefusedError(tls_problem)
+        new = subject.successor()
+        claim = storage.claim(new, new.members[0], self.access_mode)
+        await self.writer.api.create(claim, dry_run=True)
+        return source
+
+    async def _readable(self, members: list[str]) -> tuple[str, ...]:
+        """The members whose volumes we read. A copy of a volume counts too."""
+        subject = self._subject
+        without = self._request.without
+        if strangers := sorted({*without} - {*members}):
+            raise RefusedError(f"{strangers[0]} is not a member: choose from {', '.join(members)}")
+        claims = await succession.claims_of(self.writer.api, subject)
+        readable = []
+        for member in members:
+            if member in without or member not in claims:
+                continue
+            pod = self.snapshot.find(POD, member)
+            if not is_terminating(claims[member]):
+                readable.append(member)
+            elif pod is not None and not is_terminating(pod):
+                raise RefusedError(
+                    f"the claim of {member} is being deleted, and its data is lost when the member "
+                    f"stops. Take a backup first, and recover with --backup and --without {member}"
+                )
+        return tuple(self._prefer_intact(readable))
+
+    def _prefer_intact(self, members: list[str]) -> list[str]:
+        # Members that went back may have written a longer log since. It must not win against the
+        # log that has the lost writes.
+        history = self._history
+        if history is None or not history.went_back or self._request.backup:
+            return members
+        return [member for member in members if member not in history.lacking] or members
+
+    async def _backup(self) -> RecoveryBackup | None:
+        subject = self._subject
+        if not self._request.backup:
+            return None
+        name, _, file = self._request.backup.partition("/")
+        # The annotation cannot name a claim, bucket or Secret itself. It reaches only those in
+        # which somebody with the right to create a DWCPBackup stores this cluster's backups.
+        listed = await self.writer.api.list(BACKUP, subject.namespace, {})
+        backups = {
+            raw["metadata"]["name"]: raw
+            for raw in listed
+            if raw["spec"]["cluster"] == subject.name and "auditClient" not in raw["spec"]
+        }
+        if name not in backups:
+            raise RefusedError(
+                f"{subject.name} has no DWCPBackup {name}: see "
+                f"`kubectl get dwcpbackups -n {subject.namespace}`"
+            )
+        file = file or backups[name].get("status", {}).get("last", {}).get("file")
+        if not file:
+            raise RefusedError(f"the DWCPBackup {name} has no backup: name a file as {name}/FILE")
+        if problem := rules.file_problem(file):
+            raise RefusedError(f"the backup's file {problem}")
+        try:
+            store = BackupSpec.model_validate(backups[name]["spec"])
+            return RecoveryBackup(
+                claim=store.claim,
+                bucket=store.bucket,
+                key_secret_name=store.key_secret_name,
+                file=file,
+                accept_unproven=self._request.accepts_unproven,
+            )
+        except ValidationError as error:
+            raise RefusedError(f"the backup {name} is invalid: {first_problem(error)}") from None
+
+    # --- the preview -----------------------------------------------------------------------------
+
+    async def _commit(self) -> RecoverySource:
+        """Pass the commit point if the user has accepted the preview. Otherwise wait."""
+        try:
+            source = await self._checked_source()
+            await self._stop_members()
+            preview = await self._preview(source)
+            renewed = await succession.renewed_keys(self.writer.api, self._subject)
+        except ActionError as error:
+            await self._wait("Failed", _lasting_problem(error))
+        if preview is None:
+            await self._wait("Reading", "the remaining data is being read and verified")
+        if self._request.consent != preview.id:
+            loss = _describe(source, preview, self._history, renewed)
+            await self._wait("WaitingForConsent", loss, preview.id)
+        source = source.model_copy(update={"preview": preview.id})
+        message = f"a new cluster replaces {source.cluster_id}: {preview.loss}"
+        await self._show("Switching", message, preview.id, accepted=source)
+        return source
+
+    async def _stop_members(self) -> None:
+        """Return only if no member's Pod exists, not even that of a member that is left out."""
+        subject = self._subject
+        names = {*subject.everyone, *subject.successor().members}
+        pods = {name: await self.writer.api.get(POD, subject.namespace, name) for name in names}
+        for listed in await self.writer.api.list(POD, subject.namespace, subject.selector):
+            if retained.label(listed, MEMBER_LABEL):
+                pods[listed["metadata"]["name"]] = listed
+        existing = {name: pod for name, pod in pods.items() if pod is not None}
+        for name, pod in existing.items():
+            if is_terminating(pod):
+                continue
+            if self.snapshot.find(POD, name) is None:
+                raise TakenError(POD.kind, name)
+            await self.writer.delete(pod)
+        if existing:
+            await recovery.check_not_stuck(self.writer, subject.namespace, sorted(existing))
+            await self._wait("Reading", _STOPPING)
+
+    async def _preview(self, source: RecoverySource) -> restore.Preview | None:
+        """Run the new cluster's readers and restore Pod. Returns None until they serve."""
+        new = replace(self._subject.successor(), source=source)
+        snapshot = await self._restore_snapshot(new, source)
+        await PullSecret(self.writer, self.pods).reconcile(new)
+        for _, action in restore.actions(self.writer, snapshot):
+            await action
+        server_pod = snapshot.find(POD, new.restore_name)
+        if server_pod is None:
+            await recovery.serve(self.writer, snapshot, self.pods)
+            return None
+        preview = await restore.preview(self.http, snapshot)
+        is_silent = preview is None and restore.is_current(new, server_pod)
+        if is_silent and (cause := await fault_of(self.writer.api, server_pod)):
+            raise ActionError(f"{new.restore_name}: {cause.text}")
+        return preview
+
+    async def _restore_snapshot(self, new: Subject, source: RecoverySource) -> KubeSnapshot:
+        snapshot = KubeSnapshot(
+            new, self.snapshot.raw, {}, frozenset(), sources=frozenset(source.members)
+        )
+        for kind in (POD, SECRET, SERVICE, POLICY):
+            name = new.restore_secret if kind is SECRET else new.restore_name
+            existing = await self.writer.api.get(kind, new.namespace, name)
+            if existing is not None and is_ours(new, existing):
+                snapshot = snapshot.with_object(existing)
+        return snapshot
+
+    # --- the switch ------------------------------------------------------------------------------
+
+    async def _switch(self, source: RecoverySource) -> None:
+        self._require_unpaused()
+        await succession.hand_over(self.writer, self._subject)
+        generation = self.snapshot.generation
+        message = "the new cluster is starting"
+        status = ClusterStatus(
+            observed_generation=generation,
+            summary=_SUMMARIES["Switching"],
+            last_seen=utc_now(),
+            cluster_id=source.successor_id,
+            recovered_from=source,
+            gateway=self._status.gateway,
+            conditions=unusable((), EventReason.RECOVERY, message, generation, utc_now()),
+        )
+        await self._write(status)
+
+    # --- the status ------------------------------------------------------------------------------
+
+    async def _wait(self, phase: Phase, message: str, preview: str | None = None) -> NoReturn:
+        await self._show(phase, message, preview)
+        raise UndecidedError(message)
+
+    async def _show(
+        self,
+        phase: Phase,
+        message: str,
+        preview: str | None = None,
+        accepted: RecoverySource | None = None,
+    ) -> None:
+        before = self._status
+        shown = RecoveryStatus(
+            request=self._request.text,
+            phase=phase,
+            message=message[:TEXT_LENGTH_MAX],
+            preview=preview,
+        )
+        update = {"recovery": shown, "recovered_from": accepted or before.recovered_from}
+        after = before.model_copy(update=update)
+        if phase != "Refused":
+            after = self._as_stopped(after, shown)
+        if after == before:
+            return
+        await self._write(after)
+        if "recovery" not in self.snapshot.raw["status"]:  # Kubernetes drops unknown fields
+            raise RefusedError(
+                f"the CRD is too old for a recovery: upgrade it, or remove {RECOVER_ANNOTATION}"
+            )
+        if before.recovery is None or before.recovery.phase != phase:
+            note = f"{phase}: {shown.message}"
+            await self.events.post(self.snapshot.raw, EventReason.RECOVERY, note, kind="Warning")
+
+    def _as_stopped(self, status: ClusterStatus, shown: RecoveryStatus) -> ClusterStatus:
+        message = shown.message
+        if shown.phase != "Switching":
+            if shown.preview is not None:
+                message += f". {recovery.how_to_accept(self._subject, shown.preview)}"
+            command = recovery.annotate_command(self._subject, f"{RECOVER_ANNOTATION}-")
+            message += f". To start the old members again: {command}"
+        now = utc_now()
+        generation = self.snapshot.generation
+        stopped = {"ready": False, "role": "stopped"}
+        update = {
+            "summary": _SUMMARIES[shown.phase],
+            "observed_generation": generation,
+            "last_seen": now if is_renewal_due(status.last_seen, now) else status.last_seen,
+            "leader": None,
+            "replicas": 0,
+            "ready": f"0/{len(status.members)}",
+            "members": tuple(member.model_copy(update=stopped) for member in status.members),
+            "conditions": unusable(
+                status.conditions, EventReason.RECOVERY, message, generation, now
+            ),
+        }
+        return status.model_copy(update=update)
+
+    async def _write(self, status: ClusterStatus) -> None:
+        written = await self.writer.replace_status(self.snapshot.raw, status.brief())
+        if written is None:
+            raise UndecidedError("the resource has just changed")
+        self.snapshot = replace(self.snapshot, raw=written)
+
+
+def _lasting_problem(error: ActionError) -> str:
+    """The error's message. If a retry may help, the error is raised again instead."""
+    if isinstance(error, ApiError) and not error.is_refusal:
+        raise error
+    return str(error)
+
+
+def _describe(
+    source: RecoverySource,
+    preview: restore.Preview,
+    history: VerifiedHistory | None,
+    renewed: list[str],
+) -> str:
+    volumes = f"the volumes of {', '.join(source.members)}"
+    if source.backup is None:
+        origin = volumes
+    elif source.members:
+        origin = f"the backup {source.backup.file}, compared with {volumes}"
+    else:
+        origin = f"the backup {source.backup.file}"
+    text = f"From {origin}: {preview.loss}"
+    if history is not None and preview.index < history.index:
+        text += f"; the cluster had reached at least entry {history.index}"
+    if history is not None and history.went_back and source.backup is None:
+        if {*source.members} & {*history.lacking}:
+            text += f"; the history went back, so writes before entry {history.index} may be lost"
+        else:
+            text += "; the writes that other members accepted after they went back are lost"
+    if renewed:
+        text += f". These lost, revoked or rotated keys will be replaced: {', '.join(renewed)}"
+    return text

@@ -1,0 +1,126 @@
+"""The annotation that asks for a recovery on Kubernetes, and the status fields that answer it.
+
+`kubectl dwcp recover` writes the annotation, and kube/recovery_request.py acts on it. Field
+docstrings of the models become the descriptions in the CRD.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Annotated, Any, Final, Literal, Self
+
+from pydantic import Field
+
+from dwcp_operator.resource.backup_store import BackupStore
+from dwcp_operator.resource.fields import Model
+
+RECOVER_ANNOTATION: Final = "dwcp.dev/recover"
+TEXT_LENGTH_MAX: Final = 3000
+"""A text must fit into a condition's message, together with the advice that follows it."""
+
+Phase = Literal["Refused", "Reading", "Failed", "WaitingForConsent", "Switching"]
+
+
+def target_of(raw: Mapping[str, Any]) -> str | None:
+    """Identify the resource's current cluster. Returns None if it has no genesis yet.
+
+    The genesis changes with each recovery, and the UID changes if the resource is created again.
+    So a request that has stayed behind in Git or in a backup matches nothing.
+    """
+    genesis_hash = (raw.get("status") or {}).get("genesisHash")
+    if genesis_hash is None:
+        return None
+    return f"{genesis_hash[:8]}@{raw['metadata']['uid'][:8]}"
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveryRequest:
+    """The annotation's value: a target (see `target_of`) and options, separated by commas."""
+
+    target: str
+    backup: str = ""
+    """The name of a DWCPBackup, optionally followed by a slash and one of its files."""
+    without: tuple[str, ...] = ()
+    """The members whose volumes are not read."""
+    accepts_unproven: bool = False
+    consent: str = ""
+    """The id of the preview that the user has accepted."""
+    unknown: tuple[str, ...] = ()
+    """The options that could not be parsed."""
+
+    @classmethod
+    def of(cls, annotations: Mapping[str, str]) -> Self:
+        """Parse the annotation. If there is none, the target is empty."""
+        target, *options = annotations.get(RECOVER_ANNOTATION, "").split(",")
+        request = cls(target)
+        for option in options:
+            match option.split("=", 1):
+                case ["backup", name] if name and not request.backup:
+                    request = replace(request, backup=name)
+                case ["without", member]:
+                    request = replace(request, without=(*request.without, member))
+                case ["accept-unproven"]:
+                    request = replace(request, accepts_unproven=True)
+                case ["accept", preview]:
+                    request = replace(request, consent=preview)
+                case _:
+                    request = replace(request, unknown=(*request.unknown, option))
+        return request
+
+    @property
+    def text(self) -> str:
+        """The annotation's value, without the consent."""
+        parts = [self.target]
+        if self.backup:
+            parts.append(f"backup={self.backup}")
+        parts += [f"without={member}" for member in self.without]
+        if self.accepts_unproven:
+            parts.append("accept-unproven")
+        return ",".join((*parts, *self.unknown))
+
+    def accepting(self, preview: str) -> str:
+        """The annotation's value that accepts this preview."""
+        return f"{self.text},accept={preview}"
+
+
+class RecoveryStatus(Model):
+    """The operator's answer to the annotation dwcp.dev/recover."""
+
+    request: str
+    """The annotation's value, without the consent."""
+    phase: Phase
+    """How far the recovery is. The members are stopped in every phase except Refused. Until
+    Switching, you can withdraw the request by removing the annotation."""
+    message: str
+    """What the operator is doing, what is wrong, or what would be lost."""
+    preview: str | None = None
+    """Identifies the result that `message` describes. To accept it, add `,accept=PREVIEW` to the
+    annotation."""
+
+
+class RecoveryBackup(BackupStore):
+    """The backup that a recovery uses."""
+
+    file: Annotated[str, Field(max_length=512)]
+    """Path of the backup, relative to the volume or to bucket.url."""
+    accept_unproven: bool = False
+    """Whether the backup is used even if only former members have signed it."""
+
+
+class RecoverySource(Model):
+    """The sources of a recovery that the user has accepted."""
+
+    cluster_id: str
+    """The id of the former cluster. Its volumes and keys have it in the label
+    dwcp.dev/cluster-id."""
+    genesis_hash: str
+    """The genesis hash of the former cluster."""
+    successor_id: str
+    """The id of the cluster that replaces it."""
+    members: Annotated[tuple[str, ...], Field(strict=False)] = ()
+    """The former members whose volumes are read."""
+    backup: RecoveryBackup | None = None
+    """The backup that supplies the data. Absent: the volumes supply it."""
+    preview: str = ""
+    """The id of the accepted preview."""

@@ -1,0 +1,293 @@
+"""The annotation dwcp.dev/recover, with the real reconcile loop on simulated Kubernetes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from copy import deepcopy
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from dwcp.wire.records import decode_genesis
+from dwcp_operator.kube.objects.secrets import data_of, encoded
+from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
+from dwcp_operator.resource.access import rotation_annotation
+from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, target_of
+from support.kube.apiserver import Object
+from support.kube.simulated.platform import CLAIMS, is_true
+from support.kube.simulated.world import World
+from support.kube.subjects import UID
+
+TAG = UID[:8]
+MEMBERS = {f"demo-{number}" for number in range(4)}
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    with closing(World(storage={"reclaim": "Delete"})) as world:
+        world.converge()
+        yield world
+
+
+def run_until(world: World, condition: Callable[[], object]) -> None:
+    for _ in range(60):
+        world.run(1)
+        if condition():
+            return
+    pytest.fail(f"{world.status.get('recovery')}{world.describe()}")
+
+
+def lose_two_volumes(world: World) -> None:
+    for member in ("demo-2", "demo-3"):
+        claim = f"{member}-{world.status['clusterId'][:8]}"
+        del world.kube.objects[CLAIMS, "shop", claim]
+        del world.kube.objects["pods", "shop", member]
+    run_until(world, lambda: "Available=False" in world.messages)
+
+
+def hibernate(world: World) -> None:
+    assert world.edit(hibernate=True)
+    run_until(world, lambda: not world.kube.names("pods"))
+
+
+def phase_of(world: World) -> str | None:
+    return world.status.get("recovery", {}).get("phase")
+
+
+def ask(world: World, options: str = "", phase: str = "WaitingForConsent") -> str:
+    """Set the annotation, wait for this phase, and return its message."""
+    request = f"{target_of(world.raw)}{options}"
+    world.annotate(RECOVER_ANNOTATION, request)
+    expected = {"request": request, "phase": phase}
+    run_until(world, lambda: expected.items() <= world.status.get("recovery", {}).items())
+    return world.status["recovery"]["message"]
+
+
+def accept(world: World) -> None:
+    """Run the command that the status prints."""
+    value, *_ = re.findall(f"To accept this loss: `.*?{RECOVER_ANNOTATION}=(.*?)`", world.messages)
+    world.annotate(RECOVER_ANNOTATION, value)
+
+
+def wait_ready(world: World) -> None:
+    run_until(world, lambda: is_true(world.raw, "Ready") and world.kube.names("pods") == MEMBERS)
+
+
+def stored(world: World) -> list[dict[str, Object]]:
+    kinds = (CLAIMS, "secrets", "configmaps")
+    return deepcopy([world.kube.all(kind) for kind in kinds])
+
+
+def client_files(world: World) -> dict[str, bytes]:
+    return data_of(world.kube.all("secrets")["demo-client"])
+
+
+def add_backup(world: World, name: str, **spec: str) -> None:
+    backup = {
+        "metadata": {"name": name, "namespace": "shop"},
+        "spec": {"cluster": "demo", "claim": "backups", **spec},
+        "status": {"last": {"file": "new.dwcpbackup"}},
+    }
+    world.kube.put("dwcpbackups", backup)
+
+
+def check_recovered(world: World, before: Object, client_key: bytes) -> None:
+    assert world.status["genesisHash"] != before["genesisHash"]
+    assert world.status["adminKey"]["publicKey"] == before["adminKey"]["publicKey"]
+    files = client_files(world)
+    assert files["client.key"] == client_key
+    published = decode_genesis(files["genesis.msgpack"])
+    assert published.record.hash().hex() == world.status["genesisHash"]
+    old = {
+        name: body["metadata"].get("ownerReferences")
+        for (_, _, name), body in world.kube.objects.items()
+        if body["metadata"].get("labels", {}).get("dwcp.dev/cluster-id") == before["clusterId"]
+    }
+    tag = before["clusterId"][:8]
+    kept = (f"0-{tag}", f"1-{tag}", f"{tag}-admin", f"{tag}-key-default", f"{tag}-genesis")
+    assert old == {f"demo-{name}": None for name in kept}
+
+
+@pytest.mark.parametrize("times", [1, pytest.param(2, marks=pytest.mark.thorough)])
+def test_a_cluster_is_recovered_in_place(world: World, times: int) -> None:
+    for _ in range(times):
+        before = deepcopy(world.status)
+        client_key = client_files(world)["client.key"]
+        lose_two_volumes(world)
+        assert phase_of(world) is None, "the last recovery's annotation is still there"
+        assert ask(world) == "From the volumes of demo-0, demo-1: writes after entry 1 are lost"
+        accept(world)
+        wait_ready(world)
+        check_recovered(world, before, client_key)
+        assert world.status["summary"] == "Healthy"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writes", range(36))
+def test_the_operator_may_be_killed_at_any_write(world: World, writes: int) -> None:
+    before = deepcopy(world.status)
+    client_key = client_files(world)["client.key"]
+    lose_two_volumes(world)
+    world.writes_left = writes
+    ask(world)
+    accept(world)
+    world.writes_left = writes
+    run_until(world, lambda: "recoveredFrom" in world.status)
+    world.annotate(RECOVER_ANNOTATION, "")  # too late to withdraw
+    wait_ready(world)
+    assert world.writes_left < 0
+    check_recovered(world, before, client_key)
+
+
+@pytest.mark.thorough
+def test_a_withdrawn_request_changes_nothing(world: World) -> None:
+    hibernate(world)
+    genesis_hash = world.status["genesisHash"]
+    before = stored(world)
+    ask(world)
+    world.annotate(RECOVER_ANNOTATION, "")
+    run_until(world, lambda: not world.kube.names("pods"))
+    assert stored(world) == before
+    assert world.edit(hibernate=False)
+    wait_ready(world)
+    assert world.status["genesisHash"] == genesis_hash
+    assert phase_of(world) is None
+    assert "demo-restore" not in world.kube.names("services")
+
+
+@pytest.mark.thorough
+def test_a_request_that_a_healthy_cluster_refused_stays_refused(world: World) -> None:
+    assert "no recovery is needed" in ask(world, phase="Refused")
+    world.restart_operator()
+    lose_two_volumes(world)
+    world.run(5)
+    assert phase_of(world) == "Refused"
+    assert world.kube.names("pods") >= {"demo-0", "demo-1"}
+
+
+@pytest.mark.thorough
+def test_consent_is_bound_to_the_result_before_and_after_the_commit_point(world: World) -> None:
+    lose_two_volumes(world)
+    ask(world)
+    accept(world)
+    world.members.origin = replace(world.members.origin, index=0)
+    world.run(5)
+    assert phase_of(world) == "WaitingForConsent"
+
+    accept(world)
+    run_until(world, lambda: "recoveredFrom" in world.status)
+    world.members.origin = replace(world.members.origin, loss="more")
+    run_until(world, lambda: "has changed since you accepted it" in world.messages)
+    world.run(5)
+    assert "genesisHash" not in world.status
+    accept(world)
+    wait_ready(world)
+
+
+@pytest.mark.thorough
+def test_a_request_that_cannot_succeed_stops_no_member(world: World) -> None:
+    lose_two_volumes(world)
+    add_backup(world, "own")
+    add_backup(world, "foreign", cluster="bank")
+    add_backup(world, "nowhere", claim="gone")
+    for options, reason in {
+        ",backup=foreign": "has no DWCPBackup foreign",
+        ",backup=nowhere": "gone does not exist",
+        ",backup=own/../etc/dwcp-key": "the backup's file",
+        ",claim=other": "invalid option",
+        ",without=demo-9": "not a member",
+        ",without=demo-0,without=demo-1": "no member's volume is left",
+    }.items():
+        assert reason in ask(world, options, "Refused")
+    world.kube.delete(CLAIMS, world.kube.all(CLAIMS)[f"demo-0-{TAG}"])
+    assert "its data is lost when the member stops" in ask(world, phase="Refused")
+    assert world.edit(site={"name": "paris", "address": "paris.example:7400"})
+    assert "sites-on-kubernetes.md" in ask(world, ",backup=own", "Refused")
+    assert not [write for write in world.kube.writes if re.match("DELETE .*/demo-[01]$", write)]
+
+
+@pytest.mark.thorough
+def test_the_accepted_sources_are_served_again_if_the_restore_pod_is_lost(world: World) -> None:
+    lose_two_volumes(world)
+    add_backup(world, "nightly")
+    assert "no file /backup/typo" in ask(world, ",backup=nightly/typo", "Failed")
+    ask(world, ",backup=nightly,without=demo-1")
+    arguments = world.kube.all("pods")["demo-restore"]["spec"]["containers"][0]["args"]
+    assert "/backup/new.dwcpbackup" in arguments
+    assert sum(argument.startswith("--compare") for argument in arguments) == 1
+    accept(world)
+    run_until(world, lambda: "recoveredFrom" in world.status)
+    del world.kube.objects["dwcpbackups", "shop", "nightly"]
+    del world.kube.objects["pods", "shop", "demo-restore"]
+    run_until(world, lambda: "demo-restore" in world.kube.names("pods"))
+    assert world.kube.all("pods")["demo-restore"]["spec"]["containers"][0]["args"] == arguments
+    wait_ready(world)
+
+
+@pytest.mark.thorough
+def test_lost_and_revoked_keys_are_replaced(world: World) -> None:
+    revoked_key = client_files(world)["client.key"]
+    revoked = deepcopy(world.kube.all("secrets")[f"demo-{TAG}-key-default"]["data"])
+    world.annotate(rotation_annotation("default"), "1")
+    run_until(world, lambda: client_files(world)["client.key"] != revoked_key)
+    lose_two_volumes(world)
+    ask(world)
+    world.kube.all("secrets")[f"demo-{TAG}-key-default"]["data"] = revoked
+    del world.kube.objects["secrets", "shop", f"demo-{TAG}-admin"]
+    assert "will be replaced: admin, client default" in ask(world)
+    accept(world)
+    wait_ready(world)
+    assert client_files(world)["client.key"] != revoked_key
+    assert "epochs.msgpack" not in client_files(world), "those were the old cluster's"
+
+
+@pytest.mark.thorough
+def test_a_key_whose_rotation_waits_for_a_quorum_is_not_kept(world: World) -> None:
+    leaked = world.status["adminKey"]["publicKey"]
+    lose_two_volumes(world)
+    world.annotate("dwcp.dev/rotate-admin-key", "1")
+    assert ask(world).endswith("will be replaced: admin")
+    accept(world)
+    wait_ready(world)
+    assert decode_genesis(client_files(world)["genesis.msgpack"]).record.admin.hex() != leaked
+
+
+@pytest.mark.thorough
+def test_volumes_that_went_back_are_used_only_if_no_other_is_left(world: World) -> None:
+    hibernate(world)
+    history = VerifiedHistory(
+        epoch=0,
+        record_hash=world.status["genesisHash"],
+        index=7,
+        went_back=True,
+        lacking=("demo-0", "demo-1", "demo-2"),
+    )
+    kept = world.kube.all("configmaps")[f"demo-{TAG}-genesis"]
+    kept["binaryData"] |= encoded({HISTORY_FILE: msgspec.json.encode(history)})
+    assert re.search("volumes of demo-3:.*at least entry 7.*after they went back", ask(world))
+    assert re.search("demo-1, demo-2:.*before entry 7 may be lost", ask(world, ",without=demo-3"))
+
+
+@pytest.mark.thorough
+def test_the_old_cluster_does_not_come_back_with_a_lost_status_or_resource(world: World) -> None:
+    hibernate(world)
+    ask(world)
+    assert world.edit(hibernate=False)
+    accept(world)
+    wait_ready(world)
+    genesis_hash = world.raw.pop("status")["genesisHash"]
+    world.restart_operator()
+    wait_ready(world)
+    assert world.status["genesisHash"] == genesis_hash
+
+    for place, body in list(world.kube.objects.items()):
+        if body["metadata"].get("ownerReferences"):
+            del world.kube.objects[place]
+    del world.raw["status"]
+    world.raw["metadata"]["uid"] = "aaaaaaaa-89ab-4cde-8f01-23456789abcd"
+    world.restart_operator()
+    run_until(world, lambda: "a recovery has replaced it" in world.messages)
+    assert not world.kube.names("pods")
