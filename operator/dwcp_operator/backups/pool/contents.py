@@ -119,6 +119,7 @@ class Contents:
             volume.signer = self._find_signer(volume)
             if volume.signer is None:
                 volume.damage.add("it has no member's key")
+        self._all = [volume for volume in self._all if not self._never_joined(volume)]
         self.starts = self._find_starts()
         """The possible starts, best first. Their states may turn out to be incomplete."""
 
@@ -216,6 +217,13 @@ class Contents:
                 if record.member_with(signer.public_key) is not None:
                     return signer if _has_private_key(signer) else None
         return None
+
+    def _never_joined(self, volume: Volume) -> bool:
+        """True for the empty volume of a replica that was created to replace a lost member."""
+        is_stranger = bool(volume.keys) and volume.signer is None
+        if volume.refusal or volume.has_log or not is_stranger:
+            return False
+        return self.states.table_of(volume.number).digest == EMPTY.digest
 
     # --- starts ----------------------------------------------------------------------------------
 

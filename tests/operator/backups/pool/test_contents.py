@@ -22,6 +22,7 @@ from dwcp_operator.backups.replay import Verified
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_replica.consensus.effects import CertificateRecord, EntryRecord, Record
+from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.segment import SegmentHeader, encode_record, read_payloads
 from dwcp_replica.node.stopped_member import volumes_in
 from dwcp_runtime.wire.log import Entry
@@ -187,6 +188,9 @@ def test_a_backup_ends_before_the_checkpoint_only_if_the_log_allows_it(stopped: 
 def test_a_volume_that_cannot_be_used_is_named(stopped: Stopped) -> None:
     wiped = stopped.volumes[3]
     shutil.rmtree(wiped / "wal")
+    never_joined = stopped.folder / "test-4"
+    never_joined.mkdir()
+    DataDirectory.open(never_joined, name="test-4", cluster="test").close()
     verified = stopped.recover()
     assert verified.accepted_loss == f"writes-after={verified.origin.index} unused-volumes=1"
     assert f"the volume {wiped.name} cannot be used: the log is missing" in verified.loss
