@@ -471,7 +471,7 @@ def restore(
     "--accept-loss",
     "accepts_loss",
     is_flag=True,
-    help="With --compare: describe the missing data in the loss instead of failing.",
+    help="If data on the volumes is left out, describe that in the loss instead of failing.",
 )
 @data_option(
     default=None,

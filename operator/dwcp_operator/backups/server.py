@@ -28,6 +28,8 @@ from dwcp_replica.node.stopped_member import pieces_on, signers_on
 from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
 from dwcp_runtime.wire.backup import PART_BYTES_MAX
 
+_NEEDS_CONSENT: Final = ("stuck-entry", "disputed-entry", "unused-volumes", "other-history-from")
+"""A user who has seen no preview has agreed to lose only the newest writes, and none of these."""
 _QUOTED_NAME: Final = re.compile(r"""(?<!\w)(['"])(?:\\.|[^\\])*?\1""")
 """A loss can quote the names of documents, which strangers must not learn."""
 
@@ -50,6 +52,9 @@ def prepare_backup(
     """
     if all(map(is_reader, names)):
         verified = sources.recover(names, (), file)
+        unexpected = [loss.text for loss in verified.losses if loss.reason in _NEEDS_CONSENT]
+        if unexpected and not accepts_loss:
+            raise BackupError("; ".join(unexpected))
     elif accepts_loss:
         verified = sources.recover(compare, names, file)
     else:

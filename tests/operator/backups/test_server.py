@@ -28,6 +28,7 @@ from support.kube.subjects import resource, subject
 from support.replica.ports import free_port
 
 DATA = b"the secret data" * 100_000
+LOSS = "the machine's commands are left out; it lacks edits of the document 'layoffs'"
 HASH = b"h" * 32
 ORIGIN = Origin(HASH, 0, HASH, 1, HASH, HASH, 1, 1, 1, 0)
 
@@ -38,7 +39,7 @@ async def served(tls: Path) -> AsyncIterator[tuple[int, int]]:
     file, ports = tls / "backup", (free_port(), free_port())
     file.write_bytes(DATA)
     files = TlsFiles.in_directory(tls)
-    task = asyncio.create_task(serve_backup(file, ORIGIN, "", "127.0.0.1", *ports, files))
+    task = asyncio.create_task(serve_backup(file, ORIGIN, LOSS, "127.0.0.1", *ports, files))
     try:
         async with asyncio.timeout(10):
             while not await is_open(ports[1]):
@@ -47,6 +48,16 @@ async def served(tls: Path) -> AsyncIterator[tuple[int, int]]:
     finally:
         task.cancel()
         await asyncio.wait((task,))
+
+
+async def test_strangers_see_the_loss_without_the_names_of_documents(tmp_path: Path) -> None:
+    tls = mounted(restore.new_secret(subject()), SERVER, tmp_path / "server")
+    async with (
+        served(tls) as (_, port),
+        aiohttp.ClientSession() as http,
+        http.get(f"https://127.0.0.1:{port}/loss", ssl=False) as answer,
+    ):
+        assert await answer.text() == LOSS.replace("'layoffs'", "(name hidden)")
 
 
 async def is_open(port: int) -> bool:

@@ -206,6 +206,12 @@ async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
         assert "the backup ends at entry" in refusal("behind")
         wiped, _, _ = serve(reader, "wiped")
         pod = restore_pod(subject(), SETTINGS, [*urls, wiped])
+        command, env = as_process(pod, secrets, tmp_path / "without-consent")
+        refused = await asyncio.to_thread(
+            subprocess.run, command, env=env, capture_output=True, timeout=90, check=False
+        )
+        assert b"the volume wiped cannot be used" in refused.stderr
+        pod["spec"]["containers"][0]["args"].append("--accept-loss")
         url, open_port, process = serve(pod, "joined")
         origin = served_origin(open_port, pinning_context(data_of(held)["server.crt"]), process)
         assert origin.documents_bytes > 0
