@@ -39,17 +39,23 @@ CLIENT_KEY_FILE: Final = "client.key"
 GENESIS_FILE: Final = "genesis.msgpack"
 AUTHORITY_FILE: Final = "ca.crt"
 EPOCHS_FILE: Final = "epochs.msgpack"
+OUTDATED_FILES_ADVICE: Final = (
+    "Servers with unknown keys answer at the members' addresses. If the cluster was recovered or "
+    "restored, export this client again or use its new Secret, and restart this program: see "
+    "docs/how-to/recover.md#programs-after-a-recovery"
+)
 
 
 class KeySource(Struct, frozen=True):
     """Where a client finds its new key after a rotation.
 
     `name` identifies the source in error messages. `read` may block, and may raise errors.DWCPError
-    or OSError.
+    or OSError. `directory` is set if the key and the genesis come from a directory.
     """
 
     name: str
     read: Callable[[], Ed25519Signer]
+    directory: Path | None = None
 
 
 class ClientFiles(Struct, frozen=True):
@@ -110,8 +116,22 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
     # Don't resolve symlinks. Kubernetes updates a mounted Secret by replacing a symlink, so a
     # resolved path would never show the new key.
     key_path = (directory / key_file).absolute()
-    key_source = KeySource(str(key_path), partial(Ed25519Signer.load, key_path))
+    key_source = KeySource(
+        str(key_path), partial(Ed25519Signer.load, key_path), directory.absolute()
+    )
     return ClientFiles(genesis, key, authority, records, key_source)
+
+
+def new_genesis_in(directory: Path, known: EpochRecord) -> SignedGenesis | None:
+    """The directory's genesis, if it is valid and differs from `known`."""
+    try:
+        signed = decode_genesis((directory / GENESIS_FILE).read_bytes())
+        if signed.record == known:
+            return None
+        verified_genesis(signed)
+    except (OSError, msgspec.DecodeError, errors.BadCluster):
+        return None  # during a recovery, the file is missing for a while
+    return signed
 
 
 def parse_files(files: Mapping[str, bytes]) -> ClientFiles:

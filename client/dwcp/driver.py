@@ -27,6 +27,7 @@ import secrets
 import ssl
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
@@ -37,6 +38,7 @@ from dwcp import errors, rights, tracing
 from dwcp._client_key import ClientKey
 from dwcp._lazy_documents import LazyDocuments
 from dwcp._lifecycle import Lifecycle
+from dwcp._recovery_signs import RecoverySigns, meets_only_strangers
 from dwcp._session.deadlines import Deadlines
 from dwcp._session.epoch_follower import Confirmations, EpochFollower
 from dwcp._session.history_guard import HistoryGuard
@@ -55,7 +57,7 @@ from dwcp._session.outcomes import (
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.session import SessionCore
 from dwcp._session.step_scheduler import StepScheduler
-from dwcp.directory import KeySource
+from dwcp.directory import OUTDATED_FILES_ADVICE, KeySource
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.limits import Owner
 from dwcp.net import place
@@ -168,7 +170,8 @@ class Driver:
         self._core = SessionCore(genesis, key, verifier, limits, seed)
         if (fault := self._core.learn(records, 0)) is not None:
             raise errors.BadCluster(
-                f"the stored epoch records of this cluster are not valid: {fault}"
+                f"the stored epoch records of this cluster are not valid: {fault}. If the cluster "
+                "was recovered, export this client again"
             )
         self.key = ClientKey(key, key_source, self._core.checker.records)
         if self.key.refusal is not None:
@@ -180,7 +183,9 @@ class Driver:
         self._confirmations = Confirmations(checker)
         self._probe = HistoryProbe(checker, self._history)
         self._usable = frozenset[int]()
-        self._connections = MemberConnections(checker, self._connection, self._lifecycle.start_task)
+        signs = RecoverySigns(genesis, key_source.directory if key_source else None)
+        connect = partial(self._connection, signs)
+        self._connections = MemberConnections(checker, connect, self._lifecycle.start_task)
         self._core.sources.is_sending = self._connections.is_receiving
         self.watches = Subscriptions(
             checker, self._core.sources, self._send_pull, self._history, self._on_lie
@@ -288,6 +293,11 @@ class Driver:
         self._documents.discard(name)
         return bool(deleted.names)
 
+    def _key_problem(self) -> str:
+        if meets_only_strangers(self._connections.running()):
+            return OUTDATED_FILES_ADVICE
+        return self.key.problem()
+
     def _hooks(self) -> Hooks:
         """Collect the parts of this client that the document synchronizer uses."""
         from dwcp.documents._sync.hooks import Hooks
@@ -295,7 +305,7 @@ class Driver:
         return Hooks(
             genesis=self.genesis,
             author=self.key.author,
-            key_problem=self.key.problem,
+            key_problem=self._key_problem,
             verifier=Ed25519Verifier(),
             checker=self._core.checker,
             start=self._lifecycle.start_task,
@@ -461,6 +471,8 @@ class Driver:
         """What the user should do if the cluster does not answer."""
         if self.key.is_rotated:
             return f"This client is waiting: {self.key.problem()}"
+        if meets_only_strangers(self._connections.running()):
+            return OUTDATED_FILES_ADVICE
         return self.status_advice
 
     @property
@@ -566,6 +578,11 @@ class Driver:
             for release in list(self.releases):  # somebody else may have our locks already
                 release()
 
+    def _fail_if_recovered(self, signs: RecoverySigns) -> None:
+        if self._lifecycle.failure is None and (reason := signs.check(self._connections.running())):
+            self._lifecycle.fail("dwcp-genesis", reason)
+            self.close_documents()
+
     def _fail_revoked(self, refusal: errors.Refused) -> None:
         """Fail all waiting calls, because this client was revoked."""
         for ticket in list(self._waiters):
@@ -578,10 +595,12 @@ class Driver:
     def _failed(self) -> errors.DWCPError:
         if proof := self.history_guard.proof:
             return errors.HistoryWentBack(f"{proof}. {_WENT_BACK_ADVICE}")
-        error = errors.ClientFailed(
-            f"this client cannot continue: {self._lifecycle.failure!r}; create a new one"
-        )
-        error.__cause__ = self._lifecycle.failure
+        failure = self._lifecycle.failure
+        reason = f"{failure!r}; create a new one"
+        if isinstance(failure, errors.BadCluster):
+            reason = str(failure)
+        error = errors.ClientFailed(f"this client cannot continue: {reason}")
+        error.__cause__ = failure
         return error
 
     def _fail(self, ticket: int, error: errors.DWCPError) -> None:
@@ -680,7 +699,7 @@ class Driver:
             case Broken(message):
                 self._fail(ticket, errors.BrokenAnswer(message))
 
-    def _connection(self, number: int) -> Connection[Incoming]:
+    def _connection(self, signs: RecoverySigns, number: int) -> Connection[Incoming]:
         member = self._core.checker.peers[number]
         return Connection(
             member=number,
@@ -692,6 +711,7 @@ class Driver:
             on_change=self._on_change,
             on_message=self._on_message,
             on_refusal=self._follower.check_now,
+            on_failure=partial(self._fail_if_recovered, signs),
         )
 
     def _learn(self, records: tuple[CertifiedRecord, ...]) -> None:

@@ -169,7 +169,7 @@ class ClientClosed(DWCPError):
 
 
 class ClientFailed(DWCPError):
-    """A background task of the client failed. Create a new client.
+    """A background task of the client failed, or the cluster was recovered. Create a new client.
 
-    `__cause__` holds the task's exception.
+    `__cause__` holds the original exception.
     """

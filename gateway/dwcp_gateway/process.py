@@ -13,7 +13,7 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -21,7 +21,9 @@ from typing import Final
 from aiohttp import web
 
 from dwcp import errors, tracing
-from dwcp.directory import CLIENT_KEY_FILE, ClientFiles
+from dwcp.client import client_of
+from dwcp.directory import CLIENT_KEY_FILE, ClientFiles, new_genesis_in, read_directory
+from dwcp.wire.records import EpochRecord
 from dwcp_gateway.auth.user_file import BadUsersError
 from dwcp_gateway.backend import PROGRESS_NOTIFY_MS
 from dwcp_gateway.backends import Backends, open_backends
@@ -41,6 +43,7 @@ from dwcp_runtime.readiness import KubeletProbes
 EXIT_NO_CLUSTER: Final = 3
 EXIT_ADDRESS: Final = 4
 EXIT_USERS: Final = 5
+CHECK_GENESIS_S: Final = 1.0
 ALL_ADDRESSES: Final = ("", "0.0.0.0", "::")  # noqa: S104
 
 Mount = Callable[[Backends], Mapping[str, web.Application]]
@@ -68,7 +71,7 @@ class Options:
 def run(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> int:
     """Serve until SIGTERM or SIGINT, and return the exit code. Errors are printed on stderr.
 
-    `on_ready` is called once, with the gateway's URL, when the port is open.
+    `on_ready` is called with the gateway's URL when the port is open, and again after a recovery.
     """
     if options.workers == 1:
         return _run_worker(options, mount, on_ready)
@@ -145,12 +148,24 @@ def _run_worker(options: Options, mount: Mount, on_ready: Callable[[str], None])
 
 async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> None:
     """Serve until SIGTERM or SIGINT arrives. Raises BadCluster, BadUsersError, OSError."""
-    rpc_server, json_server = server_classes()
     stop = stop_on_signal()
-    kubelet = KubeletProbes(stop.is_set)
     if (parent := multiprocessing.parent_process()) is not None:
         # A worker must not outlive a parent that was killed.
         asyncio.get_running_loop().add_reader(parent.sentinel, stop.set)
+    host, port = options.listen
+    while not stop.is_set():
+        port = await _serve_cluster(replace(options, listen=(host, port)), mount, on_ready, stop)
+
+
+async def _serve_cluster(
+    options: Options, mount: Mount, on_ready: Callable[[str], None], stop: asyncio.Event
+) -> int:
+    """Serve until `stop` is set or the cluster was recovered. Return the port's number.
+
+    To callers, a recovery looks like a restart. No watch, token or cached value outlives it.
+    """
+    rpc_server, json_server = server_classes()
+    kubelet = KubeletProbes(stop.is_set)
     async with AsyncExitStack() as stack:
         backends = await open_backends(
             stack,
@@ -186,8 +201,29 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
         stack.callback(asyncio.create_task(following).cancel)
         on_ready(url)
         collect_rarely()
-        await stop.wait()
+        while not stop.is_set():
+            if _was_recovered(options, backends.own.driver.genesis):
+                print("The cluster was recovered: connecting again", file=sys.stderr, flush=True)
+                return port
+            with suppress(TimeoutError):
+                await asyncio.wait_for(stop.wait(), CHECK_GENESIS_S)
         await kubelet.wait_for_gap()
+    return port
+
+
+def _was_recovered(options: Options, genesis: EpochRecord) -> bool:
+    """True if the gateway's directory now has usable files of a recovered cluster."""
+    if not isinstance(options.source, Path):
+        return False
+    signed = new_genesis_in(options.source, genesis)
+    # Don't follow a cluster that began empty. It has no users, so we would let everyone in.
+    if signed is None or signed.origin is None:
+        return False
+    try:
+        client_of(read_directory(options.source, options.key_file))
+    except errors.BadCluster:  # the other files may not have arrived yet
+        return False
+    return True
 
 
 def _cannot_listen(options: Options, error: OSError) -> int:

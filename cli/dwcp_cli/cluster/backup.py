@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
+from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from shlex import quote
@@ -236,8 +237,19 @@ def create(
         return 0
 
     if every_s is not None:
-        repeat(lambda: take_backup() == 0, every_s)
+        repeat(lambda: _take_scheduled(take_backup, data_dir), every_s)
     sys.exit(take_backup())
+
+
+def _take_scheduled(take_backup: Callable[[], int], data_dir: Path) -> bool:
+    try:
+        return take_backup() == 0
+    except AdminError as error:
+        # During a recovery, the cluster's own directory has no genesis for a while.
+        if not (data_dir / "former").exists():
+            raise
+        print_error(error)
+        return False
 
 
 def _exit_code(error: Exception, *, has_found_cluster: bool) -> int:

@@ -506,6 +506,7 @@ class Doc:
                 while self._handle.is_closed or self._outbox.is_deleted or not holds():
                     self._check_exists()
                     if self._owner.is_stopped:
+                        self._owner.check_running()
                         raise errors.ClientClosed(f"{self.name!r} was closed: open it again")
                     event.clear()
                     await event.wait()

@@ -40,6 +40,9 @@ HANDSHAKE_ROUND_TRIPS: Final = 3
 UNKNOWN_CLIENT: Final = "hello-unknown-client"
 REFUSALS: Final = (UNKNOWN_CLIENT, "revoked")
 """The close reasons that a replica sends to an unknown or revoked client."""
+_NOT_TRIED: Final = "not tried yet"
+_OTHER_CERTIFICATE: Final = "its TLS certificate differs from the one in its record"
+_OTHER_KEY: Final = "its public key differs from the one in its record (another-member)"
 
 _random: Final = random.SystemRandom()
 
@@ -57,7 +60,8 @@ class Connection(Generic[MessageT]):
 
     `on_refusal` is called if the replica does not know this client's public key. It is also called
     if the replica's public key differs from `identity`. In both cases, either the client or the
-    replica has probably missed a change of the cluster's configuration.
+    replica has probably missed a change of the cluster's configuration. `on_failure` is called
+    whenever a connection or an attempt to connect has failed.
 
     The replica's TLS certificate must be signed by `authority`. If there is no authority, the
     certificate's SHA-256 must equal `certificate`.
@@ -75,6 +79,7 @@ class Connection(Generic[MessageT]):
         on_change: Callable[[int, bool], None],
         on_message: Callable[[int, MessageT], None],
         on_refusal: Callable[[], None] = lambda: None,
+        on_failure: Callable[[], None] = lambda: None,
         path: str = "/dwcp/v1/connect",
         decode: Callable[[bytes], MessageT] | None = None,
         until_ready: Callable[[], Awaitable[None]] | None = None,
@@ -87,7 +92,7 @@ class Connection(Generic[MessageT]):
         self.epoch = 0
         self.stamp_ms = 0
         """The cluster's time, as stated in the replica's greeting."""
-        self._problem = "not tried yet"
+        self._problem = _NOT_TRIED
         self.faults: Counter[str] = Counter()
         self._identity = identity
         self.url = url
@@ -99,6 +104,7 @@ class Connection(Generic[MessageT]):
         self._on_message = on_message
         self._until_ready = until_ready
         self._on_refusal = on_refusal
+        self._on_failure = on_failure
         self._decode: Callable[[bytes], MessageT] = decode or _decode_message
         self._socket: WebSocket | None = None
         self._is_key_unknown = False
@@ -109,6 +115,16 @@ class Connection(Generic[MessageT]):
     def problem(self) -> str:
         """Why the connection is down. A DNS problem is shown even while we still try to connect."""
         return "" if self.up else explained(self.url, self._problem)
+
+    @property
+    def has_failed(self) -> bool:
+        """True if the connection is down, after at least one attempt."""
+        return not self.up and self._problem != _NOT_TRIED
+
+    @property
+    def is_stranger(self) -> bool:
+        """True if the last attempt reached a server that is not this member."""
+        return self._problem in (_OTHER_CERTIFICATE, _OTHER_KEY)
 
     @property
     def is_receiving(self) -> bool:
@@ -129,6 +145,7 @@ class Connection(Generic[MessageT]):
             failures = 0 if self.up and not self._is_key_unknown else failures + 1
             if self.up:
                 self._set_state(up=False)
+            self._on_failure()
             wait_ms = RECONNECT.longest_ms if is_lasting else RECONNECT.wait_ms(failures)
             await asyncio.sleep(wait_ms * _random.uniform(0.5, 1.0) / 1000)
 
@@ -157,10 +174,12 @@ class Connection(Generic[MessageT]):
                     await self._until_ready()
                 self._received(part)
         except WrongCertificateError:
-            self._problem = "its TLS certificate differs from the one in its record"
+            self._problem = _OTHER_CERTIFICATE
             self.faults["certificate"] += 1
         except FrameError as fault:
             self._problem = f"the member did not speak the protocol ({fault.reason})"
+            if fault.reason == "another-member":
+                self._problem = _OTHER_KEY
             self.faults[fault.reason] += 1
             # Retry soon if the member had an unexpected key. During a key rotation, the client can
             # learn the member's new key a moment before the member starts to use it.

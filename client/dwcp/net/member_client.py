@@ -52,6 +52,7 @@ PROOFS_MAX: Final = 256
 """An honest member keeps at most this many proofs. A liar could send thousands to slow us down."""
 
 T = TypeVar("T")
+_OTHER_CERTIFICATE: Final = "its TLS certificate is not the one in its record"
 ClientT = TypeVar("ClientT", bound="MemberClient")
 
 _decode_status: Callable[[bytes], StatusView] = json_decoder_of(StatusView)
@@ -247,7 +248,7 @@ def contained(what: str, address: str = "") -> Iterator[None]:
     except TimeoutError as error:
         raise MemberError(what, explained(address, "no answer in time")) from error
     except aiohttp.ServerFingerprintMismatch as error:
-        raise MemberError(what, "its TLS certificate is not the one in its record") from error
+        raise MemberError(what, _OTHER_CERTIFICATE) from error
     except aiohttp.ClientConnectorError as error:
         is_tls = isinstance(error, aiohttp.ClientSSLError)
         reason = str(error) if is_tls else "not reachable"
@@ -327,12 +328,14 @@ async def follow_chain(
     chain: RecordChain,
     connect: Callable[[tuple[Member, ...]], Iterable[MemberClient]],
     on_fault: Callable[[str, str], object] = lambda _name, _message: None,
+    on_strangers: Callable[[], object] = lambda: None,
 ) -> bool:
     """Bring `chain` up to date by fetching and verifying newer epoch records.
 
     This works in rounds. Each round asks the founding members and the newest known members, using
     clients from `connect`. The function stops when a round brings no new record. It returns False
-    if no member has answered in that last round.
+    if no member has answered in that last round. It calls `on_strangers` first if other servers
+    have answered instead, as after a recovery.
     """
 
     async def ask(client: MemberClient) -> None:
@@ -344,10 +347,12 @@ async def follow_chain(
         # Wait for a new record or for a quorum of answers. If we took the first answer, a fast liar
         # could claim that there is no new record. If we waited for all answers, one hung member
         # would delay us.
-        answers, _ = await ask_all(
+        answers, problems = await ask_all(
             connect((*chain.genesis.members, *known.members)),
             ask,
             lambda answers: chain.current is not known or is_quorum(known, answers),  # noqa: B023
         )
         if chain.current is known:
+            if not answers and any(_OTHER_CERTIFICATE in text for text in problems.values()):
+                on_strangers()
             return bool(answers)

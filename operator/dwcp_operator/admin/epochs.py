@@ -11,10 +11,11 @@ import logging
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 import aiohttp
 
+from dwcp.directory import OUTDATED_FILES_ADVICE
 from dwcp.net.http import http_session
 from dwcp.net.member_client import clients_of, follow_chain
 from dwcp.net.tls import Trust, pinned
@@ -26,7 +27,7 @@ from dwcp_operator.admin.directory import (
     load_records,
     load_trust,
 )
-from dwcp_operator.admin.errors import NoAnswerError
+from dwcp_operator.admin.errors import NoAnswerError, StrangersError
 
 _log: Final = logging.getLogger(__name__)
 
@@ -52,6 +53,11 @@ async def newest_chain(
         return await fetch_chain(http, genesis, known, trust, warn)
 
 
+def refuse_strangers() -> NoReturn:
+    """Fail because other servers answer at the members' addresses."""
+    raise StrangersError(f"no member answers. {OUTDATED_FILES_ADVICE}")
+
+
 async def fetch_chain(
     http: aiohttp.ClientSession,
     genesis: EpochRecord,
@@ -64,6 +70,6 @@ async def fetch_chain(
     if (fault := chain.extend(known)) is not None:
         warn(f"the stored epoch records are not valid: {fault}")
     connect = partial(clients_of, http, trust=trust)
-    if not await follow_chain(chain, connect, lambda _, message: warn(message)):
+    if not await follow_chain(chain, connect, lambda _, message: warn(message), refuse_strangers):
         raise NoAnswerError("no member answers: check `dwcp status`")
     return chain

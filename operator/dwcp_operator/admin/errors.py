@@ -13,3 +13,7 @@ class NoClusterError(AdminError):
 
 class NoAnswerError(AdminError):
     """The members did not answer in time."""
+
+
+class StrangersError(NoAnswerError):
+    """Other servers answer at the members' addresses, as after a recovery."""

@@ -50,7 +50,7 @@ from dwcp_operator.admin.directory import (
     load_chain,
 )
 from dwcp_operator.admin.epochs import fetch_chain
-from dwcp_operator.admin.errors import NoAnswerError
+from dwcp_operator.admin.errors import NoAnswerError, StrangersError
 from dwcp_operator.backups import documents, download, increment
 from dwcp_operator.backups.catalog import Catalog, Chain, digest_of
 from dwcp_operator.backups.chain_tip import ChainTip, LogEnd, TipFile
@@ -430,6 +430,8 @@ class Attempt:
                 records = await fetch_chain(
                     http, self._genesis, self._known, self._trust, self._warn
                 )
+            except StrangersError as error:
+                raise BadCluster(str(error)) from None
             except NoAnswerError:
                 raise BadCluster(f"the cluster cannot be reached. {_USE_VOLUMES}") from None
         self._record = records.current

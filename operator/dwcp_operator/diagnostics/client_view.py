@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -25,7 +26,7 @@ import msgspec
 
 from dwcp import errors
 from dwcp.client import client_of
-from dwcp.directory import read_directory, verified_genesis
+from dwcp.directory import new_genesis_in, read_directory, verified_genesis
 from dwcp.identity import Ed25519Verifier
 from dwcp.net.deltas import RecentAnswers
 from dwcp.net.http import open_session
@@ -34,7 +35,8 @@ from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 from dwcp_operator.admin.directory import load_trust
-from dwcp_operator.admin.errors import NoClusterError
+from dwcp_operator.admin.epochs import refuse_strangers
+from dwcp_operator.admin.errors import NoClusterError, StrangersError
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
 from dwcp_operator.cluster.request_check import PROBE, REQUEST_TIMEOUTS, TIMEOUT_MS_MIN, as_proof
@@ -73,16 +75,20 @@ class ClientView:
     """
 
     def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._session: aiohttp.ClientSession | None = None
+        self._read_files()
+
+    def _read_files(self) -> None:
         try:
-            self._files = read_directory(directory)
+            self._files = read_directory(self._directory)
             self._genesis = verified_genesis(self._files.genesis)
         except errors.BadCluster as error:
             raise NoClusterError(str(error)) from None
-        self._trust = load_trust(directory)
+        self._trust = load_trust(self._directory)
         self._chain = RecordChain(self._genesis, Ed25519Verifier())
         self._chain.extend(self._files.records)
         self._checked_until_s = 0.0
-        self._session: aiohttp.ClientSession | None = None
         self._recent = RecentAnswers()
         self._has_followed = False
 
@@ -98,7 +104,9 @@ class ClientView:
             await self._session.close()
 
     async def status(self) -> dict[str, Any]:
-        """The current status, in the shape of `dwcp status -o json`."""
+        """The current status, in the shape of `dwcp status -o json`. Raises AdminError."""
+        if new_genesis_in(self._directory, self._genesis):
+            self._read_files()
         by_name = await self._current_answers()
         record = self._chain.current
         seen = situation_of(self._genesis, record, by_name, None)
@@ -109,7 +117,8 @@ class ClientView:
 
     async def reports(self) -> dict[str, Any]:
         """Each member's own verified report as JSON, or the reason why there is none."""
-        await self._follow()
+        with suppress(StrangersError):  # the report says so for each member
+            await self._follow()
         statuses, problems = await ask_statuses(self._chain, self._probes())
         answers = msgspec.to_builtins(statuses) | problems
         return {member.name: answers[member.name] for member in self._chain.current.members}
@@ -137,7 +146,8 @@ class ClientView:
         }
 
     async def _follow(self) -> None:
-        await follow_chain(self._chain, partial(clients_of, self._http, trust=self._trust))
+        connect = partial(clients_of, self._http, trust=self._trust)
+        await follow_chain(self._chain, connect, on_strangers=refuse_strangers)
         self._has_followed = True
 
     def _probes(self) -> list[Probe]:

@@ -22,10 +22,17 @@ from typing import Any, Final
 
 import psutil
 
-from dwcp.directory import CLIENT_KEY_FILE, GENESIS_FILE, no_cluster, read_directory
+from dwcp.directory import (
+    CLIENT_KEY_FILE,
+    GENESIS_FILE,
+    new_genesis_in,
+    no_cluster,
+    read_directory,
+)
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Signer
 from dwcp.net.http import open_session
+from dwcp.trust_sources import stored_geneses
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.changes import PROGRESS_S, Emit
 from dwcp_operator.cluster.metrics import OperatorMetrics
@@ -202,6 +209,8 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
         raise RefusedChangeError(f"the new key of {name} is not in force yet: see `dwcp status`")
     key = key_file.read_bytes()
     ignore_key_file(directory / CLIENT_KEY_FILE)
+    if has_files and new_genesis_in(directory, read_directory(layout.root).genesis.record):
+        (directory / layout.epochs.name).unlink(missing_ok=True)  # from before a recovery
     for path in (layout.genesis, layout.epochs):
         if path.exists():
             replace_file(directory / path.name, path.read_bytes(), mode=PUBLIC)
@@ -217,9 +226,17 @@ def _is_export_of(layout: Layout, name: str, directory: Path) -> bool:
         cluster = read_directory(layout.root)
     except BadCluster:
         return False
-    if exported.genesis.record != cluster.genesis.record or Layout(directory).cluster_file.exists():
+    if Layout(directory).cluster_file.exists():
         return False
-    records = [cluster.genesis.record, *(certified.record for certified in cluster.records)]
+    genesis = exported.genesis.record
+    later = cluster.records
+    if genesis != cluster.genesis.record:
+        # After a recovery in this directory, the old records are still here. So the exported ones
+        # are not needed to check old receipts and backups.
+        if all(signed.record != genesis for signed in stored_geneses(layout.root)):
+            return False
+        later = exported.records
+    records = [genesis, *(certified.record for certified in later)]
     key = exported.key.public_key
     for record in reversed(records):
         if record.has_client(key):

@@ -45,7 +45,7 @@ class Hooks:
     author: Callable[[], tuple[Signer, int]]
     """Returns (signer, epoch) for a new edit. An epoch is a version of the configuration."""
     key_problem: Callable[[], str]
-    """Returns a description of the problem with the client's signing key, or "" if it is fine."""
+    """Returns the problem with the client's key or the members' keys, or "" if they are fine."""
     verifier: Verifier
     checker: ReplyChecker
     """Knows the current members and the size of a quorum."""

@@ -1,0 +1,51 @@
+"""Tells a client's user what to do after the cluster was recovered.
+
+A recovery creates a new genesis, and new members answer at the old addresses. A client never
+follows by itself, because its program may remember writes that the recovery has lost. There are two
+signs of a recovery:
+
+- The client's directory has another genesis. We trust the directory, so the client stops.
+- A server with an unknown key answers at a member's address. Anybody on the network could cause
+  that, so the client only gives advice, and keeps trying.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+
+from dwcp import errors
+from dwcp.directory import OUTDATED_FILES_ADVICE, new_genesis_in
+from dwcp.net.connection import Connection, Incoming
+from dwcp.wire.records import EpochRecord
+
+_log = logging.getLogger("dwcp")
+
+
+class RecoverySigns:
+    """Looks for the signs of a recovery whenever a connection fails."""
+
+    def __init__(self, genesis: EpochRecord, directory: Path | None) -> None:
+        self._genesis = genesis
+        self._directory = directory
+        self._has_warned = False
+
+    def check(self, connections: Sequence[Connection[Incoming]]) -> errors.BadCluster | None:
+        """Return the reason to stop the client, if there is one."""
+        # Also log the advice, because a watch has no deadline at which it could fail.
+        if not self._has_warned and meets_only_strangers(connections):
+            self._has_warned = True
+            _log.warning("%s", OUTDATED_FILES_ADVICE)
+        if self._directory is None or new_genesis_in(self._directory, self._genesis) is None:
+            return None
+        return errors.BadCluster(
+            f"{self._directory} has a new genesis: the cluster was recovered or replaced, and "
+            "recent writes may be lost. Restart this program, or create a new client"
+        )
+
+
+def meets_only_strangers(connections: Sequence[Connection[Incoming]]) -> bool:
+    """True if no member is connected, and another server answers at a member's address."""
+    is_cut_off = all(connection.has_failed for connection in connections)
+    return is_cut_off and any(connection.is_stranger for connection in connections)
