@@ -55,7 +55,7 @@ def load_history(
 
 
 def stored_geneses(data_dir: Path) -> list[SignedGenesis]:
-    """The directory's genesis, and those that recoveries have kept. They are not verified."""
+    """The directory's genesis, and those that recoveries have kept."""
     geneses = []
     for file in (data_dir / GENESIS_FILE, *data_dir.glob(f"former/*/{GENESIS_FILE}")):
         with suppress(OSError, msgspec.DecodeError):

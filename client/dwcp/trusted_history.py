@@ -82,6 +82,12 @@ def weakest(findings: Iterable[Finding]) -> Finding:
     return max(findings, key=lambda finding: (order.index(finding.verdict), finding.needs_consent))
 
 
+def _origin_of(signed: SignedGenesis) -> Origin | None:
+    """A genesis' origin, unless someone has replaced it."""
+    origin = signed.origin
+    return origin if origin is not None and origin.hash() == signed.record.previous else None
+
+
 class TrustedHistory:
     """The user's trusted knowledge of a cluster, against which a file is checked.
 
@@ -89,7 +95,7 @@ class TrustedHistory:
         genesis: The genesis hash. With None, a file of any cluster is accepted, but never proven.
         records: Verified records of that cluster, taken from one or more `RecordChain` objects.
         machines: The custom state machines that the user allows us to import, as MODULE:CLASS.
-        geneses: Geneses from any source, in which to look for the cluster's predecessors.
+        geneses: The trusted geneses of this cluster and of its predecessors.
     """
 
     def __init__(
@@ -125,25 +131,30 @@ class TrustedHistory:
         return TrustedHistory(self.genesis, self._records, machines, self._geneses)
 
     def with_geneses(self, geneses: Iterable[SignedGenesis]) -> TrustedHistory:
-        """Also look for predecessors in these geneses, which need not be trusted."""
+        """Also trust that these are the geneses of this cluster or of its predecessors."""
         known = (*self._geneses, *geneses)
         return TrustedHistory(self.genesis, self._records, self._named_machines, known)
 
-    def origin_from(self, predecessor: bytes) -> Origin | None:
-        """What was restored from the cluster with this genesis hash. None if it is unrelated."""
-        origins = {
-            signed.record.hash(): signed.origin
-            for signed in self._geneses
-            if signed.origin is not None and signed.origin.hash() == signed.record.previous
-        }
-        origin = origins.get(self.genesis or b"")
-        while origin is not None and origin.genesis != predecessor:
-            origin = origins.get(origin.genesis)
-        return origin
+    def with_linked(self, untrusted: Iterable[SignedGenesis]) -> TrustedHistory:
+        """Also trust those of these geneses to which a chain of hashes leads."""
+        by_hash = {signed.record.hash(): signed for signed in untrusted if _origin_of(signed)}
+        trusted = self
+        while linked := by_hash.keys() & {self.genesis or b"", *trusted._known_clusters()}:
+            trusted = trusted.with_geneses(by_hash.pop(genesis) for genesis in sorted(linked))
+        return trusted
+
+    @property
+    def origins(self) -> list[Origin]:
+        """The backups from which this cluster and its predecessors were restored."""
+        return [origin for signed in self._geneses if (origin := _origin_of(signed))]
+
+    def _known_clusters(self) -> set[bytes]:
+        restored = {origin.genesis for origin in self.origins}
+        return restored.union(signed.record.hash() for signed in self._geneses)
 
     def for_cluster(self, genesis: EpochRecord) -> TrustedHistory:
         """What to check a file with this genesis against, if a predecessor's file will do."""
-        if self.origin_from(genesis.hash()) is None:
+        if genesis.hash() == self.genesis or genesis.hash() not in self._known_clusters():
             return self
         return PredecessorHistory(genesis.hash(), machines=self.machines(genesis))
 
@@ -303,7 +314,7 @@ class TrustedHistory:
 
 
 class PredecessorHistory(TrustedHistory):
-    """A cluster from which the user's cluster was restored, directly or in several steps."""
+    """A cluster that the user's cluster has replaced, in one or more restores or recoveries."""
 
     def judge(self, subject: str, signers: Iterable[bytes]) -> Finding:  # noqa: ARG002
         """No signature proves anything, because the old volumes still have the members' keys."""

@@ -1,8 +1,10 @@
 """Recognizes the backups from before a restore or recovery.
 
 A restored cluster has a new genesis. Its *origin* names the genesis of its *predecessor*, which can
-have an origin too. Each link is a hash, so we can take the geneses from anywhere: from the
-cluster's directory, or from the first part of the stored backups.
+have an origin too. Each link is a hash, so we can take these geneses from the stored backups.
+
+If a cluster is recovered from its own predecessor's backup, no link leads to it afterwards. We know
+it only if the directory has kept its genesis. A common origin proves nothing: anybody can claim it.
 
 All members of a predecessor are former members, so its backups are unproven. The exception is the
 backup from which its successor started, because the origin has the digest of that state.
@@ -16,6 +18,7 @@ from functools import cached_property
 import msgspec
 
 from dwcp.trusted_history import Finding, TrustedHistory, Verdict
+from dwcp.wire.records import Origin
 from dwcp_operator.backups.catalog import Catalog, Chain
 from dwcp_operator.backups.replay import Replay, Verified
 
@@ -30,7 +33,7 @@ class Predecessors:
     @cached_property
     def _with_stored_geneses(self) -> TrustedHistory:
         geneses = map(self._catalog.signed_genesis, self._catalog.chains())
-        return self._trusted.with_geneses(filter(None, geneses))
+        return self._trusted.with_linked(filter(None, geneses))
 
     def trusted_for(self, chain: Chain) -> TrustedHistory:
         """What to check a chain against. Raises OSError."""
@@ -43,22 +46,26 @@ class Predecessors:
         """Mark a backup as proven if a trusted cluster started from it. Raises BackupError."""
         if self._trusted.genesis in (None, verified.origin.genesis):
             return verified
-        origin = self._with_stored_geneses.origin_from(verified.origin.genesis)
-        if origin is None or origin.entry != verified.origin.entry:
-            return verified
-        # The same last entry is not enough, because former members could sign another state for it.
-        # The digest depends on the first revision, so repeat that restore exactly.
-        replay = Replay(
-            self.trusted_for(chain), at_ms, starts_cluster=True, revision=origin.revision
-        )
-        repeated = replay.read(self._catalog, chain).finish()
-        if msgspec.structs.replace(repeated.origin, loss=origin.loss) != origin:
-            return verified
-        # Someone who controls the storage could have sent us two different files.
-        if _content(repeated) != _content(verified):
+        origins = self._with_stored_geneses.origins
+        if not any(self._is_origin(origin, chain, verified, at_ms) for origin in origins):
             return verified
         reason = "the cluster that you trust, or a predecessor, was restored from this backup"
         return replace(verified, finding=Finding(Verdict.PROVEN, reason))
+
+    def _is_origin(
+        self, origin: Origin, chain: Chain, verified: Verified, at_ms: int | None
+    ) -> bool:
+        if origin.entry != verified.origin.entry:
+            return False
+        # The same last entry is not enough, because former members could sign another state for it.
+        # The digest depends on the first revision, so repeat that restore exactly.
+        trusted = self.trusted_for(chain)
+        replay = Replay(trusted, at_ms, starts_cluster=True, revision=origin.revision)
+        repeated = replay.read(self._catalog, chain).finish()
+        if msgspec.structs.replace(repeated.origin, loss=origin.loss) != origin:
+            return False
+        # Someone who controls the storage could have sent us two different files.
+        return _content(repeated) == _content(verified)
 
 
 def _content(verified: Verified) -> tuple[object, ...]:

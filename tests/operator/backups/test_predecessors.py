@@ -71,10 +71,11 @@ async def test_the_backups_of_predecessors_stay_and_can_be_used(tmp_path: Path) 
     run("verify", restored, *third.options)
 
 
-def test_a_genesis_with_a_replaced_origin_names_no_predecessor() -> None:
+def test_a_replaced_or_copied_origin_makes_no_predecessor() -> None:
     origin = Origin(b"p" * 32, 0, bytes(32), 1, bytes(32), bytes(32), 1, 0, 0, 0)
     signed = SignedGenesis(replace(GENESIS, previous=origin.hash()), bytes(64), (), origin)
     forged = replace(signed, origin=replace(origin, genesis=b"f" * 32))
-    trusted = TrustedHistory(signed.record.hash(), geneses=[signed, forged])
-    assert trusted.origin_from(b"p" * 32) == origin
-    assert trusted.origin_from(b"f" * 32) is None
+    stranger = replace(signed, record=replace(signed.record, cluster="stranger"))
+    trusted = TrustedHistory(signed.record.hash()).with_linked([signed, forged, stranger])
+    assert trusted.origins == [origin]
+    assert trusted.for_cluster(stranger.record) is trusted
