@@ -108,6 +108,8 @@ def check_recovered(world: World, before: Object, client_key: bytes) -> None:
     }
     tag = before["clusterId"][:8]
     kept = (f"0-{tag}", f"1-{tag}", f"{tag}-admin", f"{tag}-key-default", f"{tag}-genesis")
+    for learner in ("demo-4", "demo-5"):  # they exist if the operator has had time to start them
+        assert old.pop(f"{learner}-{tag}", None) is None
     assert old == {f"demo-{name}": None for name in kept}
 
 
