@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 from dwcp_cli.group import dwcp
 from dwcp_operator.local.layout import prepare
-from dwcp_operator.resource import cluster
+from dwcp_operator.resource import cluster, recovery
 from dwcp_operator.resource.applicability import (
     ANNOTATIONS,
     FIELDS,
@@ -48,6 +48,7 @@ def test_every_field_and_annotation_is_declared() -> None:
     keys = {key for name, key in vars(cluster).items() if name.endswith("_ANNOTATION")}
     keys.remove(cluster.ORIGINAL_ANNOTATION)  # only claims have it
     keys.add("rotate-client.dwcp.dev/NAME")
+    keys.add(recovery.RECOVER_ANNOTATION)
     paths = {*paths_in(cluster.ClusterSpec, "spec"), *(ANNOTATIONS + key for key in keys)}
     assert paths == set(FIELDS), "each field needs a row in resource/applicability.py"
 
