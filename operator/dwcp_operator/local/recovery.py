@@ -79,6 +79,10 @@ START_S_MAX: Final = 120.0
 CONTINUES: Final = "an earlier recovery is unfinished. It continues with the data that it chose"
 
 
+class _RepeatedError(RefusedChangeError):
+    """The cluster has already started from the data that the user has named."""
+
+
 class QuorumAliveError(Exception):
     """A quorum of the members still works, so the cluster needs no recovery."""
 
@@ -129,10 +133,15 @@ def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
     Raises AdminError, BackupError, LocalError, NoFreePortsError, OSError, QuorumAliveError.
     """
     check_no_quorum(layout, request.warn)
-    if is_unfinished(layout):
-        request.warn(CONTINUES)
-        return Stop(is_service=False)
-    return ask_and_switch(layout, request, partial(_read, layout, draft, request))
+    read = partial(_read, layout, draft, request)
+    if not is_unfinished(layout):
+        return ask_and_switch(layout, request, read)
+    # If the new members cannot load their data, another backup is the only way out.
+    if request.backups and layout.genesis.exists():
+        with suppress(_RepeatedError):
+            return ask_and_switch(layout, request, read)
+    request.warn(CONTINUES)
+    return Stop(is_service=False)
 
 
 def ask_and_switch(layout: Layout, request: Request, read: Callable[[], Successor]) -> Stop:
@@ -179,8 +188,10 @@ def _looks_intact(layout: Layout) -> bool:
 def check_not_repeated(layout: Layout, origin: Origin) -> None:
     """Refuse to repeat a successful recovery, which would drop all writes that came after it."""
     earlier = load_genesis(layout.root).origin
-    if earlier is not None and earlier.entry == origin.entry and _looks_intact(layout):
-        raise RefusedChangeError(
+    if earlier is None or earlier.entry != origin.entry:
+        return
+    if earlier.commands_skipped_from == origin.commands_skipped_from and _looks_intact(layout):
+        raise _RepeatedError(
             "the cluster was already recovered from this backup: start it with "
             f"`dwcp up {layout.flag}`. To go back to the backup again, move {layout.members} away"
         )

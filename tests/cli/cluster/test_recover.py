@@ -143,9 +143,15 @@ def test_an_encrypted_backup_replaces_all_volumes(stopped: Local, original: Path
     stopped.ok("recover", backup, key, "--yes")
     assert balance(stopped) == "2"
 
-    wait_healthy(stopped)
+    stopped.wait("the data is loaded", Layout(stopped.root).used_origin.exists)
     stopped.here("down")
     assert "already" in stopped.refused("recover", backup, key, "--yes")
+
+    layout = Layout(stopped.root)
+    layout.used_origin.rename(layout.origin)  # as if the members had never loaded the data
+    first = min((original / "backups").glob("*Z.dwcpbackup"))
+    stopped.ok("recover", f"--backup={first}", key, "--accept-unproven", "--yes")
+    assert balance(stopped) == "1"
 
 
 def test_the_service_starts_the_new_cluster(stopped: Local, original: Path) -> None:
