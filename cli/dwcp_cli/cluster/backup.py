@@ -541,6 +541,7 @@ def serve(
     If the only SOURCE is a member's volume, the command serves the volume's pieces, unchecked. If
     the sources are the https URLs of such readers, it makes the backup from their pieces.
     """
+    from dwcp_operator.backups.cluster_version import cluster_version_of
     from dwcp_operator.backups.server import prepare_backup, serve_backup, serve_volume
     from dwcp_operator.backups.sources import Sources
     from dwcp_runtime.certificates import TlsFiles
@@ -563,7 +564,17 @@ def serve(
             return
         origin, loss = prepare_backup(sources, names, compare, file, accepts_loss=accepts_loss)
         click.echo(f"serving entry {origin.index} on {join_address(*listen)}")
-        asyncio.run(serve_backup(file, origin, loss, *listen, origin_port, files))
+        asyncio.run(
+            serve_backup(
+                file,
+                origin,
+                loss,
+                *listen,
+                origin_port,
+                files,
+                cluster_version=cluster_version_of(file, origin),
+            )
+        )
 
 
 def _print_removed(url: str) -> None:

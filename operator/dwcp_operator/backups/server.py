@@ -70,13 +70,21 @@ def prepare_backup(
 
 
 async def serve_backup(
-    file: Path, origin: Origin, loss: str, host: str, port: int, origin_port: int, tls: TlsFiles
+    file: Path,
+    origin: Origin,
+    loss: str,
+    host: str,
+    port: int,
+    origin_port: int,
+    tls: TlsFiles,
+    *,
+    cluster_version: int,
 ) -> None:
     """Serve until SIGTERM arrives. Raises OSError.
 
-    `/backup` is served on `port`, and requires a client certificate from `tls.authority`. `/origin`
-    and `/loss` are served on `origin_port`, and are open to anybody. They return only metadata,
-    such as the backup's hashes and sizes.
+    `/backup` is served on `port`, and requires a client certificate from `tls.authority`.
+    `/origin`, `/loss` and `/version` are served on `origin_port`, and are open to anybody. They
+    return only metadata, such as the backup's hashes and sizes.
     """
 
     async def get_origin(_request: web.Request) -> web.Response:
@@ -85,11 +93,18 @@ async def serve_backup(
     async def get_loss(_request: web.Request) -> web.Response:
         return web.Response(text=_QUOTED_NAME.sub("(name hidden)", loss))
 
+    async def get_version(_request: web.Request) -> web.Response:
+        return web.Response(text=str(cluster_version))
+
     async def get_backup(_request: web.Request) -> web.FileResponse:
         return web.FileResponse(file)
 
     private = [web.get("/backup", get_backup)]
-    public = [web.get("/origin", get_origin), web.get("/loss", get_loss)]
+    public = [
+        web.get("/origin", get_origin),
+        web.get("/loss", get_loss),
+        web.get("/version", get_version),
+    ]
     await _serve(host, port, private, origin_port, public, tls)
 
 

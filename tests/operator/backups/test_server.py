@@ -39,7 +39,9 @@ async def served(tls: Path) -> AsyncIterator[tuple[int, int]]:
     file, ports = tls / "backup", (free_port(), free_port())
     file.write_bytes(DATA)
     files = TlsFiles.in_directory(tls)
-    task = asyncio.create_task(serve_backup(file, ORIGIN, LOSS, "127.0.0.1", *ports, files))
+    task = asyncio.create_task(
+        serve_backup(file, ORIGIN, LOSS, "127.0.0.1", *ports, files, cluster_version=2)
+    )
     try:
         async with asyncio.timeout(10):
             while not await is_open(ports[1]):
@@ -117,6 +119,7 @@ async def test_the_operator_believes_only_the_real_server(
                 monkeypatch.setattr("dwcp_operator.kube.restore.ORIGIN_PORT", port)
                 seen = await platform.served_backup(begun=False)
             assert (seen.state, "TLS certificate" in seen.problem) == (state, keys is not real)
+        assert seen.cluster_version == 2
 
 
 @pytest.mark.thorough

@@ -136,7 +136,10 @@ class Members:
         pod, what = pods.get(parts.hostname), parts.path.rpartition("/")[2]
         if not pod or not self._kube.runs(pod):
             raise ConnectionRefusedError
-        if what not in ("origin", "loss") and pod["metadata"]["name"] not in self._running:
+        if (
+            what not in ("origin", "loss", "version")
+            and pod["metadata"]["name"] not in self._running
+        ):
             raise ConnectionRefusedError
         try:
             code, body, headers = self._answer(pod, f"{method} {what}", parts.query, data)
@@ -154,6 +157,8 @@ class Members:
     def _answer(self, pod: Object, what: str, query: str, data: bytes) -> Answer:
         if what == "GET origin":
             return 200, msgspec.msgpack.encode(self.origin), {}
+        if what == "GET version":
+            return 404, b"", {}  # like the server of 0.2.0
         if what == "GET loss":
             return 200, f"writes after entry {self.origin.index} are lost".encode(), {}
         disk = self._running[pod["metadata"]["name"]]
