@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import shutil
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -14,7 +15,7 @@ import psutil
 import pytest
 import yaml
 
-from support.cli.sites import NAMES, Site, agree, free_address, local_sites
+from support.cli.sites import NAMES, agree, free_address, local_sites
 from support.client_specs import with_all_rights
 from support.collector import collecting
 from support.gateway.json_api import b64
@@ -113,21 +114,18 @@ def test_the_sites_guide_works(here: Path) -> None:
         assert b64("hello") in call("kv/range", token, key=b64("shared/a"))
         assert "permission denied" in call("kv/put", token, key=b64("shared/a"))
         assert "user name is empty" in call("kv/range", key=b64("shared/a"))
-        preview_a_recovery_of_sites(page, others)
 
-
-def preview_a_recovery_of_sites(page: Page, others: list[Site]) -> None:
-    """Go as far as the question. tests/cli/cluster/test_recover_sites.py answers it."""
-    for site in others:
-        site.here("down")
-    for site in others[:2]:
-        page.own[f"--backup {site.name}.dwcpbackup"] = site.share_backup()
-    assert "This site is stopped" in page.run("dwcp recover")
-    page.sh("cp .dwcp/for-other-sites/* paris.dwcpbackup")
-    assert "Changes to the policy: none" in page.run("dwcp recover -f", code=1)
-    page.sh("mv .dwcp lost-again && mv paris.dwcpbackup ledger.dwcpbackup")
-    page.run("mkdir", "cp")
-    assert "As in the backup, web may" in page.run("dwcp recover -f", code=1)
+        # Go as far as the question. tests/cli/cluster/test_recover_sites.py answers it.
+        for site in others:
+            site.here("down")
+        for site in others[:2]:
+            page.own[f"--backup {site.name}.dwcpbackup"] = shlex.quote(site.share_backup())
+        assert "This site is stopped" in page.run("dwcp recover")
+        page.sh("cp .dwcp/for-other-sites/* paris.dwcpbackup")
+        assert "Changes to the policy: none" in page.run("dwcp recover -f", code=1, typed="n\n")
+        page.sh("mv .dwcp lost-again && mv paris.dwcpbackup ledger.dwcpbackup")
+        page.run("mkdir", "cp")
+        assert "As in the backup, web may" in page.run("dwcp recover -f", code=1, typed="n\n")
 
 
 def test_the_audit_guide_works(here: Path) -> None:

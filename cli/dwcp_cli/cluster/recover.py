@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from dwcp_operator.local.layout import Layout
     from dwcp_operator.local.recovery import Stop
     from dwcp_operator.local.site_recovery import SharedBackup
+    from dwcp_operator.resource.cluster import DWCPCluster
 
 
 @click.command()
@@ -93,18 +94,13 @@ def recover(
     from dwcp_operator.backups.encryption import read_key
     from dwcp_operator.local import recovery, site_recovery, switch
     from dwcp_operator.local.errors import LocalError
-    from dwcp_operator.local.layout import Layout, check_format, read_cluster
     from dwcp_operator.local.ports import NoFreePortsError
     from dwcp_operator.resource.manifest import ManifestError
 
     if (file or genesis) and not backups:
         raise click.UsageError("-f and --genesis need --backup")
-    layout = Layout(data_dir.absolute())
     wanted = None if file is None else read_manifest(file, data_dir)
-    with exit_on(EXIT_NO_CLUSTER, LocalError):
-        site_recovery.create_if_only_key(layout, wanted)
-        read_cluster(data_dir)
-        check_format(data_dir)
+    layout = _open(data_dir, wanted)
     with (
         exit_on(EXIT_REFUSED, OSError, LocalError, NoFreePortsError),
         exit_on(EXIT_BAD_INPUT, ManifestError),
@@ -137,6 +133,19 @@ def recover(
         say(f"The old volumes are kept in {data_dir / layout.former.name}.")
         warn(OLD_EXPORTS_WARNING)
         _start(layout, stop)
+
+
+def _open(data_dir: Path, wanted: DWCPCluster | None) -> Layout:
+    from dwcp_operator.local.errors import LocalError
+    from dwcp_operator.local.layout import Layout, check_format, read_cluster
+    from dwcp_operator.local.site_recovery import create_if_only_key
+
+    layout = Layout(data_dir.absolute())
+    with exit_on(EXIT_NO_CLUSTER, LocalError):
+        create_if_only_key(layout, wanted)
+        read_cluster(data_dir)
+        check_format(data_dir)
+    return layout
 
 
 def _print_note(line: str) -> None:
