@@ -48,6 +48,7 @@ jobs:
           - test-slow replica
           - test-slow client
           - test-slow operator
+          - test-slow rescues
           - test-slow cli
           - test-slow sites
           - test-slow regions
@@ -100,6 +101,7 @@ jobs:
           - {job: test-slow operator, factor: 25}
           - {job: test-slow gateway, factor: 10}
           - {job: test-slow regions, factor: 10}
+          - {job: test-slow rescues, factor: 10}
           - {job: test-kube updates, factor: 10}
           - {job: bench-limits, factor: 5}
     env:

@@ -10,7 +10,9 @@ from random import Random
 
 import pytest
 
+from dwcp_operator.local.processes import SUPERVISOR_MODULE
 from support.cli.sites import Sites, local_sites
+from support.plant import plant
 from support.rights import bugs
 from support.rights.history import History, Step
 
@@ -54,7 +56,7 @@ def test_a_planted_bug_is_caught(
     *,
     has_sites: bool,
 ) -> None:
-    bugs.plant(bug, tmp_path, monkeypatch)
+    plant(bug, {SUPERVISOR_MODULE}, tmp_path, monkeypatch)
     history = History(sites, Random(0), has_sites=has_sites)
     history.patience_s = 20
     with pytest.raises(AssertionError, match=finding):

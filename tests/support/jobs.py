@@ -50,6 +50,7 @@ JOBS = {
         "replica": ["replica/", "runtime/"],
         "client": ["client/"],
         "operator": ["operator/"],
+        "rescues": ["operator/test_rescues.py"],
         "cli": ["cli/"],
         "sites": ["cli/cluster/test_sites.py", "cli/regions/test_continents.py", "system/"],
         "regions": ["cli/regions/"],

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
-import pytest
 from msgspec.structs import replace
 
 from dwcp import DWCPError
@@ -15,21 +11,8 @@ from dwcp.wire.rights import ALL_RIGHTS, ClientRights
 from dwcp_operator.cluster import genesis
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.errors import ActionError
-from dwcp_operator.local.processes import SUPERVISOR_MODULE
 from dwcp_operator.plan.clients import next_client
 from dwcp_operator.resource.access import ClientSpec
-
-
-def plant(bug: Callable[[], None], folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make each supervisor that starts from now on call `bug` first."""
-    (folder / "sitecustomize.py").write_text(
-        "import sys\n"
-        f"if {SUPERVISOR_MODULE!r} in sys.orig_argv:\n"
-        f"    from {__name__} import {bug.__name__}\n"
-        f"    {bug.__name__}()\n"
-    )
-    tests = Path(__file__).parents[2]
-    monkeypatch.setenv("PYTHONPATH", f"{folder}{os.pathsep}{tests}")
 
 
 def new_key_keeps_all_rights() -> None:

@@ -1,0 +1,1 @@
+"""Accidents and rescues in a row, on a local cluster of real processes."""
