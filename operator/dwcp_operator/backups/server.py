@@ -62,8 +62,13 @@ def prepare_backup(
         if compare:
             # The volumes need not be proven genuine, because their data is never served.
             compared = dataclasses.replace(sources, accepts_unproven=True)
-            own = compared.recover(compare, (), file.with_name("own"))
+            own_file = file.with_name("own")
+            own = compared.recover(compare, (), own_file)
             verified.check_contains(own)
+            if branch := sources.find_branch(verified, file, own.origin, own_file):
+                raise BackupError(
+                    f"compared with the volumes, the backup {branch}: use a backup of these volumes"
+                )
             for loss in unseen_data(verified, own):
                 raise BackupError(f"the volumes may have more than the backup: {loss.text}")
     return msgspec.structs.replace(verified.origin, loss=verified.accepted_loss), verified.loss

@@ -15,6 +15,7 @@ remove another source's data.
 from __future__ import annotations
 
 import shlex
+import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -25,9 +26,11 @@ from tempfile import TemporaryDirectory
 from dwcp.keys import key_range
 from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.operations import KeyValue
+from dwcp.wire.records import Origin
 from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups import documents
 from dwcp_operator.backups.catalog import Catalog, time_text
+from dwcp_operator.backups.continuity import break_in_store
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.pool.trial import Output
 from dwcp_operator.backups.predecessors import Predecessors
@@ -94,7 +97,32 @@ class Sources:
         verified = self.assemble([self._newest(name) for name in backups], path)
         if not volumes:
             return verified
-        return replace(verified, losses=(*verified.losses, *self._left_behind(verified, volumes)))
+        left_behind = self._left_behind(verified, path, volumes)
+        return replace(verified, losses=(*verified.losses, *left_behind))
+
+    def find_branch(
+        self, longer: Verified, longer_file: Path, shorter: Origin, shorter_file: Path
+    ) -> str | None:
+        """Say why a longer backup does not continue a shorter one. None if nothing shows that.
+
+        If members went back to a snapshot, their log is correctly signed, and soon the longer one.
+        Raises BackupError, OSError.
+        """
+        if longer.origin.genesis != shorter.genesis:
+            return None
+        # Without the machine's commands, a state differs even within one history.
+        skips_commands = longer.origin.commands_skipped_from or shorter.commands_skipped_from
+        if skips_commands or longer.origin.index <= shorter.index:
+            return None
+        # Read both files again, because a finished restore has dropped the history of the keys.
+        machines = self.trusted.machines(longer.importer.record(0))
+        only_genesis = TrustedHistory(longer.origin.genesis, machines=machines)
+        older = Replay(only_genesis)
+        older.take("the shorter backup", pieces_of(shorter_file))
+        newer = Replay(only_genesis)
+        newer.take("the longer backup", pieces_of(longer_file))
+        problem = break_in_store(older.importer.flush(), newer.importer.flush())
+        return None if problem is None else f"is from another history ({problem})"
 
     def _newest(self, name: str) -> str:
         catalog, chains, is_named = Catalog.find(name, self.key)
@@ -102,16 +130,18 @@ class Sources:
             return name
         return catalog.storage.url(chains[-1].last.name)
 
-    def _left_behind(self, backup: Verified, volumes: Sequence[str]) -> Iterator[Loss]:
+    def _left_behind(self, backup: Verified, file: Path, volumes: Sequence[str]) -> Iterator[Loss]:
         """Describe the data that the volumes have and the backup lacks."""
         try:
             with TemporaryDirectory() as scratch:
-                own = self._recover_volumes(volumes, Path(scratch, "own"))
+                own_file = Path(scratch, "own")
+                own = self._recover_volumes(volumes, own_file)
+                branch = self.find_branch(backup, file, own.origin, own_file)
         except BackupError as error:
             text = f"the backup cannot be compared with the volumes: {error}"
             yield Loss("unused-volumes", len(volumes), text)
             return
-        problem = backup.missing_from(own)
+        problem = " and ".join(filter(None, (branch, backup.missing_from(own))))
         if backup.origin.genesis != own.origin.genesis:
             problem = f"is from an earlier cluster, and lacks all {own.origin.index} entries"
         if problem:
@@ -129,6 +159,7 @@ class Sources:
     def _join(self, names: Sequence[str], path: Path) -> Verified:
         # Keep the sources' documents in files, because together they may not fit in memory.
         files: list[tuple[bytes, Path]] = []
+        copies: list[tuple[str, Origin, Path]] = []
 
         def read_all(draft: Path) -> Iterator[tuple[str, Verified]]:
             for name in names:
@@ -138,6 +169,8 @@ class Sources:
                 for loss in verified.losses:
                     if loss not in verified.importer.losses:
                         self.warn(f"{name}: {loss.text}")
+                copy = shutil.copyfile(draft, draft.with_name(f"source-{len(copies)}"))
+                copies.append((name, verified.origin, copy))
                 yield name, verified
 
         with TemporaryDirectory() as scratch, ExitStack() as stack:
@@ -145,6 +178,13 @@ class Sources:
             newest = Path(scratch, "newest")
             best = keep_newest(read_all(draft), draft, newest)
             assert best is not None, "there are several sources"
+            for name, origin, copy in copies:
+                if branch := self.find_branch(best, newest, origin, copy):
+                    raise BackupError(
+                        f"compared with {name}, the longest backup {branch}: leave out the "
+                        "backups of the history that you do not want"
+                    )
+                copy.unlink()
             sources = replace(self, trusted=self.trusted.for_cluster(best.importer.record(0)))
             replay = stack.enter_context(sources._replay(path))
             replay.take("the newest source", pieces_of(newest))
