@@ -170,8 +170,7 @@ class Volumes:
                 problems.append(str(error))
                 continue
             losses = [*verified.losses, *contents.losses(start, verified.origin.entry)]
-            if verified.importer.documents.store.names():
-                losses += edits.losses(verified.record)
+            losses += edits.losses(verified.record)
             return replace(verified, losses=tuple(losses))
         raise contents.failure(problems)
 

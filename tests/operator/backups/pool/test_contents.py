@@ -175,6 +175,12 @@ def test_data_without_a_good_copy_is_never_lost_silently(stopped: Stopped) -> No
         stopped.recover()
 
 
+def test_an_edit_that_is_damaged_everywhere_is_a_loss(stopped: Stopped) -> None:
+    for volume in stopped.volumes:
+        destroy(volume / "documents.db", b"edit-3")
+    assert " damaged-documents=4" in stopped.recover().accepted_loss
+
+
 def test_a_backup_ends_before_the_checkpoint_only_if_the_log_allows_it(stopped: Stopped) -> None:
     trusted = TrustedHistory(stopped.genesis)
     output = Output(stopped.folder / "backup")

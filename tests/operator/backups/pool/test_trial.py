@@ -165,3 +165,10 @@ def test_missing_code_is_an_error_and_no_loss(
     monkeypatch.setattr(Bank, "versions", (2,))
     with pytest.raises(BackupError, match="version 1 of"):
         stopped.recover()
+
+
+def test_damaged_documents_are_a_loss_even_if_the_log_names_none(stopped: Stopped) -> None:
+    """A new document is only in these files at first."""
+    for volume in stopped.volumes:
+        (volume / "documents.db").write_bytes(b"damaged" * 1000)
+    assert " damaged-documents=4" in stopped.recover().accepted_loss
