@@ -76,7 +76,10 @@ from dwcp_runtime.wire.volume import MIB, Shares
 
 STOP_S_MAX: Final = 30.0
 START_S_MAX: Final = 120.0
-CONTINUES: Final = "an earlier recovery is unfinished. It continues with the data that it chose"
+CONTINUES: Final = (
+    "an earlier recovery is unfinished. It continues with the data that it chose. If the members "
+    "cannot load that data, recover again, and name other data with --backup"
+)
 
 
 class _RepeatedError(RefusedChangeError):
@@ -176,7 +179,12 @@ def is_unfinished(layout: Layout) -> bool:
     """True if the members of a recovered cluster have yet to load their data, and still can."""
     if not (layout.origin.exists() and layout.former.exists()):
         return False
-    return not layout.genesis.exists() or _looks_intact(layout)
+    if not layout.genesis.exists():
+        return True
+    # The origin's file is no proof. It comes back whenever a member stays silent, even years later.
+    history = _verified_history(layout)
+    has_served = history is not None and history.index > 0
+    return not has_served and _looks_intact(layout)
 
 
 def _looks_intact(layout: Layout) -> bool:
