@@ -433,8 +433,10 @@ def _describe(
     text = f"From {origin}: {preview.loss}"
     if history is not None and preview.index < history.index:
         text += f"; the cluster had reached at least entry {history.index}"
-    if history is not None and history.went_back and source.backup is None:
-        if {*source.members} & {*history.lacking}:
+    if history is not None and history.went_back:
+        if source.backup is not None:
+            text += f"; {history.doubt_about_backup}"
+        elif {*source.members} & {*history.lacking}:
             text += f"; the history went back, so writes before entry {history.index} may be lost"
         else:
             text += "; the writes that other members accepted after they went back are lost"

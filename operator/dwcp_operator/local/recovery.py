@@ -300,10 +300,21 @@ def read_data(layout: Layout, sources: Sources, backups: Sequence[str], draft: P
             text = f"the history went back, so writes before entry {history.index} may be lost too"
             losses.append(Loss("history-went-back", history.index, text))
     verified = sources.recover([str(volume) for volume in volumes], backups, draft)
-    if history is not None and verified.origin.index < history.index:
-        text = f"the cluster had reached at least entry {history.index}"
-        losses.append(Loss("reached", history.index, text))
+    if records and verified.origin.genesis != records[0].hash():
+        # Each cluster numbers its entries from 1, so the indexes cannot be compared.
+        text = "all writes since the last recovery or restore are lost"
+        losses.append(Loss("earlier-cluster", 1, text))
+    elif history is not None:
+        losses += _known_losses(history, verified.origin, is_backup=bool(backups))
     return replace(verified, losses=(*verified.losses, *losses))
+
+
+def _known_losses(history: VerifiedHistory, origin: Origin, *, is_backup: bool) -> Iterator[Loss]:
+    if origin.index < history.index:
+        text = f"the cluster had reached at least entry {history.index}"
+        yield Loss("reached", history.index, text)
+    if is_backup and history.went_back:
+        yield Loss("history-went-back", history.index, history.doubt_about_backup)
 
 
 def next_manifest(

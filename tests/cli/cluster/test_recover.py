@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.request import urlopen
 
+import msgspec
 import pytest
 
 from dwcp.wire.constants import CLUSTER_VERSION
@@ -25,6 +26,7 @@ from dwcp_operator.local.control import newest_record, read_only_platform
 from dwcp_operator.local.errors import LocalError, RefusedChangeError
 from dwcp_operator.local.layout import Layout, open_layout, prepare, read_cluster
 from dwcp_operator.local.processes import find_members
+from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from dwcp_operator.secret_store import new_key
 from support.cli.local import MANIFEST, Local, local_cluster
 from support.replica.ports import free_port
@@ -149,9 +151,36 @@ def test_an_encrypted_backup_replaces_all_volumes(stopped: Local, original: Path
 
     layout = Layout(stopped.root)
     layout.used_origin.rename(layout.origin)  # as if the members had never loaded the data
+    (layout.root / HISTORY_FILE).unlink()
     first = min((original / "backups").glob("*Z.dwcpbackup"))
     stopped.ok("recover", f"--backup={first}", key, "--accept-unproven", "--yes")
     assert balance(stopped) == "1"
+
+
+def test_a_recovered_cluster_that_breaks_is_not_just_restarted(
+    stopped: Local, original: Path
+) -> None:
+    layout = Layout(stopped.root)
+    stopped.ok("recover", "--yes")
+    stopped.here("put", "balance", "4")
+    history = layout.root / HISTORY_FILE
+    stopped.wait("the data is loaded", layout.used_origin.exists)
+    stopped.wait("an entry", lambda: history.exists() and json.loads(history.read_text())["index"])
+    stopped.here("down")
+    asyncio.run(read_only_platform(layout).serve_backup())  # as for a member that stays silent
+    assert "any later writes are lost" in stopped.refused("recover")
+
+    shutil.rmtree(layout.members)
+    backup = (f"--backup={original / 'backups'}", f"--key-file={original / 'key'}")
+    loss = stopped.refused("recover", *backup, "--accept-unproven")
+    assert "all writes since the last recovery" in loss
+
+
+def test_a_backup_may_be_from_the_history_that_went_back(stopped: Local, original: Path) -> None:
+    alarm = VerifiedHistory(epoch=0, record_hash="", index=1, went_back=True)
+    (stopped.root / HISTORY_FILE).write_bytes(msgspec.json.encode(alarm))
+    backup = (f"--backup={original / 'backups'}", f"--key-file={original / 'key'}")
+    assert "after the history went back" in stopped.refused("recover", *backup)
 
 
 def test_the_service_starts_the_new_cluster(stopped: Local, original: Path) -> None:
