@@ -160,9 +160,14 @@ class Volumes:
                 )
                 raise BackupError("; ".join(problems))
             if contents.is_disputed(start):
+                holders = ", ".join(
+                    volume.source.name
+                    for volume in contents.volumes
+                    if volume.state == start.table.digest
+                )
                 raise BackupError(
-                    f"only former members have signed the state at entry {start.index}, and not "
-                    "all volumes have it: leave out the one you distrust"
+                    f"only former members have signed the state at entry {start.index}, and it is "
+                    f"only on {holders}: leave out these volumes, or else all the others"
                 )
             try:
                 verified = Trial(contents, edits, start, cut, self.entry_s_max).run(output)

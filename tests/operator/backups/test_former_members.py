@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -20,9 +23,14 @@ from dwcp.wire.sites import Policy, Site, SiteList, Sites
 from dwcp_cli.cluster.backup import create
 from dwcp_operator.backups.download import make_permit
 from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.pool.contents import Contents
+from dwcp_operator.backups.pool.reader import VolumeSource
+from dwcp_operator.backups.pool.states import StatePool
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.volumes import Volumes
+from dwcp_replica.consensus.effects import BaseRecord, EpochBegun
+from dwcp_replica.durable.pieces import Piece
 from dwcp_replica.store.backup.documents import document_parts, witness_of
 from dwcp_replica.store.backup.signers import BackupSigners
 from dwcp_replica.store.store import Store
@@ -158,6 +166,33 @@ def test_sites_accept_an_old_state_that_they_have_or_that_enough_of_them_signed(
     same, signed = Forgery(), Forgery((4,))
     same.backup(1).finish().check_contains(same.backup(1, same.certified).finish())
     signed.backup(2).finish().check_contains(signed.backup(1, signed.certified).finish())
+
+
+@dataclass(frozen=True)
+class ForgedVolume(VolumeSource):
+    forgery: Forgery
+    stamp_ms: int
+
+    def pieces(self) -> Iterator[Piece]:
+        head, state, *_ = self.forgery.parts(self.stamp_ms)
+        yield Piece("genesis", msgspec.msgpack.encode(head.genesis))
+        base = BaseRecord(1, self.forgery.header.hash(), 1, 1, head.checkpoint, BODY)
+        for record in (base, EpochBegun(self.forgery.certified)):
+            yield Piece("log", msgspec.msgpack.encode(record))
+        for key, value in state.pairs:
+            yield Piece("records", value, key)
+
+
+@pytest.mark.parametrize(("stamp_ms", "disputes"), [(1, [False]), (666, [True, True])])
+def test_a_state_of_former_members_must_be_on_all_volumes(
+    tmp_path: Path, stamp_ms: int, disputes: list[bool]
+) -> None:
+    forgery = Forgery()
+    volumes = [ForgedVolume(str(tmp_path), None, forgery, stamp) for stamp in (1, stamp_ms)]
+    with closing(StatePool()) as states:
+        contents = Contents(volumes, TrustedHistory(None), states, tmp_path)
+    certified = [start for start in contents.starts if start.checkpoint is not None]
+    assert [contents.is_disputed(start) for start in certified] == disputes
 
 
 @pytest.mark.slow
