@@ -22,13 +22,20 @@ from prometheus_client import CollectorRegistry
 from dwcp.wire.records import Origin
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.pool.reader import is_backup_statement, is_reader
+from dwcp_operator.backups.replay import Verified
 from dwcp_operator.backups.sources import Sources, unseen_data
 from dwcp_replica.durable.pieces import Piece
 from dwcp_replica.node.stopped_member import pieces_on, signers_on
 from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
 from dwcp_runtime.wire.backup import PART_BYTES_MAX
 
-_NEEDS_CONSENT: Final = ("stuck-entry", "disputed-entry", "unused-volumes", "other-history-from")
+_NEEDS_CONSENT: Final = (
+    "stuck-entry",
+    "disputed-entry",
+    "unused-volumes",
+    "other-history-from",
+    "damaged-until",
+)
 """A user who has seen no preview has agreed to lose only the newest writes, and none of these."""
 _QUOTED_NAME: Final = re.compile(r"""(?<!\w)(['"])(?:\\.|[^\\])*?\1""")
 """A loss can quote the names of documents, which strangers must not learn."""
@@ -52,9 +59,8 @@ def prepare_backup(
     """
     if all(map(is_reader, names)):
         verified = sources.recover(names, (), file)
-        unexpected = [loss.text for loss in verified.losses if loss.reason in _NEEDS_CONSENT]
-        if unexpected and not accepts_loss:
-            raise BackupError("; ".join(unexpected))
+        if not accepts_loss:
+            check_only_expected_loss(verified)
     elif accepts_loss:
         verified = sources.recover(compare, names, file)
     else:
@@ -72,6 +78,15 @@ def prepare_backup(
             for loss in unseen_data(verified, own):
                 raise BackupError(f"the volumes may have more than the backup: {loss.text}")
     return msgspec.structs.replace(verified.origin, loss=verified.accepted_loss), verified.loss
+
+
+def check_only_expected_loss(verified: Verified) -> None:
+    """Raise BackupError if a recovery loses more than a user without a preview has agreed to."""
+    if unexpected := [loss.text for loss in verified.losses if loss.reason in _NEEDS_CONSENT]:
+        raise BackupError(
+            f"{'; '.join(unexpected)}. Restore a backup instead. To take one from a volume, see "
+            "docs/how-to/backup.md#back-up-stopped-volumes"
+        )
 
 
 async def serve_backup(

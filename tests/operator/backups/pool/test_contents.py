@@ -19,6 +19,7 @@ from dwcp.wire.records import Origin
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.pool.trial import Output
 from dwcp_operator.backups.replay import Verified
+from dwcp_operator.backups.server import check_only_expected_loss
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_replica.consensus.effects import CertificateRecord, EntryRecord, Record
@@ -169,6 +170,8 @@ def test_data_without_a_good_copy_is_never_lost_silently(stopped: Stopped) -> No
     verified = stopped.recover()
     assert verified.revision == 1
     assert " damaged-until=" in verified.accepted_loss
+    with pytest.raises(BackupError, match="the rest is damaged"):
+        check_only_expected_loss(verified)
     for volume in stopped.volumes:
         (volume / LOG).unlink()
     with pytest.raises(BackupError, match=r"no usable volume.* the log is missing"):
