@@ -48,7 +48,7 @@ class Preview(NamedTuple):
 
     id: str
     loss: str
-    index: int
+    last_index: int
     """The last log entry that is kept."""
 
 
