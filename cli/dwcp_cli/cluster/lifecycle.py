@@ -110,18 +110,10 @@ def up(
     """
     from dwcp_operator.local.control import check_machine
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
-    from dwcp_operator.local.layout import Layout, check_format
     from dwcp_operator.local.optional_cel import check_cel
-    from dwcp_operator.local.switch import finish_interrupted
     from dwcp_operator.local.up import choose_gateway_port, implied_manifest
 
-    # Check the data format before the manifest. Otherwise the user might fix an outdated manifest,
-    # and only then learn that this version cannot read the data.
-    with exit_on(EXIT_NO_CLUSTER, LocalError):
-        check_format(data_dir)
-    if not dry_run:
-        with exit_on(EXIT_REFUSED, LocalError):
-            finish_interrupted(Layout(data_dir.absolute()))
+    _open_directory(data_dir, dry_run=dry_run)
     if file is None:
         file = implied_manifest(data_dir, DEFAULT_MANIFEST, create=create)
     wanted = read_manifest(file, data_dir)
@@ -160,6 +152,20 @@ def up(
         _detach(layout, lock, timeout_s, gateway_port)
     else:
         _run_in_foreground(layout, lock, timeout_s)
+
+
+def _open_directory(data_dir: Path, *, dry_run: bool) -> None:
+    from dwcp_operator.local.errors import LocalError
+    from dwcp_operator.local.layout import Layout, check_format
+    from dwcp_operator.local.switch import finish_interrupted
+
+    # Check the data format before the manifest. Otherwise the user might fix an outdated manifest,
+    # and only then learn that this version cannot read the data.
+    with exit_on(EXIT_NO_CLUSTER, LocalError):
+        check_format(data_dir)
+    if not dry_run:
+        with exit_on(EXIT_REFUSED, LocalError):
+            finish_interrupted(Layout(data_dir.absolute()))
 
 
 def _run_in_foreground(layout: Layout, lock: SupervisorLock, timeout_s: float) -> None:
