@@ -51,6 +51,11 @@ class Chain:
         return self.files[max(self.files)]
 
     @property
+    def series(self) -> str:
+        """The stem without its time. Only within one series do the names sort by age."""
+        return re.sub(r"-[0-9]{8}T[0-9]{6}Z$", "", self.stem)
+
+    @property
     def size_bytes(self) -> int:
         """The size of all files."""
         return sum(file.size_bytes for file in self.files.values())
@@ -108,7 +113,7 @@ class Catalog:
         return catalog, chains, match is not None
 
     def chains(self, cluster: str | None = None) -> list[Chain]:
-        """List the chains, oldest first. If `cluster` is given, list only that cluster's chains."""
+        """List the chains, each series oldest first. If `cluster` is given, list only its own."""
         by_stem: dict[str, dict[int, StoredFile]] = {}
         for file in self.storage.files():
             if match := _NAME.fullmatch(file.name):

@@ -29,7 +29,7 @@ from dwcp.wire.operations import KeyValue
 from dwcp.wire.records import Origin
 from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups import documents
-from dwcp_operator.backups.catalog import Catalog, time_text
+from dwcp_operator.backups.catalog import Catalog, Chain, time_text
 from dwcp_operator.backups.continuity import break_in_store
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.pool.trial import Output
@@ -128,7 +128,15 @@ class Sources:
         catalog, chains, is_named = Catalog.find(name, self.key)
         if is_named or self.at is not None:
             return name
-        return catalog.storage.url(chains[-1].last.name)
+        urls = _newest_of_each_series(catalog, chains)
+        if len(urls) > 1:
+            # Don't choose by time. Copying changes the files' times, and the latest series may be
+            # from another cluster, or from a history that went back.
+            raise BackupError(
+                f"{name} has several series of backups, so name one file. The newest of each "
+                f"series are: {shlex.join(urls)}"
+            )
+        return urls[0]
 
     def _left_behind(self, backup: Verified, file: Path, volumes: Sequence[str]) -> Iterator[Loss]:
         """Describe the data that the volumes have and the backup lacks."""
@@ -225,7 +233,7 @@ class Sources:
         catalog, chains, is_named = Catalog.find(name, self.key)
         at = self.at
         if at is None and not is_named:
-            newest = shlex.quote(catalog.storage.url(chains[-1].last.name))
+            newest = " or ".join(map(shlex.quote, _newest_of_each_series(catalog, chains)))
             raise BackupError(f"give a time with --at, or name one backup, such as {newest}")
         at_ms = None if at is None else round(at.timestamp() * 1_000_000) // 1000
         messages_by_cause: dict[str, list[str]] = {}
@@ -248,3 +256,8 @@ class Sources:
         for first, *others in messages_by_cause.values():
             problems.append(f"{first} (the same for {len(others)} more)" if others else first)
         raise BackupError("; ".join(problems))
+
+
+def _newest_of_each_series(catalog: Catalog, chains: list[Chain]) -> list[str]:
+    newest = {chain.series: chain.last for chain in chains}
+    return [catalog.storage.url(file.name) for file in newest.values()]

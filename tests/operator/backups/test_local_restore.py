@@ -98,3 +98,18 @@ def test_a_problem_of_several_backups_is_reported_once(tmp_path: Path) -> None:
         prepare_restore(sources, str(tmp_path), tmp_path / "new", None)
     assert str(raised.value).count("cut short") == 1
     assert "(the same for 1 more)" in str(raised.value)
+
+
+def test_the_last_name_among_several_series_is_not_taken_for_the_newest(tmp_path: Path) -> None:
+    sources = Sources(TrustedHistory(GENESIS.hash()), print)
+    for day in (8, 9):
+        (tmp_path / f"demo_daily-2026010{day}T000000Z.dwcpbackup").touch()
+    with pytest.raises(BackupError, match=r"daily-20260109.*cut short"):
+        sources.recover([], [str(tmp_path)], tmp_path / "draft")
+
+    (tmp_path / "demo_weekly-20260103T000000Z.dwcpbackup").touch()
+    both = r"daily-20260109.*weekly-20260103"
+    with pytest.raises(BackupError, match=both):
+        sources.recover([], [str(tmp_path)], tmp_path / "draft")
+    with pytest.raises(BackupError, match=both):
+        prepare_restore(sources, str(tmp_path), tmp_path / "new", None)
