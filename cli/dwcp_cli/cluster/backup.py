@@ -469,6 +469,17 @@ def restore(
             f"use `dwcp up --gateway 2379 {layout.flag}`."
         )
     context.invoke(up, file=manifest, data_dir=new_dir, detach=True, **start)
+    print_new_genesis(new_dir)
+
+
+def print_new_genesis(data_dir: Path) -> None:
+    """Tell the user that the genesis hash that they have kept does not cover future backups."""
+    from dwcp_operator.admin.directory import load_genesis
+
+    with exit_on_admin_errors():
+        genesis = load_genesis(data_dir).record.hash()
+    say(f"The new genesis hash is {genesis.hex()}.")
+    say("Keep it in a safe place: the old hash cannot restore this cluster's backups.")
 
 
 @backup.command(hidden=True)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dwcp.errors import BadCluster
-from dwcp_cli.cluster.backup import KEY_FILE, OLD_EXPORTS_WARNING
+from dwcp_cli.cluster.backup import KEY_FILE, OLD_EXPORTS_WARNING, print_new_genesis
 from dwcp_cli.cluster.lifecycle import await_gateway, print_up, read_manifest
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
@@ -183,6 +183,8 @@ def _start(layout: Layout, stop: Stop) -> None:
 
     status = recovery.start(layout, stop, partial(click.echo, err=True))
     print_up(layout, status)
+    if layout.genesis.exists():  # a site has none until the other sites agree
+        print_new_genesis(layout.root)
     port = None
     with suppress(OSError, ValueError):  # the supervisor starts no gateway then
         port = requested_port(layout)

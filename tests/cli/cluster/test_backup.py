@@ -24,6 +24,7 @@ from dwcp.wire.constants import MAX_KEY_BYTES
 from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp_cli import group
 from dwcp_console.actions import Action
+from dwcp_operator.admin.directory import load_genesis
 from dwcp_operator.backups.encryption import write_key
 from dwcp_operator.local.actions import LocalActions
 from support.cli.local import Local, local_cluster
@@ -112,6 +113,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         output = dwcp("recover", "--data", new, "--yes")
         index = re.findall(r"entries up to (\d+)", output)[-1]
         assert "exported clients need new files" in output
+        assert load_genesis(new).record.hash().hex() in output
         assert (new / "restored.dwcpbackup").stat().st_mode & 0o777 == 0o600
         assert "restore" in dwcp("get", "--data", new, "after")
         assert all(f"ends with {key[-1]}" in dwcp("get", "--data", new, key) for key in LONG_KEYS)
