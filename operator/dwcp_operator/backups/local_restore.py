@@ -24,7 +24,7 @@ from dwcp.directory import data_flag
 from dwcp.trusted_history import TrustedHistory
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Verified
-from dwcp_operator.backups.restored_spec import missing_settings, spec_of
+from dwcp_operator.backups.restored_spec import missing_clients, missing_settings, spec_of
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource import applicability
@@ -74,6 +74,8 @@ def prepare_restore(
             cluster = wanted.metadata.name
             namespace = wanted.metadata.namespace
             spec = wanted.spec
+            for warning in missing_clients(record, spec):
+                sources.warn(warning)
         if (problem := restore_problem(verified.origin, spec)) is not None:
             raise BackupError(f"{problem}. Make this change in a manifest, and pass it with -f")
         metadata: dict[str, Any] = {"name": cluster, "namespace": namespace}

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from msgspec.structs import asdict
 
+from dwcp.rights import rights_text
 from dwcp.wire.quorum import SIZES
 from dwcp.wire.records import EpochRecord, ModePolicy, Settings
 from dwcp_operator.resource.cluster import ClusterSpec
@@ -59,6 +60,19 @@ def missing_settings(record: EpochRecord) -> str:
         f"the backup cannot bring back {names}, or any Kubernetes settings. "
         "If you had set any of them, apply a manifest to the new cluster"
     )
+
+
+def missing_clients(record: EpochRecord, spec: ClusterSpec) -> list[str]:
+    """Return a warning for each client that `spec` lacks, such as one that a command added."""
+    if record.has_sites:  # each site defines its own clients
+        return []
+    return [
+        f"the client {client.name} is not restored, because the manifest lacks it. It could "
+        f"{rights_text(client.rights)}. If you need it, add it to spec.clients, and apply "
+        "the manifest"
+        for client in record.clients
+        if client.name not in spec.client_names
+    ]
 
 
 def _compaction(settings: Settings) -> dict[str, object] | None:

@@ -17,7 +17,7 @@ from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_cli import group
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.local_restore import BACKUP_FILE, prepare_restore
-from dwcp_operator.backups.restored_spec import spec_of
+from dwcp_operator.backups.restored_spec import missing_clients, spec_of
 from dwcp_operator.backups.sources import Sources
 from support.store.driver import GENESIS
 
@@ -44,6 +44,13 @@ def test_the_first_client_stays_the_first() -> None:
         ClientIdentity("default", b"k" * 32, ALL_RIGHTS),
     )
     assert spec_of(replace(GENESIS, clients=clients)).client_names == ("ops", "default")
+
+
+def test_a_client_that_the_manifest_lacks_is_named() -> None:
+    added = ClientIdentity("web", bytes(32), ALL_RIGHTS)
+    record = replace(GENESIS, clients=(*GENESIS.clients, added))
+    (warning,) = missing_clients(record, spec_of(GENESIS))
+    assert "the client web is not restored" in warning
 
 
 def fail_to_restore(tmp_path: Path, message: str) -> None:
