@@ -26,6 +26,7 @@ from dwcp_cli.common.exit_codes import (
     EXIT_REFUSED,
     exit_on,
     exit_on_admin_errors,
+    fail,
 )
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import data_option, timeout_option
@@ -100,7 +101,7 @@ def recover(
     if (file or genesis) and not backups:
         raise click.UsageError("-f and --genesis need --backup")
     wanted = None if file is None else read_manifest(file, data_dir)
-    layout = _open(data_dir, wanted)
+    layout = _open(data_dir, wanted, backups)
     with (
         exit_on(EXIT_REFUSED, OSError, LocalError, NoFreePortsError),
         exit_on(EXIT_BAD_INPUT, ManifestError),
@@ -135,11 +136,17 @@ def recover(
         _start(layout, stop)
 
 
-def _open(data_dir: Path, wanted: DWCPCluster | None) -> Layout:
+def _open(data_dir: Path, wanted: DWCPCluster | None, backups: tuple[str, ...]) -> Layout:
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import Layout, check_format, read_cluster
     from dwcp_operator.local.site_recovery import create_if_only_key
 
+    if backups and not any(data_dir.glob("*")):
+        fail(
+            EXIT_NO_CLUSTER,
+            f"no cluster in {data_dir}: name the right directory. If it is lost, run "
+            "`dwcp backup restore FILE --genesis HASH --to DIR`: see docs/how-to/backup.md#restore",
+        )
     layout = Layout(data_dir.absolute())
     with exit_on(EXIT_NO_CLUSTER, LocalError):
         create_if_only_key(layout, wanted)

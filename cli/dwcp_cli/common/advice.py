@@ -44,6 +44,8 @@ def completed(message: str) -> str:
         words = match[1].split()
         if words == ["migrate"]:  # a migration targets a new cluster, not the current one
             return match[0]
+        if "--genesis" in words:  # this option replaces --data
+            return match[0]
         for option in _command(context.find_root(), words).params:
             name = option.opts[0]
             if name in given and name not in words and "--help" not in words:

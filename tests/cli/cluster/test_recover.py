@@ -19,6 +19,7 @@ import msgspec
 import pytest
 
 from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp_operator.admin.directory import load_genesis
 from dwcp_operator.backups.encryption import write_key
 from dwcp_operator.backups.replay import Verified
 from dwcp_operator.local import recovery, switch
@@ -132,6 +133,19 @@ def test_the_next_boot_starts_the_recovered_cluster(stopped: Local, tmp_path: Pa
     stopped.ok("recover", "--yes")
     assert balance(stopped) == "4"
     assert len(list(former.root.parent.iterdir())) == 2
+
+
+def test_a_lost_directory_leads_to_a_restore(cluster: Local, original: Path) -> None:
+    file = max((original / "backups").glob("*.0001.dwcpbackup"))
+    error = cluster.refused("recover", f"--backup={file}", code=3)
+    (advice,) = re.findall("`dwcp (.*?)`", error)
+    genesis = load_genesis(original / "data").record.hash()
+    values = {"FILE": str(file), "HASH": genesis.hex(), "DIR": str(cluster.root)}
+    words = [values.get(word, word) for word in advice.split()]
+    command = [*cluster.command, *words, f"--key-file={original / 'key'}", "--gateway=off"]
+    output = subprocess.check_output(command, text=True, timeout=150)
+    assert load_genesis(cluster.root).record.hash().hex() in output
+    assert balance(cluster) == "2"
 
 
 def test_an_encrypted_backup_replaces_all_volumes(stopped: Local, original: Path) -> None:
