@@ -40,6 +40,7 @@ from dwcp_replica.store.backup.signers import signers_of
 from dwcp_replica.store.digest import EMPTY
 from dwcp_runtime.wire.backup import ResultMarks
 
+_NO_KEY: Final = "it has no member's key"
 _PROBLEM_BYTES_MAX: Final = 300
 _UNDECODABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
 _decode_record: Final = msgspec.msgpack.Decoder(Record).decode
@@ -118,7 +119,7 @@ class Contents:
         for volume in self.volumes:
             volume.signer = self._find_signer(volume)
             if volume.signer is None:
-                volume.damage.add("it has no member's key")
+                volume.damage.add(_NO_KEY)
         self._all = [volume for volume in self._all if not self._never_joined(volume)]
         self.starts = self._find_starts()
         """The possible starts, best first. Their states may turn out to be incomplete."""
@@ -299,8 +300,14 @@ class Contents:
 
 
 def _problem(volume: Volume) -> str:
+    is_used = volume.has_log and not volume.refusal
+    if is_used and volume.keys and volume.damage == {_NO_KEY}:
+        return (
+            f"the key on the volume {volume.source.name} is not a member's, which is normal if "
+            "that replica was still joining"
+        )
     reason = volume.refusal or ", and ".join(sorted(volume.damage)[:3])
-    verdict = "is damaged" if volume.has_log and not volume.refusal else "cannot be used"
+    verdict = "is damaged" if is_used else "cannot be used"
     return f"the volume {volume.source.name} {verdict}: {reason}"
 
 

@@ -194,6 +194,19 @@ def test_a_backup_ends_before_the_checkpoint_only_if_the_log_allows_it(stopped: 
         volumes.write(trusted, output)
 
 
+def test_a_joining_replica_is_not_called_damaged(original: Stopped, tmp_path: Path) -> None:
+    joining = tmp_path / "test-4"
+    joining.mkdir()
+    DataDirectory.open(joining, name="test-4", cluster="test").close()
+    skipped = shutil.ignore_patterns("identity.key", "spare")
+    shutil.copytree(original.volumes[0], joining, ignore=skipped, dirs_exist_ok=True)
+    warnings: list[str] = []
+    sources = Sources(TrustedHistory(original.genesis), warnings.append)
+    sources.recover([str(original.folder), str(joining)], [], tmp_path / "backup")
+    (warning,) = (warning for warning in warnings if "test-4" in warning)
+    assert "still joining" in warning
+
+
 def test_a_volume_that_cannot_be_used_is_named(stopped: Stopped) -> None:
     wiped = stopped.volumes[3]
     shutil.rmtree(wiped / "wal")
