@@ -350,7 +350,7 @@ def test_the_guide_to_recovery_works(here: Path) -> None:
         for lost in (supervisor, *members[2:]):
             psutil.Process(lost["pid"]).kill()
         page.sh("rm -r .dwcp/members/demo-[23]")
-        assert "add --yes" in page.run("dwcp recover", code=1)
+        assert "add --yes" in page.run("dwcp recover", code=1, typed="n\n")
         page.own["--key-file"] = "--yes --key-file"
         page.run("dwcp recover --backup")
         assert page.sh("dwcp get a").split() == ["a", "1"]
