@@ -74,6 +74,7 @@ from dwcp_operator.status.readiness import inconsistency_in
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.wire.volume import MIB, Shares
 
+CHECK_AGAIN_S: Final = 5.0
 STOP_S_MAX: Final = 30.0
 START_S_MAX: Final = 120.0
 CONTINUES: Final = (
@@ -210,7 +211,13 @@ def check_no_quorum(layout: Layout, warn: Warn) -> None:
     history = _verified_history(layout)
     if not layout.genesis.exists() or (history is not None and history.went_back):
         return
-    asyncio.run(check_members(load_chain(layout.root, warn)))
+    chain = load_chain(layout.root, warn)
+    try:
+        asyncio.run(check_members(chain))
+    except QuorumAliveError:
+        # Members that hang on an entry restart, and answer until they reach that entry again.
+        time.sleep(CHECK_AGAIN_S)
+        asyncio.run(check_members(chain))
 
 
 async def check_members(chain: RecordChain) -> None:
