@@ -79,7 +79,7 @@ STOP_S_MAX: Final = 30.0
 START_S_MAX: Final = 120.0
 CONTINUES: Final = (
     "an earlier recovery is unfinished. It continues with the data that it chose. If the members "
-    "cannot load that data, recover again, and name other data with --backup"
+    "sign a genesis but cannot load that data, recover again, and name other data with --backup"
 )
 
 
