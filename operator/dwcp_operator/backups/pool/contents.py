@@ -291,6 +291,8 @@ class Contents:
 
     def failure(self, problems: list[str]) -> BackupError:
         """The error to raise if no backup can be made."""
+        if self._all and all(OTHER_FORMAT in volume.damage for volume in self._all):
+            return BackupError(OTHER_FORMAT)
         damaged = [_problem(volume) for volume in self._all if volume.refusal or volume.damage]
         reasons = "; ".join(problems + damaged) or "no certified state was found"
         return BackupError(
