@@ -177,6 +177,8 @@ class Contents:
         if found:
             return next(iter(found.values()))
         for volume in self.volumes:
+            if OTHER_FORMAT in volume.damage:
+                continue
             for variant in within_one_bit(volume.genesis):
                 if (signed := _valid_genesis(variant, self.trusted.genesis)) is not None:
                     return signed
