@@ -222,6 +222,15 @@ async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
         with pytest.raises(OSError, match="403"):
             await asyncio.to_thread(signer.sign, vote)
         tls = mounted(held, "member", tmp_path / "tls")
+        statement = scope_of(stopped[1], stopped[1]).signing_bytes("backup-witness", b"a state")
+        assert await asyncio.to_thread(signer.sign, statement)
+        intruder = mounted(held, "member", tmp_path / "intruder")
+        shutil.copyfile(
+            intruder / "tls.crt", intruder / "ca.crt"
+        )  # so that only the reader refuses
+        (as_new_member,) = VolumeSource(urls[0], intruder).signers([signer.public_key])
+        with pytest.raises(OSError, match="does not answer"):
+            await asyncio.to_thread(as_new_member.sign, statement)
         async with from_backup(tmp_path / "new", url, origin, tls) as new:
             assert len(await keys(new, await new.bootstrap())) == PUTS
 
