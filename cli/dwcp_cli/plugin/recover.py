@@ -76,9 +76,11 @@ def recover(
     with if_interrupted(f"The operator continues: see {cluster.plugin_command('status')}."):
         status = _finish(cluster, timeout_s)
     label = f"dwcp.dev/cluster-id={status['recoveredFrom']['clusterId']}"
-    delete = cluster.command_line(f"delete pvc,secret,configmap -l {label}")
+    delete = cluster.command_line(f"delete pvc,secret -l {label}")
     text = (
         f"{cluster.name} is recovered. Restart the programs that mount a client's Secret.\n"
+        f"The new genesis hash is {status['genesisHash']}.\n"
+        "Keep it in a safe place: the old hash cannot restore this cluster's backups.\n"
         f"The old volumes are kept. When you no longer need them: {delete}"
     )
     show(status, text)

@@ -74,8 +74,9 @@ def test_one_command_recovers_from_two_of_four_volumes(
     lose_volumes(cluster, "source-2", "source-3")
 
     command = advised_recovery(cluster, "Available")
-    print(user.run(f"{command} --yes --as=ann", timeout_s=WAIT_S))
+    printed = user.run(f"{command} --yes --as=ann", timeout_s=WAIT_S)
     after = cluster.status()
+    assert after["genesisHash"] in printed
     assert after["summary"] == "Healthy"
     assert after["genesisHash"] != before["genesisHash"]
     assert client_key(cluster) == key
@@ -88,7 +89,7 @@ def test_one_command_recovers_from_two_of_four_volumes(
         kept = sandbox.get("pvc", f"{member}-{tag}", cluster.where)
         assert "ownerReferences" not in kept["metadata"]
     old = f"--selector=dwcp.dev/cluster-id={before['clusterId']}"
-    sandbox.kubectl("delete", "pvc,secret,configmap", old, cluster.where, timeout_s=WAIT_S)
+    sandbox.kubectl("delete", "pvc,secret", old, cluster.where, timeout_s=WAIT_S)
     sandbox.recycle_volumes()
     cluster.start_client(image)
     cluster.put("after", "the loss")
