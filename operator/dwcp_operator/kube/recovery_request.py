@@ -431,7 +431,9 @@ def _describe(
     else:
         origin = f"the backup {source.backup.file}"
     text = f"From {origin}: {preview.loss}"
-    if history is not None and preview.last_index < history.index:
+    if preview.origin.genesis.hex() != source.genesis_hash:
+        history = None  # each cluster numbers its entries from 1, so we cannot compare them
+    if history is not None and preview.origin.index < history.index:
         text += f"; the cluster had reached at least entry {history.index}"
     if history is not None and history.went_back:
         if source.backup is not None:

@@ -48,8 +48,7 @@ class Preview(NamedTuple):
 
     id: str
     loss: str
-    last_index: int
-    """The last log entry that is kept."""
+    origin: Origin
 
 
 def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Awaitable[object]]]:
@@ -151,7 +150,7 @@ async def preview(http: aiohttp.ClientSession, snapshot: KubeSnapshot) -> Previe
         return None
     try:
         origin = await _origin(server, snapshot.subject)
-        return Preview(_preview_id(snapshot.subject, origin), await _loss(server), origin.index)
+        return Preview(_preview_id(snapshot.subject, origin), await _loss(server), origin)
     except MemberError as error:
         if problem := _why_silent(snapshot, error):
             raise ActionError(problem) from None

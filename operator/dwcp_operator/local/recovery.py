@@ -307,11 +307,9 @@ def read_data(layout: Layout, sources: Sources, backups: Sequence[str], draft: P
             text = f"the history went back, so writes before entry {history.index} may be lost too"
             losses.append(Loss("history-went-back", history.index, text))
     verified = sources.recover([str(volume) for volume in volumes], backups, draft)
-    if records and verified.origin.genesis != records[0].hash():
-        # Each cluster numbers its entries from 1, so the indexes cannot be compared.
-        text = "all writes since the last recovery or restore are lost"
-        losses.append(Loss("earlier-cluster", 1, text))
-    elif history is not None:
+    # Each cluster numbers its entries from 1, so a predecessor's indexes cannot be compared.
+    is_predecessor = bool(records) and verified.origin.genesis != records[0].hash()
+    if history is not None and not is_predecessor:
         losses += _known_losses(history, verified.origin, is_backup=bool(backups))
     return replace(verified, losses=(*verified.losses, *losses))
 

@@ -269,6 +269,10 @@ def test_volumes_that_went_back_are_used_only_if_no_other_is_left(world: World) 
     )
     kept = world.kube.all("configmaps")[f"demo-{TAG}-genesis"]
     kept["binaryData"] |= encoded({HISTORY_FILE: msgspec.json.encode(history)})
+    add_backup(world, "predecessor")
+    assert "entry 7" not in ask(world, ",backup=predecessor")
+    own_genesis = bytes.fromhex(world.status["genesisHash"])
+    world.members.origin = replace(world.members.origin, genesis=own_genesis)
     assert re.search("volumes of demo-3:.*at least entry 7.*after they went back", ask(world))
     assert re.search("demo-1, demo-2:.*before entry 7 may be lost", ask(world, ",without=demo-3"))
 
