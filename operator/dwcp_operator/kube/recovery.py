@@ -30,9 +30,17 @@ from dwcp_operator.kube.member_state import (
     termination_message,
 )
 from dwcp_operator.kube.objects import backup
-from dwcp_operator.kube.objects.names import MANAGER, MANAGER_LABEL, SERVE_PORT, Object, Subject
+from dwcp_operator.kube.objects.names import (
+    MANAGER,
+    MANAGER_LABEL,
+    RECOVERED_LABEL,
+    SERVE_PORT,
+    Object,
+    Subject,
+    genesis_map_name,
+)
 from dwcp_operator.kube.objects.pod import PodSettings
-from dwcp_operator.kube.retained import records_in
+from dwcp_operator.kube.retained import label, records_in
 from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, RecoveryRequest
@@ -69,7 +77,21 @@ async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -
     if all(urls):
         if source := subject.first_backup:
             records_map = await _records_map_of(writer, subject.namespace, source.genesis_hash)
-        await writer.create_pod(backup.restore_pod(subject, settings, urls, records_map))
+        former_maps = await _former_maps(writer, old) if subject.source else []
+        server_pod = backup.restore_pod(subject, settings, urls, records_map, former_maps)
+        await writer.create_pod(server_pod)
+
+
+async def _former_maps(writer: Writer, old: Subject) -> list[str]:
+    """Name the ConfigMaps of the clusters that earlier recoveries have replaced, newest first."""
+    # Follow the labels. An unrelated cluster may have had the same name, and must not be trusted.
+    names = [old.genesis_map]
+    while kept := await writer.api.get(CONFIG_MAP, old.namespace, names[-1]):
+        former_id = label(kept, RECOVERED_LABEL)
+        if former_id is None or genesis_map_name(old.name, former_id) in names:
+            break
+        names.append(genesis_map_name(old.name, former_id))
+    return names[1:]
 
 
 async def check_not_stuck(writer: Writer, namespace: str, names: list[str]) -> None:

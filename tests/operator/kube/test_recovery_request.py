@@ -297,3 +297,18 @@ def test_the_old_cluster_does_not_come_back_with_a_lost_status_or_resource(world
     world.restart_operator()
     run_until(world, lambda: "a recovery has replaced it" in world.messages)
     assert not world.kube.names("pods")
+
+
+@pytest.mark.thorough
+def test_the_restore_pod_gets_the_genesis_of_every_former_cluster(world: World) -> None:
+    add_backup(world, "nightly")
+    expected: list[str] = []
+    for _ in range(3):
+        expected.insert(0, f"demo-{world.status['clusterId'][:8]}-genesis")
+        lose_two_volumes(world)
+        ask(world, ",backup=nightly")
+        volumes = world.kube.all("pods")["demo-restore"]["spec"]["volumes"]
+        (records,) = (volume["projected"] for volume in volumes if volume["name"] == "records")
+        assert [source["configMap"]["name"] for source in records["sources"]] == expected
+        accept(world)
+        wait_ready(world)

@@ -419,7 +419,8 @@ async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: 
     volumes = {
         volume["name"]: volume for volume in shop.get("pods", "demo-restore")["spec"]["volumes"]
     }
-    assert volumes["records"]["configMap"]["name"] == f"demo-{TAG}-genesis"
+    (records,) = volumes["records"]["projected"]["sources"]
+    assert records["configMap"]["name"] == f"demo-{TAG}-genesis"
     shop.get("pods", f"demo-0-{TAG}-aaaaaaaa-read")["status"]["podIP"] = "127.0.1.99"
     await shop.run(3)
     assert "127.0.1.99" in served(shop)[0], "the restore Pod follows a reader's new address"

@@ -214,6 +214,7 @@ def restore_pod(
     settings: PodSettings,
     readers: Sequence[str] = (),
     records_map: str | None = None,
+    former_maps: Sequence[str] = (),
 ) -> Object:
     """The Pod that verifies a new cluster's initial data, and serves it to the members.
 
@@ -225,7 +226,7 @@ def restore_pod(
     - Otherwise the Pod combines the readers' data, and serves the result.
 
     `records_map` is the name of the ConfigMap with the old cluster's epoch records, if it still
-    exists.
+    exists. `former_maps` are those of its predecessors, whose backups the Pod then recognizes.
     """
     arguments = list(readers)
     source = subject.first_backup
@@ -245,21 +246,28 @@ def restore_pod(
     if subject.source is not None:
         arguments.append("--accept-loss")  # the user sees the loss in the preview
     body = _server(subject, subject.restore_name, arguments, restore_keys.SERVER, settings)
-    _add_records(body, records_map)
+    _add_records(body, records_map, former_maps)
     body["metadata"]["annotations"] = {SPEC_HASH: restore_hash(subject)}
     if source:
         _add_store(body, source)
     return _as_job(body, subject)
 
 
-def _add_records(pod: Object, records_map: str | None) -> None:
+def _add_records(pod: Object, records_map: str | None, former_maps: Sequence[str] = ()) -> None:
     """Make a Pod verify its input against the epoch records in the ConfigMap `records_map`."""
-    if records_map is None:
-        return
+    if records_map is not None:
+        mount(pod, _records_volume(records_map, former_maps), _CLIENT, "--data", _CLIENT)
+
+
+def _records_volume(records_map: str, former_maps: Sequence[str] = ()) -> Object:
+    """The records, laid out as in a local cluster's directory."""
     items = [{"key": RECORD, "path": GENESIS}, {"key": RECORDS, "path": EPOCHS}]
     # `optional` is needed because RECORDS is missing if the genesis was the cluster's only record.
-    files = {"name": records_map, "items": items, "optional": True}
-    mount(pod, {"name": "records", "configMap": files}, _CLIENT, "--data", _CLIENT)
+    sources = [{"configMap": {"name": records_map, "items": items, "optional": True}}]
+    for name in former_maps:
+        items = [{"key": RECORD, "path": f"former/{name}/{GENESIS}"}]
+        sources.append({"configMap": {"name": name, "items": items, "optional": True}})
+    return {"name": "records", "projected": {"sources": sources}}
 
 
 def _server(
