@@ -149,6 +149,12 @@ spec:
                     pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                     maxLength: 63
                     minLength: 1
+                  clusterId:
+                    description: 'The id of a former cluster that a recovery has replaced, from its claims''
+                      label dwcp.dev/cluster-id. Needs no hibernation. Absent: the current cluster.'
+                    type: string
+                    pattern: ^[0-9a-f]{32}$
+                    maxLength: 32
                   until:
                     description: 'Index of the last log entry to include. Absent: all entries on the volume
                       that can be verified.'

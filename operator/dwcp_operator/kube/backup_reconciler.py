@@ -40,16 +40,18 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
 from dwcp_operator.kube.admission import PodPolicy
-from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, POD, SECRET, ApiError
+from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, CONFIG_MAP, POD, SECRET, ApiError
 from dwcp_operator.kube.backup_schedule import Schedule, ScheduleError, due_in_s
 from dwcp_operator.kube.causes import cause_of, why_not_gone
 from dwcp_operator.kube.credentials import as_secret
 from dwcp_operator.kube.member_state import container_exit, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
-from dwcp_operator.kube.objects.names import Object, Subject
+from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, Object, Subject
+from dwcp_operator.kube.objects.storage import is_replaced
 from dwcp_operator.kube.platform import KubeSettings
 from dwcp_operator.kube.retained import check_format, controller_of
 from dwcp_operator.kube.snapshot import is_ours, subject_of
+from dwcp_operator.kube.succession import claims_of
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.plan.observation import Cause, CauseReason
@@ -386,17 +388,39 @@ class BackupReconciler:
         api = self._writer.api
         source = wanted.spec.from_volume
         await PodPolicy(api, self._settings.pod, subject).job(wanted.spec)
-        if source is not None:
-            claim = await api.get(CLAIM, self._namespace, subject.claim(source.member))
-            if claim is None or not is_ours(subject, claim):
-                raise RefusedError(
-                    f"{subject.name} has no volume of {source.member}: set "
-                    "spec.fromVolume.member to one of its members"
-                )
-            if (pod := await api.get(POD, self._namespace, source.member)) is not None:
-                advice = f"set spec.hibernate of {subject.name}, and wait until its Pods have ended"
-                in_use = f"{source.member} still uses its volume: {advice}"
-                raise RefusedError(why_not_gone(pod) or in_use)
+        if source is None:
+            return
+        if former := build.former_cluster(subject, wanted.spec):
+            await self._admit_former(subject, former, source.member)
+            return
+        claim = await api.get(CLAIM, self._namespace, subject.claim(source.member))
+        if claim is None or not is_ours(subject, claim):
+            raise RefusedError(
+                f"{subject.name} has no volume of {source.member}: set "
+                "spec.fromVolume.member to one of its members"
+            )
+        if (pod := await api.get(POD, self._namespace, source.member)) is not None:
+            advice = f"set spec.hibernate of {subject.name}, and wait until its Pods have ended"
+            in_use = f"{source.member} still uses its volume: {advice}"
+            raise RefusedError(why_not_gone(pod) or in_use)
+
+    async def _admit_former(self, subject: Subject, former: Subject, member: str) -> None:
+        """Raise RefusedError unless a recovery has kept this member's volume, and it is free."""
+        api = self._writer.api
+        claims = await claims_of(api, former)
+        if member not in claims or not is_replaced(claims[member]):
+            raise RefusedError(
+                f"no recovery of {subject.name} has kept the claim {former.claim(member)}: see "
+                f"`kubectl get pvc -n {self._namespace} -L {CLUSTER_ID_LABEL}`"
+            )
+        if await api.get(CONFIG_MAP, self._namespace, former.genesis_map) is None:
+            raise RefusedError(f"the ConfigMap {former.genesis_map} is missing: restore it")
+        reader = subject.reader(former.claim(member))
+        if await api.get(POD, self._namespace, reader) is not None:
+            raise RefusedError(
+                f"the recovery still reads the volume of {member}. If it cannot finish, set "
+                f"spec.hibernate of {subject.name}, and delete the Pod {reader}"
+            )
 
     async def _write_stalled(self, raw: Object, reason: str, message: str) -> None:
         """Show a problem that needs the user's help. The result of the last attempt stays."""

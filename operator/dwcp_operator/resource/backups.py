@@ -33,6 +33,9 @@ class FromVolume(Model):
 
     member: Label
     """Name of the member. Its volume is mounted read-only."""
+    cluster_id: Annotated[str, Field(pattern="^[0-9a-f]{32}$", max_length=32)] | None = None
+    """The id of a former cluster that a recovery has replaced, from its claims' label
+    dwcp.dev/cluster-id. Needs no hibernation. Absent: the current cluster."""
     until: Annotated[int, Field(ge=0)] | None = None
     """Index of the last log entry to include. Absent: all entries on the volume that can be
     verified."""

@@ -124,3 +124,17 @@ def test_a_second_recovery_is_declined_and_then_takes_an_encrypted_backup(
         assert command.process.wait(WAIT_S) == 0
     assert cluster.status()["summary"] == "Healthy"
     assert user.run("get source state").split() == ["state", "saved"]
+
+
+def test_a_kept_volume_brings_back_what_the_second_recovery_gave_up(
+    cluster: Cluster, user: User
+) -> None:
+    former_id = cluster.status()["recoveredFrom"]["clusterId"]
+    volume = {"member": "source-2", "clusterId": former_id}
+    take(cluster.sandbox, cluster.namespace, "kept", fromVolume=volume)
+    last_of(cluster.sandbox, cluster.namespace, "kept")
+    user.run("hibernate on source", timeout_s=WAIT_S)
+    cluster.sandbox.recycle_volumes()
+    printed = user.run("recover source --backup kept --accept-unproven --yes", timeout_s=WAIT_S)
+    assert cluster.status()["genesisHash"] in printed
+    assert user.run("get source state").split() == ["state", "unsaved"]

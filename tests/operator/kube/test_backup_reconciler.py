@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import time
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -23,7 +24,7 @@ from dwcp_operator.kube.platform import KubeSettings
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.secret_ids import SecretId
 from dwcp_runtime.wire.backup import Permit
-from support.kube.apiserver import ApiServer, now, serving
+from support.kube.apiserver import ApiServer, merged, now, serving
 from support.kube.subjects import resource, subject
 
 RARELY = "0 0 1 7 *"
@@ -392,6 +393,37 @@ async def test_a_backup_from_a_volume_mounts_only_that_members_claim_read_only()
         words = " ".join(pod["containers"][0]["args"])
         assert "--volumes /members/demo-2 --until 0" in words
         assert "--incremental 0" in words
+
+
+async def test_a_former_volume_is_read_only_if_a_recovery_of_this_cluster_has_kept_it() -> None:
+    async def message() -> str:
+        await loop(api).round()
+        return status(server)["conditions"][0]["message"]
+
+    async with serving() as (server, api):
+        begun(server)
+        former = replace(subject(), adopted_id="f" * 32)
+        source = {"member": "demo-2", "clusterId": former.cluster_id}
+        server.put("dwcpbackups", backup(fromVolume=source))
+        claim = storage.claim(former, "demo-2", "ReadWriteOnce")
+        server.put("persistentvolumeclaims", claim)
+        assert "no recovery of demo has kept" in await message()
+        kept = merged(claim, storage.replaced_patch(claim))
+        foreign = merged(kept, {"metadata": {"labels": {"dwcp.dev/cluster": "other"}}})
+        server.put("persistentvolumeclaims", foreign)
+        assert "no recovery of demo has kept" in await message()
+        server.put("persistentvolumeclaims", kept)
+        assert "demo-ffffffff-genesis is missing" in await message()
+        server.put("configmaps", {"metadata": former.kept_metadata(former.genesis_map)})
+        reader = subject().reader("demo-2-ffffffff")
+        server.put("pods", {"metadata": {"name": reader, "namespace": "shop"}})
+        assert f"delete the Pod {reader}" in await message()
+        del server.objects["pods", "shop", reader]
+        await loop(api).round()
+        (name,) = server.names("pods")
+        volumes = json.dumps(server.objects["pods", "shop", name]["spec"]["volumes"])
+        assert "demo-2-ffffffff" in volumes
+        assert "demo-ffffffff-genesis" in volumes
 
 
 async def test_backups_are_not_written_to_a_members_volume_whatever_its_name() -> None:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from dwcp_operator.kube.objects import restore_keys
@@ -120,6 +120,14 @@ def _incremental(spec: BackupSpec, runs_per_day: int) -> int:
     return runs_per_day - 1
 
 
+def former_cluster(subject: Subject, spec: BackupSpec) -> Subject | None:
+    """The former cluster whose volume is backed up. None for a backup of the current cluster."""
+    source = spec.from_volume
+    if source is None or source.cluster_id in (None, subject.cluster_id):
+        return None
+    return replace(subject, adopted_id=source.cluster_id)
+
+
 def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> Object:
     """The Pod that writes one backup, and describes it in its termination message."""
     spec = attempt.backup.spec
@@ -136,11 +144,15 @@ def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> O
     # has more epoch records than its genesis.
     genesis = {"secretName": client_secret, "items": items, "optional": True}
     body = _pod(subject, attempt.metadata(), arguments, settings)
-    mount(body, {"name": "genesis", "secret": genesis}, _CLIENT)
+    former = former_cluster(subject, spec)
+    if former is None:
+        mount(body, {"name": "genesis", "secret": genesis}, _CLIENT)
+    else:
+        mount(body, _records_volume(former.genesis_map), _CLIENT)
     mount(body, secret_volume("permit", attempt.name), _PERMIT)
     _add_store(body, spec, writes=True)
     if (source := spec.from_volume) is not None:
-        claim = subject.claim(source.member)
+        claim = (former or subject).claim(source.member)
         path = f"{_MEMBERS}/{source.member}"
         options = [] if source.until is None else ["--until", str(source.until)]
         if source.skip_commands_from is not None:
