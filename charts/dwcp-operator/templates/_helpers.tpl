@@ -60,6 +60,10 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | quote }}
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
   verbs: [get, list, watch, create, patch, delete]
+# A recovery first checks that the new cluster fits.
+- apiGroups: [""]
+  resources: [resourcequotas]
+  verbs: [list]
 # By name only: the operator cannot list Secrets.
 - apiGroups: [""]
   resources: [secrets]

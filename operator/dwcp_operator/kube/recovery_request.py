@@ -26,7 +26,7 @@ from pydantic import ValidationError
 from dwcp_operator.cluster.freshness import is_renewal_due
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import ActionError, RefusedError, UndecidedError
-from dwcp_operator.kube import lost_secrets, recovery, restore, retained, succession
+from dwcp_operator.kube import lost_secrets, recovery, restore, retained, room, succession
 from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import BACKUP, CONFIG_MAP, POD, POLICY, SECRET, SERVICE, ApiError
 from dwcp_operator.kube.causes import fault_of
@@ -189,9 +189,7 @@ class RecoveryRound:
         await policy.member()
         if tls_problem := lost_secrets.members_tls_problem(self.snapshot):
             raise RefusedError(tls_problem)
-        new = subject.successor()
-        claim = storage.claim(new, new.members[0], self.access_mode)
-        await self.writer.api.create(claim, dry_run=True)
+        await room.check_storage(self.writer.api, subject.successor(), self.access_mode)
         return source
 
     async def _readable(self, members: list[str]) -> tuple[str, ...]:
@@ -313,6 +311,8 @@ class RecoveryRound:
         is_silent = preview is None and restore.is_current(new, server_pod)
         if is_silent and (cause := await fault_of(self.writer.api, server_pod)):
             raise ActionError(f"{new.restore_name}: {cause.text}")
+        if preview is not None:
+            await room.check_pods(self.writer.api, new, self.pods)
         return preview
 
     async def _restore_snapshot(self, new: Subject, source: RecoverySource) -> KubeSnapshot:

@@ -135,6 +135,13 @@ def test_a_kept_volume_brings_back_what_the_second_recovery_gave_up(
     last_of(cluster.sandbox, cluster.namespace, "kept")
     user.run("hibernate on source", timeout_s=WAIT_S)
     cluster.sandbox.recycle_volumes()
+    claims = len(cluster.sandbox.get("pvc", cluster.where)["items"])
+    limit = f"--hard=persistentvolumeclaims={claims + 3}"
+    cluster.sandbox.kubectl("create", "quota", "team", limit, cluster.where)
+    counted = f"--for=jsonpath={{.status.used.persistentvolumeclaims}}={claims}"
+    cluster.sandbox.wait("quota/team", counted, cluster.where, timeout_s=WAIT_S)
+    assert f"from {claims + 3} to {claims + 4}" in user.run("recover source --yes", code=1)
+    cluster.sandbox.kubectl("delete", "quota", "team", cluster.where)
     printed = user.run("recover source --backup kept --accept-unproven --yes", timeout_s=WAIT_S)
     assert cluster.status()["genesisHash"] in printed
     assert user.run("get source state").split() == ["state", "unsaved"]

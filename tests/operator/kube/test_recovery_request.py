@@ -312,3 +312,30 @@ def test_the_restore_pod_gets_the_genesis_of_every_former_cluster(world: World) 
         assert [source["configMap"]["name"] for source in records["sources"]] == expected
         accept(world)
         wait_ready(world)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("name", "used", "limit", "enough", "phase"),
+    [
+        ("count/persistentvolumeclaims", "4", "7", "8", "Refused"),
+        ("requests.storage", "1Gi", "4Gi", "5Gi", "Refused"),
+        ("secrets", "3", "8", "9", "Refused"),
+        ("pods", "5", "8", "9", "Failed"),
+        ("requests.cpu", "250m", "400m", "0.45", "Failed"),
+    ],
+)
+def test_a_quota_that_fits_only_some_members_is_found_before_the_consent(
+    world: World, name: str, used: str, limit: str, enough: str, phase: str
+) -> None:
+    hibernate(world)
+    hard = {name: limit}
+    quota = {
+        "metadata": {"name": "team", "namespace": "shop"},
+        "spec": {"hard": hard},
+        "status": {"used": {name: used}},
+    }
+    world.kube.put("resourcequotas", quota)
+    assert ask(world, phase=phase).endswith(f"raise {name} from {limit} to {enough}")
+    hard[name] = enough
+    ask(world, ",without=demo-3")

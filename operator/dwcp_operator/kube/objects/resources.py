@@ -78,11 +78,11 @@ def fits_without(refusal: str, pod: Mapping[str, Any]) -> bool:
         return False
     requested, used, limited = (_amounts(text) for text in exceeded.groups())
     return all(
-        used[name] - _share(pod, name) + requested[name] <= limited[name] for name in requested
+        used[name] - quota_share(pod, name) + requested[name] <= limited[name] for name in requested
     )
 
 
-def _share(pod: Mapping[str, Any], name: str) -> Fraction:
+def quota_share(pod: Mapping[str, Any], name: str) -> Fraction:
     """How much the Pod uses of the quota `name`, such as "limits.cpu", "memory" or "pods"."""
     if name in ("pods", "count/pods"):
         return Fraction(1)

@@ -52,6 +52,10 @@ rules:
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [get, list, watch, create, patch, delete]
+  # A recovery first checks that the new cluster fits.
+  - apiGroups: [""]
+    resources: [resourcequotas]
+    verbs: [list]
   # By name only: the operator cannot list Secrets.
   - apiGroups: [""]
     resources: [secrets]
