@@ -49,6 +49,10 @@ NOT_RUN = {
     "how-to/backup.md": ["export AWS_ACCESS", "export AWS_ENDPOINT"],  # the test sets its own
     "how-to/state-machine.md": ["docker build"],  # kube/changes/test_machine.py uses buildah
     "how-to/systemd.md": ["python3 -m venv", "ln", "useradd", "cp"],  # they change the machine
+    "how-to/sites-on-kubernetes.md": [  # kube/sites/test_recovery.py takes these steps
+        *["kubectl dwcp recover"] * 2,
+        *("echo 'data", "kubectl patch secret"),
+    ],
     "how-to/gateway.md": [
         "for file in",  # needs a Secret on Kubernetes, and test_how_to.py runs this page locally
         "etcdctl --endpoints https",  # test_ipv6.py runs it with a node port

@@ -6563,8 +6563,9 @@ spec:
                     maxLength: 63
                     minLength: 1
                   origin:
-                    description: Identifies the backup, if the sites recover from one. Copy the value
-                      from status.policy.origin at one of the sites.
+                    description: Identifies the backup, if the sites start from one. A recovery computes
+                      it. With spec.bootstrap, copy the value from status.policy.origin at one of the
+                      sites.
                     type: object
                     required:
                     - revision
@@ -6853,8 +6854,7 @@ spec:
                     description: This site's line for a policy.
                     type: string
                   origin:
-                    description: The value to copy into spec.policy.origin, if the sites recover from
-                      a backup.
+                    description: The value to copy into spec.policy.origin, if the sites start from spec.bootstrap.
                     type: string
                   version:
                     description: The version of the agreed policy.
@@ -6943,11 +6943,13 @@ spec:
                   phase:
                     description: How far the recovery is. The members are stopped in every phase except
                       Refused. Until Switching, you can withdraw the request by removing the annotation.
+                      Shared means that a site has written its backup for the other sites.
                     type: string
                     enum:
                     - Refused
                     - Reading
                     - Failed
+                    - Shared
                     - WaitingForConsent
                     - Switching
                   message:
@@ -6970,7 +6972,8 @@ spec:
                       dwcp.dev/cluster-id.
                     type: string
                   genesisHash:
-                    description: The genesis hash of the former cluster.
+                    description: The genesis hash of the former cluster. Empty for a site that had only
+                      its key.
                     type: string
                   successorId:
                     description: The id of the cluster that replaces it.
@@ -7064,6 +7067,53 @@ spec:
                   preview:
                     description: The id of the accepted preview.
                     type: string
+                  site:
+                    description: Set if several sites share the cluster.
+                    type: object
+                    required:
+                    - key
+                    - files
+                    - volumesId
+                    - revisionMin
+                    - policyVersion
+                    properties:
+                      key:
+                        description: The site's public key.
+                        type: string
+                      files:
+                        description: The backups that are joined.
+                        type: array
+                        items:
+                          type: string
+                      volumesId:
+                        description: The id of the cluster whose volumes are read. It stays the same if
+                          the site repeats the recovery before the sites agree.
+                        type: string
+                      revisionMin:
+                        description: The lower limit for the first revision.
+                        type: integer
+                      policyVersion:
+                        description: The version in spec.policy that stands for version 1 of the new cluster.
+                        type: integer
+                  origin:
+                    description: The origin that a site has accepted. It is part of the new cluster's
+                      first policy.
+                    type: object
+                    required:
+                    - revision
+                    - hash
+                    properties:
+                      revision:
+                        description: The first revision.
+                        type: integer
+                        maximum: 99999999999999
+                        minimum: 1
+                      hash:
+                        description: A hash of the backup's data and the first revision. The hash also
+                          depends on spec.bootstrap.backup.acceptedLoss, so that field must be the same
+                          at all sites.
+                        type: string
+                        pattern: ^[0-9a-f]{64}$
               store:
                 description: The size of the store, and its quota.
                 type: object

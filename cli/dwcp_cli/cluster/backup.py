@@ -514,6 +514,13 @@ def print_new_genesis(data_dir: Path) -> None:
     help="The new cluster's first revision, if several sites have agreed on it.",
 )
 @click.option(
+    "--site-key",
+    type=bytes.fromhex,
+    metavar="HEX",
+    help="Recover as the site with this public key. --revision is then a lower limit.",
+)
+@click.option("--share", metavar="LOCATION/SERIES", help="Also store the backup, for other sites.")
+@click.option(
     "--origin-port",
     default=7431,
     show_default=True,
@@ -541,6 +548,8 @@ def serve(
     machines: tuple[str, ...],
     accepts_unproven: bool,
     accepts_loss: bool,
+    site_key: bytes | None,
+    share: str | None,
 ) -> None:
     """Check a backup, then serve it to the members of a new cluster during a restore.
 
@@ -553,7 +562,13 @@ def serve(
     the sources are the https URLs of such readers, it makes the backup from their pieces.
     """
     from dwcp_operator.backups.cluster_version import cluster_version_of
-    from dwcp_operator.backups.server import prepare_backup, serve_backup, serve_volume
+    from dwcp_operator.backups.server import (
+        prepare_backup,
+        prepare_site_backup,
+        serve_backup,
+        serve_volume,
+        share_backup,
+    )
     from dwcp_operator.backups.sources import Sources
     from dwcp_runtime.certificates import TlsFiles
 
@@ -573,7 +588,12 @@ def serve(
         if len(names) == 1 and Path(names[0]).is_dir() and not is_for_backups:
             asyncio.run(serve_volume(Path(names[0]), file, *listen, origin_port, files))
             return
-        origin, loss = prepare_backup(sources, names, compare, file, accepts_loss=accepts_loss)
+        if site_key is None:
+            origin, loss = prepare_backup(sources, names, compare, file, accepts_loss=accepts_loss)
+        else:
+            origin, loss = prepare_site_backup(sources, names, compare, file, site_key)
+        if share is not None:
+            loss = f"with the file {share_backup(file, share, key)} alone, {loss}"
         click.echo(f"serving entry {origin.index} on {join_address(*listen)}")
         asyncio.run(
             serve_backup(

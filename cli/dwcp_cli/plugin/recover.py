@@ -9,18 +9,21 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import click
 
-from dwcp_cli.common.exit_codes import EXIT_REFUSED
+from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import if_interrupted, uninterrupted
 from dwcp_cli.common.options import timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
+from dwcp_cli.common.trust import GENESIS_HASH
 from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError, Object
 from dwcp_operator.cluster.changes import POLL_S, Resource
 from dwcp_operator.cluster.freshness import why_stale
 from dwcp_operator.resource.cluster import HAND_OVER_ANNOTATION, REMOVE_MEMBERS_ANNOTATION
+from dwcp_operator.resource.manifest import ManifestError, load_manifest
 from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, RecoveryRequest, target_of
 
 
@@ -28,9 +31,11 @@ from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, RecoveryRequest,
 @on_cluster
 @click.option(
     "--backup",
+    "backups",
     metavar="NAME[/FILE]",
-    default="",
-    help="Take the data from this DWCPBackup: from its newest backup, or from FILE.",
+    multiple=True,
+    help="Take the data from this DWCPBackup: from its newest backup, or from FILE. A site "
+    "can name several files, which are joined.",
 )
 @click.option(
     "--without",
@@ -44,15 +49,32 @@ from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, RecoveryRequest,
     help="Use the backup even if only former members have signed it.",
 )
 @click.option("--yes", is_flag=True, help="Accept the loss without asking.")
+@click.option(
+    "--store",
+    metavar="NAME",
+    default="",
+    help="Only for a site with several DWCPBackups: the one that gets the file for other sites.",
+)
+@click.option(
+    "-f",
+    "--file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Only for a site: its manifest, with the new cluster's policy. Only the policy is used.",
+)
+@GENESIS_HASH
 @timeout_option(1800.0, "How long to wait for the preview, and then for the new cluster.")
 @RESULT
 def recover(
     cluster: KubeCluster,
-    backup: str,
+    backups: tuple[str, ...],
     without: tuple[str, ...],
     *,
     accept_unproven: bool,
     yes: bool,
+    store: str,
+    file: Path | None,
+    genesis: bytes | None,
     timeout_s: float,
 ) -> None:
     """Recover a cluster that has lost its quorum for good, or whose data is inconsistent.
@@ -60,21 +82,46 @@ def recover(
     Stops the members, reads their volumes, shows what would be lost, and asks. If you agree, a new
     cluster continues with the same name, Services and client keys, and the old volumes are kept.
     If not, the old members start again.
+
+    If several organizations (sites) share the cluster, each runs the command twice. The first run
+    stops the site, and writes a backup for the other sites. The second run names the backups of all
+    sites. A site without data needs only the second run. A new site also needs --genesis.
     """
-    if not _is_committed(Resource(cluster.raw)):
+    if (file or genesis) and not backups:
+        raise click.UsageError("-f and --genesis need --backup")
+    is_site = "site" in cluster.raw["spec"]
+    old_policy = cluster.raw["spec"].get("policy")
+    policy = None if file is None else _policy_in(file, cluster)
+    now = Resource(cluster.raw)
+    # Until the sites agree, a site can choose other data.
+    chooses_again = bool(backups) and "policy" in now.status and not _is_switching(now)
+    if chooses_again or not _is_committed(now):
         target = target_of(cluster.raw)
         if target is None:
             see = cluster.plugin_command("status")
             raise KubeError(EXIT_REFUSED, f"{cluster.name} has not started yet: see {see}")
-        request = RecoveryRequest(target, backup, without, accept_unproven)
+        genesis_hash = genesis.hex() if genesis else ""
+        request = RecoveryRequest(target, backups, without, accept_unproven, store, genesis_hash)
         with if_interrupted():
             try:
+                _ask(cluster, request, policy, timeout_s)
+                if is_site and not backups:
+                    _share(cluster, request, timeout_s)
+                    return
                 _agree(cluster, request, timeout_s, yes=yes)
             except BaseException:
-                _withdraw(cluster)
+                _withdraw(cluster, request, old_policy, restores_policy=policy is not None)
                 raise
     with if_interrupted(f"The operator continues: see {cluster.plugin_command('status')}."):
         status = _finish(cluster, timeout_s)
+    if is_site:
+        text = (
+            "This site has recovered, and keeps its old volumes. The new cluster starts when all "
+            f"sites have recovered: see {cluster.plugin_command('status')}.\n"
+            "Then restart the programs that mount a client's Secret."
+        )
+        show(status, text)
+        return
     label = f"dwcp.dev/cluster-id={status['recoveredFrom']['clusterId']}"
     delete = cluster.command_line(f"delete pvc,secret -l {label}")
     text = (
@@ -90,14 +137,65 @@ def _is_committed(now: Resource) -> bool:
     """True from the operator's commit point until the new cluster has a genesis."""
     if "recoveredFrom" not in now.status:
         return False
-    is_switching = now.status.get("recovery", {}).get("phase") == "Switching"
-    return is_switching or "genesisHash" not in now.status
+    return _is_switching(now) or "genesisHash" not in now.status
+
+
+def _is_switching(now: Resource) -> bool:
+    return bool(now.status.get("recovery", {}).get("phase") == "Switching")
+
+
+def _is_accepted(now: Resource, request: RecoveryRequest) -> bool:
+    """True if the operator has passed the commit point of this request."""
+    return _is_switching(now) or target_of(now.raw) != request.target
+
+
+def _policy_in(file: Path, cluster: KubeCluster) -> Object:
+    with exit_on(EXIT_BAD_INPUT, ManifestError):
+        spec = load_manifest(file).spec
+    own_name = cluster.raw["spec"].get("site", {}).get("name")
+    if spec.policy is None or spec.site is None or spec.site.name != own_name:
+        raise KubeError(EXIT_BAD_INPUT, "-f needs this site's manifest, with spec.policy")
+    return spec.policy.model_dump(mode="json", by_alias=True, exclude_unset=True)
+
+
+def _replacement(old: object, new: object) -> object:
+    """The merge patch that turns `old` into `new`."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return {name: _replacement(old.get(name), new.get(name)) for name in old | new}
+    return new
+
+
+def _ask(
+    cluster: KubeCluster, request: RecoveryRequest, policy: Object | None, timeout_s: float
+) -> None:
+    _clear_last_answer(cluster, timeout_s)
+    if policy is None:
+        _annotate(cluster, request.text)
+    else:
+        _annotate(cluster, request.text, policy=policy)
+
+
+def _share(cluster: KubeCluster, request: RecoveryRequest, timeout_s: float) -> None:
+    """Wait until a site's backup is written, and leave the site stopped."""
+    answers = _answers(cluster, request, timeout_s)
+    shown = next((answer for answer in answers if answer["phase"] == "Shared"), None)
+    if shown is None:
+        raise KubeError(EXIT_REFUSED, "somebody else has recovered this site in the meantime")
+    _annotate(cluster, None, hibernate=True)
+    second_step = cluster.plugin_command("recover", "--backup", "NAME/FILE")
+    lines = (
+        f"{cell_text(shown['message'])}.",
+        "This site is hibernated. The file is in the volume or bucket of your DWCPBackup.",
+        "Send it to all other sites, and put their files next to it.",
+        f"Then run {second_step}, and name every site's file.",
+        "If sites are lost for good, remove them from spec.policy, and add -f with that manifest.",
+        f"A new site also needs --genesis {cluster.raw['status']['genesisHash']}",
+    )
+    show(shown, "\n".join(lines))
 
 
 def _agree(cluster: KubeCluster, request: RecoveryRequest, timeout_s: float, *, yes: bool) -> None:
     """Return once the operator has acted on the user's consent."""
-    _clear_last_answer(cluster, timeout_s)
-    _annotate(cluster, request.text)
     answers = _answers(cluster, request, timeout_s)
     shown = next((answer for answer in answers if "preview" in answer), None)
     if shown is None:
@@ -128,7 +226,7 @@ def _clear_last_answer(cluster: KubeCluster, timeout_s: float) -> None:
 def _answers(cluster: KubeCluster, request: RecoveryRequest, timeout_s: float) -> Iterator[Object]:
     """Yield `status.recovery` again and again, until the operator has passed its commit point."""
     for now in _poll(cluster, timeout_s):
-        if _is_committed(now) or target_of(now.raw) != request.target:
+        if _is_accepted(now, request):
             return
         if RecoveryRequest.of(now.annotations).text != request.text:
             problem = f"the annotation {RECOVER_ANNOTATION} was changed by somebody else"
@@ -141,17 +239,26 @@ def _answers(cluster: KubeCluster, request: RecoveryRequest, timeout_s: float) -
         yield answer
 
 
-def _withdraw(cluster: KubeCluster) -> None:
+def _withdraw(
+    cluster: KubeCluster,
+    request: RecoveryRequest,
+    old_policy: Object | None,
+    *,
+    restores_policy: bool,
+) -> None:
     with uninterrupted():
         _annotate(cluster, None)
-    if _is_committed(Resource(cluster.raw)):
+        is_accepted = _is_accepted(Resource(cluster.raw), request)
+        if restores_policy and not is_accepted:
+            _annotate(cluster, None, policy=old_policy)
+    if is_accepted:
         warn(f"the recovery has begun, and continues: see {cluster.plugin_command('status')}")
     else:
         click.echo("The request is withdrawn. The volumes are unchanged.", err=True)
 
 
 def _finish(cluster: KubeCluster, timeout_s: float) -> Object:
-    """Wait until the new cluster is ready, and return its status."""
+    """Wait until the new cluster is ready or needs other sites, and return its status."""
     # These requests were meant for the old members, whose names the new members use again.
     obsolete = (RECOVER_ANNOTATION, REMOVE_MEMBERS_ANNOTATION, HAND_OVER_ANNOTATION)
     patch: Object = {"metadata": {"annotations": dict.fromkeys(obsolete)}}
@@ -159,11 +266,19 @@ def _finish(cluster: KubeCluster, timeout_s: float) -> Object:
         patch["spec"] = {"hibernate": False}
     cluster.patch(patch)
     states = _poll(cluster, timeout_s)
-    return next(now.status for now in states if now.condition("Ready")["status"] == "True")
+    return next(now.status for now in states if _is_done(now))
 
 
-def _annotate(cluster: KubeCluster, value: str | None) -> None:
-    cluster.patch({"metadata": {"annotations": {RECOVER_ANNOTATION: value}}})
+def _is_done(now: Resource) -> bool:
+    if "site" in now.raw["spec"]:
+        return "policy" in now.status and not _is_switching(now)
+    return now.condition("Ready")["status"] == "True"
+
+
+def _annotate(cluster: KubeCluster, value: str | None, **fields: object) -> None:
+    """Set the annotation, and replace these fields of the spec in the same write."""
+    spec = {name: _replacement(cluster.raw["spec"].get(name), new) for name, new in fields.items()}
+    cluster.patch({"metadata": {"annotations": {RECOVER_ANNOTATION: value}}, "spec": spec})
 
 
 def _poll(cluster: KubeCluster, timeout_s: float) -> Iterator[Resource]:

@@ -49,6 +49,12 @@ def shared_revision(last: int, written_s: float) -> int:
     return max(lowest, proposed)
 
 
+def lowest_revision(old_first: int, named: int) -> int:
+    """The lower limit for the sites' first revision. `named` is from the user's policy, or 0."""
+    # If the backup is from before an earlier recovery, don't repeat that recovery's revisions.
+    return max(old_first + STEP_MIN, named)
+
+
 def first_revision(last: int, proposed: int | None = None) -> int:
     """Choose an unused revision. `last` is the newest revision in the backup.
 

@@ -11,6 +11,7 @@ import asyncio
 import dataclasses
 import re
 import signal
+import time
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Final
@@ -20,10 +21,13 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry
 
 from dwcp.wire.records import Origin
+from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.pool.reader import is_backup_statement, is_reader
 from dwcp_operator.backups.replay import Verified
+from dwcp_operator.backups.sites import check_took_part, common_start
 from dwcp_operator.backups.sources import Sources, unseen_data
+from dwcp_operator.backups.storage import open_storage
 from dwcp_replica.durable.pieces import Piece
 from dwcp_replica.node.stopped_member import pieces_on, signers_on
 from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
@@ -78,6 +82,27 @@ def prepare_backup(
             for loss in unseen_data(verified, own):
                 raise BackupError(f"the volumes may have more than the backup: {loss.text}")
     return msgspec.structs.replace(verified.origin, loss=verified.accepted_loss), verified.loss
+
+
+def prepare_site_backup(
+    sources: Sources, names: tuple[str, ...], compare: tuple[str, ...], file: Path, site_key: bytes
+) -> tuple[Origin, str]:
+    """Like `prepare_backup`, for a site's recovery. `sources.revision` is only a lower limit."""
+    joined = dataclasses.replace(sources, revision=None).recover(compare, names, file)
+    if sources.trusted.genesis is None:
+        check_took_part(joined.importer.documents.chain, site_key)
+    common = common_start(file, joined, sources.trusted, sources.revision or 0)
+    origin = msgspec.structs.replace(common.origin, loss=common.accepted_loss)
+    return origin, f"the data ends at {time_text(joined.wall_ms / 1000)}; {joined.loss}"
+
+
+def share_backup(file: Path, target: str, key: bytes | None) -> str:
+    """Store `file` for the other sites, and return its name. `target` is LOCATION/SERIES."""
+    location, _, series = target.rpartition("/")
+    catalog = Catalog(open_storage(location), key)
+    name = catalog.next_name(series, time.time())
+    catalog.add(name, file)
+    return name
 
 
 def check_only_expected_loss(verified: Verified) -> None:

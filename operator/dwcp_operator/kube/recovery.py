@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import re
 import shlex
-from dataclasses import replace
 
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import CONFIG_MAP, POD
@@ -52,7 +51,7 @@ async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -
     Raises ActionError and ApiError.
     """
     subject = snapshot.subject
-    old = replace(subject, adopted_id=subject.recovered_from)
+    old = subject.former()
     old_pods = sorted(name for name in snapshot.sources if (POD.kind, name) in snapshot.taken)
     if old_pods:
         await check_not_stuck(writer, subject.namespace, old_pods)
@@ -171,6 +170,8 @@ async def _url(writer: Writer, snapshot: KubeSnapshot, claim: str, pod: Object) 
         return f"{url}/backup#{claim}"  # `#claim` puts the volume's name into error messages
     if problem := why_not_gone(pod):
         raise ActionError(problem)
+    if is_terminating(pod):
+        return ""  # it is left over from the previous request, and will be created again
     cause = await fault_of(writer.api, pod)
     why = termination_message(pod, backup.CONTAINER)
     if not why and cause is not None:

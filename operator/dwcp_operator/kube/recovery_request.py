@@ -11,6 +11,8 @@ The commit point is a single write: `status.recoveredFrom`. Kubernetes refuses t
 resource has changed since we read the consent. After it, succession.py hands the resource's objects
 over to the new cluster, whether or not the annotation is still there.
 
+A site makes two such requests (site_recovery.py). The first one ends in the phase Shared.
+
 The cluster's ordinary reconciling is suspended in all these phases. Nothing is kept in memory, so
 another operator process can continue at any step.
 """
@@ -23,22 +25,32 @@ from typing import Final, NoReturn
 import aiohttp
 from pydantic import ValidationError
 
+from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.freshness import is_renewal_due
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import ActionError, RefusedError, UndecidedError
-from dwcp_operator.kube import lost_secrets, recovery, restore, retained, room, succession
+from dwcp_operator.kube import (
+    lost_secrets,
+    recovery,
+    restore,
+    retained,
+    room,
+    site_recovery,
+    succession,
+)
 from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import BACKUP, CONFIG_MAP, POD, POLICY, SECRET, SERVICE, ApiError
 from dwcp_operator.kube.causes import fault_of
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.member_state import is_terminating
 from dwcp_operator.kube.objects import storage
-from dwcp_operator.kube.objects.names import MEMBER_LABEL, Subject
+from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.pull_secret import PullSecret
 from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.history import VerifiedHistory
+from dwcp_operator.plan.site import recovery_notes
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.backups import BackupSpec
 from dwcp_operator.resource.cluster import PAUSED_ANNOTATION, ClusterStatus
@@ -53,15 +65,16 @@ from dwcp_operator.resource.recovery import (
     RecoveryStatus,
     target_of,
 )
+from dwcp_operator.resource.sites import PolicyOrigin
 from dwcp_operator.status.cluster_status import has_quorum
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.readiness import unusable
 
-_SITES_GUIDE: Final = "docs/how-to/sites-on-kubernetes.md#recover-from-a-lost-quorum"
 _STOPPING: Final = "the members are stopping, so that their volumes can be read"
 _SUMMARIES: Final[dict[Phase, str]] = {
     "Reading": "Preparing a recovery",
     "Failed": "Cannot recover",
+    "Shared": "Backup written",
     "WaitingForConsent": "Waiting for consent",
     "Switching": "Recovering",
 }
@@ -69,9 +82,10 @@ _SUMMARIES: Final[dict[Phase, str]] = {
 
 def how_to_recover(subject: Subject) -> str:
     """The advice for the conditions of a cluster that needs a recovery."""
-    if subject.cluster.spec.site is not None:
-        return f"see {_SITES_GUIDE}"
-    return f"run `kubectl dwcp recover {subject.name} -n {subject.namespace}`"
+    advice = f"run `kubectl dwcp recover {subject.name} -n {subject.namespace}`"
+    if subject.cluster.spec.site is None:
+        return advice
+    return f"agree on it with the other sites, and {advice}"
 
 
 @dataclass(slots=True)
@@ -142,10 +156,12 @@ class RecoveryRound:
         """Record whether the request is admitted, before any member stops."""
         try:
             self._check_needed()
-            await self._checked_source()
+            await self._checked_successor()
         except ActionError as error:
             await self._show("Refused", _lasting_problem(error))
             return False
+        # The readers of an unfinished recovery would block the volumes.
+        await recovery.stop(self.writer, self._subject)
         await self._show("Reading", _STOPPING)
         return True
 
@@ -161,40 +177,68 @@ class RecoveryRound:
                 f"run `kubectl dwcp hibernate on {subject.name} -n {subject.namespace}`"
             )
 
-    async def _checked_source(self) -> RecoverySource:
-        """Find the volumes and the backup, and check that a new cluster could start."""
+    async def _checked_successor(self) -> Subject:
+        """Find the volumes and the backups, and check that a new cluster could start."""
         subject = self._subject
-        if subject.cluster.spec.site is not None:
-            raise RefusedError(f"a site cannot recover alone: follow the steps in {_SITES_GUIDE}")
-        if unknown := self._request.unknown:
-            raise RefusedError(
-                f"the annotation {RECOVER_ANNOTATION} has the invalid option {unknown[0]!r}: use "
-                "backup=NAME (once), without=MEMBER, accept-unproven or accept=PREVIEW"
-            )
-        records = retained.records_in(self.snapshot.find(CONFIG_MAP, subject.genesis_map))
-        if records is None:
-            problem = f"the ConfigMap {subject.genesis_map} is missing or unreadable"
-            raise RefusedError(f"{problem}: restore it")
+        request = self._request
+        self._check_options()
+        records = await self._records()
+        last_members = [member.name for member in records[-1].members] if records else []
+        backups = [await self._backup(name) for name in request.backups]
         source = RecoverySource(
             cluster_id=subject.cluster_id,
-            genesis_hash=records[0].hash().hex(),
+            genesis_hash=records[0].hash().hex() if records else request.genesis,
             successor_id=subject.successor().cluster_id,
-            members=await self._readable([member.name for member in records[-1].members]),
-            backup=await self._backup(),
+            members=await self._readable(list(filter(subject.has_named, last_members))),
+            backup=backups[0] if backups else None,
         )
+        if request.genesis not in ("", source.genesis_hash):
+            raise RefusedError(f"the genesis hash is {source.genesis_hash}: leave out --genesis")
         if not source.members and source.backup is None:
             raise RefusedError("no member's volume is left: name a DWCPBackup with --backup")
         policy = PodPolicy.of(self.writer.api, self.pods, self.snapshot)
+        if subject.cluster.spec.site is not None:
+            if not backups:
+                store = await self._sharing_store()
+                await policy.job(store)
+                return replace(subject.successor(), source=source, shares_in=store)
+            site = await site_recovery.checked_source(self.writer.api, self.snapshot, backups)
+            source = source.model_copy(update={"site": site})
         await policy.job(source.backup)
         await policy.member()
         if tls_problem := lost_secrets.members_tls_problem(self.snapshot):
             raise RefusedError(tls_problem)
-        await room.check_storage(self.writer.api, subject.successor(), self.access_mode)
-        return source
+        new = subject.successor()
+        await room.check_storage(self.writer.api, new, self.access_mode)
+        return replace(new, source=source)
+
+    def _check_options(self) -> None:
+        request = self._request
+        if request.unknown:
+            raise RefusedError(
+                f"the annotation {RECOVER_ANNOTATION} has the invalid option "
+                f"{request.unknown[0]!r}: use backup=NAME, without=MEMBER, accept-unproven, "
+                "store=NAME, genesis=HASH or accept=PREVIEW"
+            )
+        is_for_sites = len(request.backups) > 1 or request.store or request.genesis
+        if is_for_sites and self._subject.cluster.spec.site is None:
+            raise RefusedError("--store, --genesis and a second --backup are only for sites")
+        if len({backup.partition("/")[0] for backup in request.backups}) > 1:
+            raise RefusedError("the files are in several DWCPBackups: copy them into one")
+
+    async def _records(self) -> list[EpochRecord]:
+        """The old cluster's records. Empty for a site that has never had a cluster."""
+        old = site_recovery.old_cluster(self.snapshot)
+        kept = await self.writer.api.get(CONFIG_MAP, old.namespace, old.genesis_map)
+        records = retained.records_in(kept) if kept and is_ours(old, kept) else None
+        if records is None and self._status.genesis_hash is not None:
+            problem = f"the ConfigMap {old.genesis_map} is missing or unreadable"
+            raise RefusedError(f"{problem}: restore it")
+        return records or []
 
     async def _readable(self, members: list[str]) -> tuple[str, ...]:
         """The members whose volumes we read. A copy of a volume counts too."""
-        subject = self._subject
+        subject = site_recovery.old_cluster(self.snapshot)
         without = self._request.without
         if strangers := sorted({*without} - {*members}):
             raise RefusedError(f"{strangers[0]} is not a member: choose from {', '.join(members)}")
@@ -217,23 +261,40 @@ class RecoveryRound:
         # Members that went back may have written a longer log since. It must not win against the
         # log that has the lost writes.
         history = self._history
-        if history is None or not history.went_back or self._request.backup:
+        if history is None or not history.went_back or self._request.backups:
             return members
         return [member for member in members if member not in history.lacking] or members
 
-    async def _backup(self) -> RecoveryBackup | None:
+    async def _stores(self) -> dict[str, Object]:
+        """The cluster's DWCPBackups by name."""
         subject = self._subject
-        if not self._request.backup:
-            return None
-        name, _, file = self._request.backup.partition("/")
         # The annotation cannot name a claim, bucket or Secret itself. It reaches only those in
         # which somebody with the right to create a DWCPBackup stores this cluster's backups.
         listed = await self.writer.api.list(BACKUP, subject.namespace, {})
-        backups = {
+        return {
             raw["metadata"]["name"]: raw
             for raw in listed
             if raw["spec"]["cluster"] == subject.name and "auditClient" not in raw["spec"]
         }
+
+    async def _sharing_store(self) -> BackupSpec:
+        stores = await self._stores()
+        names = [name for name in stores if self._request.store in ("", name)]
+        if len(names) != 1:
+            choice = ", ".join(sorted(stores)) or "create one with `suspend: true` first"
+            raise RefusedError(
+                "the file for the other sites needs a volume or a bucket. Name one of this "
+                f"cluster's DWCPBackups with --store: {choice}"
+            )
+        try:
+            return BackupSpec.model_validate(stores[names[0]]["spec"])
+        except ValidationError as error:
+            raise RefusedError(f"{names[0]} is invalid: {first_problem(error)}") from None
+
+    async def _backup(self, option: str) -> RecoveryBackup:
+        subject = self._subject
+        name, _, file = option.partition("/")
+        backups = await self._stores()
         if name not in backups:
             raise RefusedError(
                 f"{subject.name} has no DWCPBackup {name}: see "
@@ -261,18 +322,28 @@ class RecoveryRound:
     async def _commit(self) -> RecoverySource:
         """Pass the commit point if the user has accepted the preview. Otherwise wait."""
         try:
-            source = await self._checked_source()
+            new = await self._checked_successor()
+            source = new.source
+            assert source is not None, "a checked successor has a source"
             await self._stop_members()
-            preview = await self._preview(source)
+            preview = await self._preview(new, source)
             renewed = await succession.renewed_keys(self.writer.api, self._subject)
         except ActionError as error:
             await self._wait("Failed", _lasting_problem(error))
         if preview is None:
             await self._wait("Reading", "the remaining data is being read and verified")
+        if new.shares_in is not None:
+            await self._wait("Shared", _describe(source, preview, self._history, []))
+        policy = new.cluster.spec.policy
         if self._request.consent != preview.id:
             loss = _describe(source, preview, self._history, renewed)
+            if policy is not None:
+                records = await self._records()
+                notes = recovery_notes(policy.encoded(), records[-1] if records else None)
+                loss = ". ".join((loss, *notes))
             await self._wait("WaitingForConsent", loss, preview.id)
-        source = source.model_copy(update={"preview": preview.id})
+        origin = None if policy is None else PolicyOrigin.of(preview.origin)
+        source = source.model_copy(update={"preview": preview.id, "origin": origin})
         message = f"a new cluster replaces {source.cluster_id}: {preview.loss}"
         await self._show("Switching", message, preview.id, accepted=source)
         return source
@@ -296,9 +367,8 @@ class RecoveryRound:
             await recovery.check_not_stuck(self.writer, subject.namespace, sorted(existing))
             await self._wait("Reading", _STOPPING)
 
-    async def _preview(self, source: RecoverySource) -> restore.Preview | None:
+    async def _preview(self, new: Subject, source: RecoverySource) -> restore.Preview | None:
         """Run the new cluster's readers and restore Pod. Returns None until they serve."""
-        new = replace(self._subject.successor(), source=source)
         snapshot = await self._restore_snapshot(new, source)
         await PullSecret(self.writer, self.pods).reconcile(new)
         for _, action in restore.actions(self.writer, snapshot):
@@ -311,7 +381,7 @@ class RecoveryRound:
         is_silent = preview is None and restore.is_current(new, server_pod)
         if is_silent and (cause := await fault_of(self.writer.api, server_pod)):
             raise ActionError(f"{new.restore_name}: {cause.text}")
-        if preview is not None:
+        if preview is not None and new.shares_in is None:
             await room.check_pods(self.writer.api, new, self.pods)
         return preview
 
@@ -426,10 +496,11 @@ def _describe(
     volumes = f"the volumes of {', '.join(source.members)}"
     if source.backup is None:
         origin = volumes
-    elif source.members:
-        origin = f"the backup {source.backup.file}, compared with {volumes}"
     else:
-        origin = f"the backup {source.backup.file}"
+        files = source.site.files if source.site else (source.backup.file,)
+        origin = f"the backup {' and '.join(files)}"
+        if source.members:
+            origin += f", compared with {volumes}"
     text = f"From {origin}: {preview.loss}"
     if preview.origin.genesis.hex() != source.genesis_hash:
         history = None  # each cluster numbers its entries from 1, so we cannot compare them

@@ -150,7 +150,8 @@ async def preview(http: aiohttp.ClientSession, snapshot: KubeSnapshot) -> Previe
         return None
     try:
         origin = await _origin(server, snapshot.subject)
-        return Preview(_preview_id(snapshot.subject, origin), await _loss(server), origin)
+        loss = await _loss(server)
+        return Preview(_preview_id(snapshot.subject, origin, loss), loss, origin)
     except MemberError as error:
         if problem := _why_silent(snapshot, error):
             raise ActionError(problem) from None
@@ -176,6 +177,8 @@ async def _origin(server: MemberClient, subject: Subject) -> Origin:
     origin = await server.fetch("/origin", _decode_origin, bytes_max=BRIEF_BYTES_MAX)
     if subject.source is None and (wanted := subject.first_backup):
         origin = msgspec.structs.replace(origin, loss=wanted.accepted_loss)
+    if subject.shares_in is not None:
+        return origin  # no cluster starts from this data
     if misfit := restore_problem(origin, subject.cluster.spec):
         raise ActionError(misfit)
     return origin
@@ -194,11 +197,14 @@ async def _loss(server: MemberClient) -> str:
     return text.strip()[:TEXT_LENGTH_MAX]
 
 
-def _preview_id(subject: Subject, origin: Origin) -> str:
+def _preview_id(subject: Subject, origin: Origin, loss: str = "") -> str:
     """Identify the data and the loss. Unlike the origin's hash, this is the same at any time."""
     backup_file = subject.first_backup.file if subject.first_backup else None
     facts = (origin.genesis, origin.index, origin.entry, origin.commands_skipped_from, origin.loss)
     encoded = msgspec.msgpack.encode((subject.cluster_id, backup_file, facts))
+    if (policy := subject.cluster.spec.policy) is not None:
+        # The sites' common origin does not show what only this site's volumes have.
+        encoded += origin.hash() + policy.encoded().hash() + loss.encode()
     return hashlib.sha256(encoded).hexdigest()[:16]
 
 
@@ -206,6 +212,8 @@ async def _check_consent(server: MemberClient, subject: Subject, origin: Origin)
     """Raise ActionError if the server was restarted, and now has a result that nobody accepted."""
     if subject.source is None:
         return
+    if subject.source.origin is not None:
+        return  # a site's policy has the accepted origin, and `_origin` has compared it
     preview_id = _preview_id(subject, origin)
     request = RecoveryRequest.of(subject.cluster.metadata.annotations)
     if preview_id not in (subject.source.preview, request.consent):

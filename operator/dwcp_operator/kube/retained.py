@@ -187,7 +187,7 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         cluster_id=old.cluster_id,
         originals=originals,
         copies=frozenset(volumes) - originals,
-        lacks_backup=old.cluster.spec.site is not None and old.cluster.spec.restore is None,
+        is_site=old.cluster.spec.site is not None,
         recovered_from=next((label(claim, RECOVERED_LABEL) for claim in claims), None),
     )
     if _has_other_format(kept):
@@ -303,8 +303,6 @@ def concerns(
     if subject.cluster.spec.storage.reclaim == "Delete":
         again = f"set spec.storage.reclaim to Retain to keep the current volumes, {again}"
     recover = f"`kubectl dwcp recover {subject.name} -n {subject.namespace}`"
-    if subject.cluster.spec.site is not None:
-        recover = again
     if members := sorted(member_claims(subject, copies).keys() & {*subject.members}):
         message = (
             f"the volumes of {', '.join(members)} are copies and count as lost, because they may "

@@ -54,7 +54,11 @@ async def prepared(writer: Writer, snapshot: KubeSnapshot) -> KubeSnapshot:
     is_creator = records is not None and records[0].cluster_id.hex() == subject.cluster_id
     key = _public_key(snapshot)
     newest = records[-1] if records else None
-    if problem := first_policy_problem(spec, key, newest, is_creator=is_creator):
+    is_recovery = subject.site_source is not None
+    problem = first_policy_problem(
+        spec, key, newest, is_creator=is_creator, is_recovery=is_recovery
+    )
+    if problem:
         raise RefusedError(problem)
     return snapshot
 

@@ -160,7 +160,9 @@ def subject_of(raw: Mapping[str, Any], refusal: str | None = None) -> Subject:
     status = raw.get("status") or {}
     uid = raw["metadata"]["uid"]
     membership = status.get("membership") or {}
-    cluster_id = retained.id_in(status)
+    source = retained.accepted_source(raw)
+    # A site's status can lack an id until the site has a genesis.
+    cluster_id = retained.id_in(status) or (source.successor_id if source else None)
     try:
         cluster = DWCPCluster.model_validate(plain)
     except ValidationError as error:
@@ -173,11 +175,22 @@ def subject_of(raw: Mapping[str, Any], refusal: str | None = None) -> Subject:
         return subject_of({**raw, "spec": spec}, first_problem(error))
     adopted_id = None if cluster_id == uid.replace("-", "") else cluster_id
     subject = Subject(cluster, uid, adopted_id=adopted_id, domain=cluster_domain(), refusal=refusal)
-    source = retained.accepted_source(raw)
     if source is not None and source.successor_id == cluster_id:
         subject = replace(subject, recovered_from=source.cluster_id, source=source)
+        if _means_first_policy(subject, status.get("policy", {}).get("version")):
+            subject = subject.with_first_policy(source.origin)
     present = tuple(filter(subject.has_named, membership["names"])) if membership else None
     return replace(subject, present=present, joining=tuple(membership.get("joining") or ()))
+
+
+def _means_first_policy(subject: Subject, agreed_version: int | None) -> bool:
+    """True from a site's recovery until the user proposes the next policy."""
+    site = subject.site_source
+    policy = subject.cluster.spec.policy
+    if site is None or policy is None:
+        return False
+    is_unchanged = policy.version in (1, site.policy_version)
+    return agreed_version is None or (agreed_version == 1 and is_unchanged)
 
 
 async def read(
@@ -236,7 +249,7 @@ async def read(
         for resource in objects
         if resource["kind"] == CLAIM.kind and retained.is_left(resource)
     ]
-    old = replace(subject, adopted_id=subject.recovered_from)
+    old = subject.former()
     sources = frozenset(retained.member_claims(old, claims) if subject.recovered_from else ())
     if subject.source is not None:
         sources &= frozenset(subject.source.members)

@@ -33,7 +33,7 @@ from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, RECOVERED_LABEL, 
 from dwcp_operator.kube.snapshot import is_ours
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.recovery import RecoverySource
-from dwcp_operator.resource.secret_ids import ADMIN, NEXT_ADMIN_FILE, SecretId
+from dwcp_operator.resource.secret_ids import ADMIN, NEXT_ADMIN_FILE, SITE, SecretId
 from dwcp_operator.secret_store import Secret, new_key
 
 
@@ -71,7 +71,8 @@ async def _retire(writer: Writer, old: Subject) -> None:
             patch = storage.replaced_patch(claim)
             patch["metadata"]["ownerReferences"] = _other_owners(old, claim)
             await writer.merge(claim, patch)
-    keys = (old.admin_secret, *map(old.client_key_secret, old.cluster.spec.client_names))
+    client_keys = map(old.client_key_secret, old.cluster.spec.client_names)
+    keys = (old.admin_secret, old.site_secret, *client_keys)
     for kind, name in ((CONFIG_MAP, old.genesis_map), *((SECRET, key) for key in keys)):
         kept = await _own(writer.api, old, kind, name)
         if kept is not None and retained.controller_of(kept) is not None:
@@ -102,11 +103,16 @@ async def _copy_keys(writer: Writer, old: Subject) -> None:
 async def _keys(api: KubeApi, old: Subject) -> AsyncIterator[tuple[SecretId, Secret | None]]:
     """Yield each key that the successor needs, with the old Secret if that is still good."""
     records = retained.records_in(await _own(api, old, CONFIG_MAP, old.genesis_map))
-    if records is None:
+    if old.cluster.spec.site is not None:
+        site_secret = await _secret(api, old, SITE)
+        site_secret.key()  # fail if it is lost, because the policy accepts no other key
+        yield SITE, site_secret
+    elif records is None:
         raise StoreError(f"the ConfigMap {old.genesis_map} is missing or unreadable: restore it")
-    yield ADMIN, await _admin_key(api, old, records[-1])
+    else:
+        yield ADMIN, await _admin_key(api, old, records[-1])
     for client in old.cluster.spec.client_names:
-        yield SecretId("client", client), await _client_key(api, old, client, records)
+        yield SecretId("client", client), await _client_key(api, old, client, records or [])
 
 
 async def _admin_key(api: KubeApi, old: Subject, last: EpochRecord) -> Secret | None:
@@ -123,7 +129,10 @@ async def _admin_key(api: KubeApi, old: Subject, last: EpochRecord) -> Secret | 
 async def _client_key(
     api: KubeApi, old: Subject, client: str, records: list[EpochRecord]
 ) -> Secret | None:
-    in_force = next((known.key for known in records[-1].clients if known.name == client), None)
+    site = old.cluster.spec.site
+    listed = records[-1].clients if records else ()
+    listed_name = f"{client}.{site.name}" if site and records and records[-1].has_sites else client
+    in_force = next((known.key for known in listed if known.name == listed_name), None)
     secret = await _secret(api, old, SecretId("client", client))
     if key := secret.valid_key():
         if _is_rotating(old, secret):

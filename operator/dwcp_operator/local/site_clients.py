@@ -13,19 +13,9 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import asdict
 
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import SiteList, sites_of
+from dwcp_operator.plan.site import own_list
 from dwcp_operator.resource.access import ClientSpec
 from dwcp_operator.resource.cluster import ClusterSpec
-
-
-def own_list(record: EpochRecord, site_key: bytes) -> SiteList | None:
-    """The list of the site that has this public key. None if the record has no such site."""
-    if (sites := sites_of(record)) is None:
-        return None
-    for site in sites.policy.sites:
-        if site.key == site_key:
-            return sites.list_of(site.name)
-    return None
 
 
 def with_listed_clients(

@@ -26,16 +26,13 @@ from typing import Final, NamedTuple
 import msgspec
 from pydantic import ValidationError
 
-from dwcp.trust_sources import SHARED_VERIFIER, load_history
+from dwcp.trust_sources import load_history
 from dwcp.trusted_history import TrustedHistory
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import Origin
-from dwcp.wire.signing import ZERO_HASH
-from dwcp.wire.sites import sites_of
 from dwcp_operator.admin.directory import load_chain, load_genesis
 from dwcp_operator.backups.catalog import Catalog
-from dwcp_operator.backups.first_revision import shared_revision
-from dwcp_operator.backups.replay import Replay, Verified
+from dwcp_operator.backups.first_revision import lowest_revision
+from dwcp_operator.backups.replay import Verified
+from dwcp_operator.backups.sites import check_took_part, common_start
 from dwcp_operator.backups.storage import DirectoryStorage
 from dwcp_operator.cluster.changes import Emit
 from dwcp_operator.local import control, merge, recovery
@@ -43,13 +40,12 @@ from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.local.layout import Layout, as_applied, open_layout, prepare, preview, public_key
 from dwcp_operator.local.optional_cel import check_cel
 from dwcp_operator.local.recovery import Request, Stop, Successor
-from dwcp_operator.local.site_clients import own_list, with_listed_clients
-from dwcp_operator.plan.differences import differences
+from dwcp_operator.local.site_clients import with_listed_clients
 from dwcp_operator.plan.settings import restore_problem
-from dwcp_operator.plan.site import first_policy_problem
+from dwcp_operator.plan.site import first_policy_problem, recovery_notes
 from dwcp_operator.resource.cluster import APPLIED_ANNOTATION, ClusterSpec, DWCPCluster
 from dwcp_operator.resource.sites import PolicyOrigin, SharedPolicy
-from dwcp_runtime.files import make_directory, pieces_of
+from dwcp_runtime.files import make_directory
 
 SHARED_FOLDER: Final = "for-other-sites"
 
@@ -142,11 +138,8 @@ def _read(layout: Layout, draft: Path, request: Request, site: SiteRequest) -> S
     else:
         verified = sources.recover((), request.backups, draft)
         chain = verified.importer.documents.chain
-        if site.genesis is None and not has_signed(chain, site_key):
-            raise RefusedChangeError(
-                "this site's key does not show that the backup is from your cluster: ask a site "
-                "that you trust for the old genesis hash, and add --genesis HASH"
-            )
+        if site.genesis is None:
+            check_took_part(chain, site_key)
         asyncio.run(recovery.check_members(deepcopy(chain)))
         listed = with_listed_clients(cluster.spec, chain.records, site_key)
         for sentence in merge.kept_clients(cluster.spec.manifest(), listed.manifest()):
@@ -155,15 +148,18 @@ def _read(layout: Layout, draft: Path, request: Request, site: SiteRequest) -> S
     if layout.genesis.exists():
         recovery.check_not_repeated(layout, verified.origin)
 
-    shared = _replay(draft, verified, trusted, _revision(verified, old, site))
+    named = _policy_of(site.wanted).origin if site.wanted else None
+    lowest = lowest_revision(_first_revision_of(old) if old else 0, named.revision if named else 0)
+    shared = common_start(draft, verified, trusted, lowest)
     origin = msgspec.structs.replace(shared.origin, loss=shared.accepted_loss)
-    cluster = _with_spec(cluster, policy=_first_policy(policy, origin))
+    cluster = _with_spec(cluster, policy=policy.as_first(PolicyOrigin.of(origin)))
     manifest = recovery.next_manifest(layout, cluster, shared, trusted)
     problem = first_policy_problem(manifest.spec, site_key, None, is_creator=False)
     if problem := problem or restore_problem(origin, manifest.spec):
         raise RefusedChangeError(f"{problem}\nCorrect your manifest, and pass it with -f")
     recovery.check_room(layout, origin, manifest)
-    _show_policy(_policy_of(manifest), chain, site.emit)
+    for note in recovery_notes(_policy_of(manifest).encoded(), chain.current):
+        site.emit(f"{note}.")
     return Successor(verified, origin, manifest, recovery.dropped_keys(layout, cluster, chain))
 
 
@@ -181,38 +177,6 @@ def _old_cluster(layout: Layout) -> Layout | None:
 def _first_revision_of(cluster: Layout) -> int:
     origin = load_genesis(cluster.root).origin
     return 0 if origin is None else origin.revision
-
-
-def has_signed(chain: RecordChain, site_key: bytes) -> bool:
-    """True if this site took part in the cluster. All members must have signed its genesis.
-
-    The site's line in a policy proves nothing, because a forger can copy it.
-    """
-    genesis = chain.genesis
-    # A list in a genesis cannot name that genesis, so it could be a copy too. But its members sign
-    # only the genesis that their own site gives them.
-    first = own_list(genesis, site_key)
-    if first is not None and first.is_signed(ZERO_HASH, site_key, SHARED_VERIFIER):
-        return any(entry.member in genesis.members for entry in first.members)
-    lists = filter(None, (own_list(record, site_key) for record in chain.records))
-    return any(listed.is_signed(genesis.hash(), site_key, SHARED_VERIFIER) for listed in lists)
-
-
-def _revision(verified: Verified, old: Layout | None, site: SiteRequest) -> int:
-    """Choose the first revision. The user's manifest can ask for a higher one."""
-    # If the backup is from before an earlier recovery, don't repeat that recovery's revisions.
-    used = max(verified.revision, _first_revision_of(old) if old else 0)
-    named = _policy_of(site.wanted).origin if site.wanted else None
-    return max(shared_revision(used, verified.wall_ms / 1000), named.revision if named else 0)
-
-
-def _replay(draft: Path, verified: Verified, trusted: TrustedHistory, revision: int) -> Verified:
-    """Read the joined backup again, without anything that only this site knows."""
-    machines = trusted.machines(verified.importer.record(0))
-    only_genesis = TrustedHistory(verified.origin.genesis, machines=machines)
-    replay = Replay(only_genesis, starts_cluster=True, revision=revision)
-    replay.take_stored("the joined backups", pieces_of(draft))
-    return replay.finish()
 
 
 # --- the manifest --------------------------------------------------------------------------------
@@ -251,18 +215,3 @@ def _policy_of(cluster: DWCPCluster) -> SharedPolicy:
             "the manifest has no spec.policy: add the new cluster's policy, and pass it with -f"
         )
     return cluster.spec.policy
-
-
-def _first_policy(policy: SharedPolicy, origin: Origin) -> SharedPolicy:
-    named = PolicyOrigin(revision=origin.revision, hash=origin.hash().hex())
-    return policy.model_copy(update={"version": 1, "founder": None, "origin": named})
-
-
-def _show_policy(wanted: SharedPolicy, chain: RecordChain, emit: Emit) -> None:
-    policy = wanted.encoded()
-    names = ", ".join(site.name for site in policy.sites)
-    emit(f"The new cluster starts when all of these sites have recovered: {names}.")
-    emit("To leave out a site, remove it from spec.policy, and pass that manifest with -f.")
-    if (before := sites_of(chain.current)) is not None:
-        comparable = msgspec.structs.replace(before.policy, founder=None, origin=policy.origin)
-        emit(f"Changes to the policy: {'; '.join(differences(comparable, policy)) or 'none'}.")

@@ -43,8 +43,8 @@ class Retained:
     - `recovered_from`: if the cluster was itself recovered, the id of the source cluster.
     - `has_other_backup`: the new resource names a backup, and the earlier cluster did not start
       from that backup.
-    - `lacks_backup`: several organizations share the cluster, and the new resource names no backup.
-      A shared cluster can be recovered only from a backup, so that everyone gets the same data.
+    - `is_site`: several organizations share the cluster. They must recover it together, so the
+      new resource has to adopt it first.
     - `has_other_format`: this version of DWCP cannot read the volumes.
     - `has_lost_history`: the cluster's history *went back*, meaning that its members lost log
       entries. One possible cause is that their volumes were swapped for older ones.
@@ -58,7 +58,7 @@ class Retained:
     obstacle: str = ""
     recovered_from: str | None = None
     has_other_backup: bool = False
-    lacks_backup: bool = False
+    is_site: bool = False
     has_other_format: bool = False
     has_lost_history: bool = False
 
@@ -81,7 +81,7 @@ class Retained:
     def is_recoverable(self) -> bool:
         """Whether at least one of the last members has a volume that can be recovered."""
         has_volume = bool(self.last(self.originals | self.copies))
-        return has_volume and not self.lacks_backup and not self.has_other_format
+        return has_volume and not self.is_site and not self.has_other_format
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,8 +15,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+import msgspec
+
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Policy, Site, SiteClient, SiteList, SiteMember, Sites, sites_of
+from dwcp_operator.plan.differences import differences
 from dwcp_operator.plan.observation import Desired, SiteRule
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.sites import is_founding, policy_line, slot_urls
@@ -152,8 +155,33 @@ def own_changes(before: SiteList, wanted: ListContent) -> Iterator[tuple[str, Li
         yield "the members of this site", wanted._replace(clients=before.clients)
 
 
+def own_list(record: EpochRecord, site_key: bytes) -> SiteList | None:
+    """The list of the site that has this public key. None if the record has no such site."""
+    if (sites := sites_of(record)) is None:
+        return None
+    for site in sites.policy.sites:
+        if site.key == site_key:
+            return sites.list_of(site.name)
+    return None
+
+
+def recovery_notes(policy: Policy, record: EpochRecord | None) -> Iterator[str]:
+    """Describe a recovery's policy to the user. `record` is the old cluster's newest, if known."""
+    names = ", ".join(site.name for site in policy.sites)
+    yield f"The new cluster starts when all of these sites have recovered: {names}"
+    yield "To leave out a site, remove it from spec.policy, and pass that manifest with -f"
+    if record is not None and (before := sites_of(record)) is not None:
+        comparable = msgspec.structs.replace(before.policy, founder=None, origin=policy.origin)
+        yield f"Changes to the policy: {'; '.join(differences(comparable, policy)) or 'none'}"
+
+
 def first_policy_problem(
-    spec: ClusterSpec, key: bytes, record: EpochRecord | None, *, is_creator: bool
+    spec: ClusterSpec,
+    key: bytes,
+    record: EpochRecord | None,
+    *,
+    is_creator: bool,
+    is_recovery: bool = False,
 ) -> str | None:
     """Return why this site cannot use `spec.policy` as its first policy, or None if it can.
 
@@ -180,6 +208,7 @@ def first_policy_problem(
         return f"add {lifted} to spec.policy.appendOnly, or these keys would lose their protection"
     if record is None and is_founder:
         return f"{site.name} has no cluster: remove spec.policy.founder"
-    if is_founding(policy) and (policy.origin is None) != (spec.restore is None):
+    is_unpaired = (policy.origin is None) != (spec.restore is None)
+    if is_founding(policy) and is_unpaired and not is_recovery:
         return "set both spec.bootstrap and spec.policy.origin, or neither"
     return None

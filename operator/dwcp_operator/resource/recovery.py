@@ -6,6 +6,7 @@ docstrings of the models become the descriptions in the CRD.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated, Any, Final, Literal, Self
@@ -14,24 +15,28 @@ from pydantic import Field
 
 from dwcp_operator.resource.backup_store import BackupStore
 from dwcp_operator.resource.fields import Model
+from dwcp_operator.resource.rules import HASH_PATTERN
+from dwcp_operator.resource.sites import PolicyOrigin
 
 RECOVER_ANNOTATION: Final = "dwcp.dev/recover"
 TEXT_LENGTH_MAX: Final = 3000
 """A text must fit into a condition's message, together with the advice that follows it."""
 
-Phase = Literal["Refused", "Reading", "Failed", "WaitingForConsent", "Switching"]
+Phase = Literal["Refused", "Reading", "Failed", "Shared", "WaitingForConsent", "Switching"]
 
 
 def target_of(raw: Mapping[str, Any]) -> str | None:
-    """Identify the resource's current cluster. Returns None if it has no genesis yet.
+    """Identify the resource's current cluster. Returns None if it has not started yet.
 
     The genesis changes with each recovery, and the UID changes if the resource is created again.
-    So a request that has stayed behind in Git or in a backup matches nothing.
+    So a request that has stayed behind in Git or in a backup matches nothing. A site can
+    recover without a genesis, and its id then takes that place.
     """
-    genesis_hash = (raw.get("status") or {}).get("genesisHash")
-    if genesis_hash is None:
+    status = raw.get("status") or {}
+    identity = status.get("genesisHash") or status.get("policy", {}).get("siteId")
+    if not identity:
         return None
-    return f"{genesis_hash[:8]}@{raw['metadata']['uid'][:8]}"
+    return f"{identity[:8]}@{raw['metadata']['uid'][:8]}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,11 +44,15 @@ class RecoveryRequest:
     """The annotation's value: a target (see `target_of`) and options, separated by commas."""
 
     target: str
-    backup: str = ""
-    """The name of a DWCPBackup, optionally followed by a slash and one of its files."""
+    backups: tuple[str, ...] = ()
+    """Each is the name of a DWCPBackup, optionally followed by a slash and one of its files."""
     without: tuple[str, ...] = ()
     """The members whose volumes are not read."""
     accepts_unproven: bool = False
+    store: str = ""
+    """The DWCPBackup into whose volume or bucket a site writes its file for the other sites."""
+    genesis: str = ""
+    """The old genesis hash, for a site that has no records."""
     consent: str = ""
     """The id of the preview that the user has accepted."""
     unknown: tuple[str, ...] = ()
@@ -56,8 +65,12 @@ class RecoveryRequest:
         request = cls(target)
         for option in options:
             match option.split("=", 1):
-                case ["backup", name] if name and not request.backup:
-                    request = replace(request, backup=name)
+                case ["backup", name] if name:
+                    request = replace(request, backups=(*request.backups, name))
+                case ["store", name] if name:
+                    request = replace(request, store=name)
+                case ["genesis", digits] if re.fullmatch(HASH_PATTERN, digits):
+                    request = replace(request, genesis=digits)
                 case ["without", member]:
                     request = replace(request, without=(*request.without, member))
                 case ["accept-unproven"]:
@@ -72,8 +85,11 @@ class RecoveryRequest:
     def text(self) -> str:
         """The annotation's value, without the consent."""
         parts = [self.target]
-        if self.backup:
-            parts.append(f"backup={self.backup}")
+        parts += [f"backup={backup}" for backup in self.backups]
+        if self.store:
+            parts.append(f"store={self.store}")
+        if self.genesis:
+            parts.append(f"genesis={self.genesis}")
         parts += [f"without={member}" for member in self.without]
         if self.accepts_unproven:
             parts.append("accept-unproven")
@@ -91,7 +107,8 @@ class RecoveryStatus(Model):
     """The annotation's value, without the consent."""
     phase: Phase
     """How far the recovery is. The members are stopped in every phase except Refused. Until
-    Switching, you can withdraw the request by removing the annotation."""
+    Switching, you can withdraw the request by removing the annotation. Shared means that a site has
+    written its backup for the other sites."""
     message: str
     """What the operator is doing, what is wrong, or what would be lost."""
     preview: str | None = None
@@ -108,6 +125,22 @@ class RecoveryBackup(BackupStore):
     """Whether the backup is used even if only former members have signed it."""
 
 
+class SiteSource(Model):
+    """The part of a recovery that only sites have."""
+
+    key: str
+    """The site's public key."""
+    files: Annotated[tuple[str, ...], Field(strict=False)]
+    """The backups that are joined."""
+    volumes_id: str
+    """The id of the cluster whose volumes are read. It stays the same if the site repeats the
+    recovery before the sites agree."""
+    revision_min: int
+    """The lower limit for the first revision."""
+    policy_version: int
+    """The version in spec.policy that stands for version 1 of the new cluster."""
+
+
 class RecoverySource(Model):
     """The sources of a recovery that the user has accepted."""
 
@@ -115,7 +148,7 @@ class RecoverySource(Model):
     """The id of the former cluster. Its volumes and keys have it in the label
     dwcp.dev/cluster-id."""
     genesis_hash: str
-    """The genesis hash of the former cluster."""
+    """The genesis hash of the former cluster. Empty for a site that had only its key."""
     successor_id: str
     """The id of the cluster that replaces it."""
     members: Annotated[tuple[str, ...], Field(strict=False)] = ()
@@ -124,3 +157,7 @@ class RecoverySource(Model):
     """The backup that supplies the data. Absent: the volumes supply it."""
     preview: str = ""
     """The id of the accepted preview."""
+    site: SiteSource | None = None
+    """Set if several sites share the cluster."""
+    origin: PolicyOrigin | None = None
+    """The origin that a site has accepted. It is part of the new cluster's first policy."""

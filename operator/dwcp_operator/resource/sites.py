@@ -155,6 +155,11 @@ class PolicyOrigin(Model):
     """A hash of the backup's data and the first revision. The hash also depends on
     spec.bootstrap.backup.acceptedLoss, so that field must be the same at all sites."""
 
+    @classmethod
+    def of(cls, origin: Origin) -> Self:
+        """Identify this origin."""
+        return cls(revision=origin.revision, hash=origin.hash().hex())
+
 
 class SharedPolicy(Model):
     """The configuration that all sites share."""
@@ -193,8 +198,12 @@ class SharedPolicy(Model):
     founder: Label | None = None
     """If you extend an existing cluster to several sites, name the site that runs it today."""
     origin: PolicyOrigin | None = None
-    """Identifies the backup, if the sites recover from one. Copy the value from
-    status.policy.origin at one of the sites."""
+    """Identifies the backup, if the sites start from one. A recovery computes it. With
+    spec.bootstrap, copy the value from status.policy.origin at one of the sites."""
+
+    def as_first(self, origin: PolicyOrigin | None) -> Self:
+        """This policy as the first one of a recovered cluster."""
+        return self.model_copy(update={"version": 1, "founder": None, "origin": origin})
 
     def encoded(self) -> wire.Policy:
         """Convert to the form that sites sign. Lists are sorted, so their order does not matter."""
@@ -285,7 +294,7 @@ class PolicyStatus(Model):
     line: str
     """This site's line for a policy."""
     origin: str | None = None
-    """The value to copy into spec.policy.origin, if the sites recover from a backup."""
+    """The value to copy into spec.policy.origin, if the sites start from spec.bootstrap."""
     version: int | None = None
     """The version of the agreed policy."""
     differs: bool | None = None

@@ -1,15 +1,14 @@
-"""A cluster on Kubernetes grows to four sites, and they later recover from a backup."""
+"""A cluster on Kubernetes grows to four sites."""
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from support.cli.sites import NAMES, policy_of
-from support.kube import backups, reliability
+from support.kube import reliability
 from support.kube.load import Load
 from support.kube.plugin import User
 from support.kube.sites import KubeSite, kube_sites
@@ -66,13 +65,12 @@ def test_a_site_notices_that_its_ports_are_closed(sites: list[KubeSite]) -> None
     tokyo.wait_ready()
 
 
-def start_anew(site: KubeSite, **fields: object) -> None:
+def start_anew(site: KubeSite) -> None:
     """Delete the resource, and create the site again with a new key."""
-    choice = f"recover:{site.status()['policy']['siteId'][:8]}" if "bootstrap" in fields else "new"
     site.sandbox.kubectl("delete", "dwcpcluster/ledger", site.where, "--cascade=foreground")
-    site.apply(policy=None, **fields)
+    site.apply(policy=None)
     site.wait_condition("Degraded", "RetainedVolumes")
-    site.annotate(f"dwcp.dev/bootstrap={choice}@{site.raw()['metadata']['uid'][:8]}")
+    site.annotate(f"dwcp.dev/bootstrap=new@{site.raw()['metadata']['uid'][:8]}")
     site.create_key()
 
 
@@ -87,31 +85,3 @@ def test_a_site_gets_a_new_key(sites: list[KubeSite], sandbox: Sandbox) -> None:
         site.apply(policy=policy_of(sites, 2))
     perth.wait_for_policy(2)
     perth.wait_for_pods(1)
-
-
-def test_the_sites_recover_from_one_backup(
-    sites: list[KubeSite], sandbox: Sandbox, image: str
-) -> None:
-    folders, taken = [], {}
-    for site in sites:
-        backups.claim(sandbox, site.namespace)
-        site.apply(hibernate=True)
-    for site in sites:
-        site.wait_condition("Progressing", "Hibernated")
-        (member,) = next(s["members"] for s in site.status()["sites"] if s["name"] == site.site)
-        source = {"member": member}
-        backups.take(sandbox, site.namespace, "last", cluster="ledger", fromVolume=source)
-        last = backups.last_of(sandbox, site.namespace, "last")
-        folders.append(backups.folder_of(sandbox, site.namespace))
-        taken[last["index"]] = folders[-1] / last["file"]
-    backup = {"claim": "backups", "file": "agreed.dwcpbackup", "genesisHash": last["genesisHash"]}
-    for site, folder in zip(sites, folders, strict=True):
-        shutil.copyfile(taken[max(taken)], folder / backup["file"])
-        start_anew(site, hibernate=None, bootstrap={"backup": backup})
-    policy = policy_of(sites, **sites[0].policy_field("origin"))
-    for site in sites:
-        site.apply(policy=policy)
-    for site in sites:
-        site.wait_for_policy(1)
-    sites[1].start_client(image)
-    assert sites[1].get("paris/old") == "kept"

@@ -12,7 +12,7 @@ from dwcp.net.http import open_session
 from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
 from dwcp_operator.kube import sites
 from dwcp_operator.kube.objects.site import Exposure, service
-from dwcp_operator.kube.snapshot import KubeSnapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot, subject_of
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import platform_of, reconciler, refreshed
 from support.kube.rounds import condition, rounds, status_of
@@ -153,3 +153,28 @@ def test_a_site_can_move_from_a_load_balancer_to_node_ports() -> None:
     node_ports = {one["port"]: one.get("nodePort") for one in body["spec"]["ports"]}
     kept = (*range(30000, 30020), 31000, 31001)
     assert node_ports == {7000: None, 7001: None} | {port: port for port in kept}
+
+
+@pytest.mark.parametrize(
+    ("written", "agreed", "wanted"),
+    [(5, None, 1), (6, None, 1), (5, 1, 1), (1, 1, 1), (6, 1, 6), (2, 1, 2), (5, 4, 5)],
+)
+def test_the_manifest_of_a_recovery_means_the_first_policy(
+    written: int, agreed: int | None, wanted: int
+) -> None:
+    lines = [{"name": f"s{n}", "address": f"127.0.0.{n}:1", "key": str(n) * 64} for n in range(4)]
+    prefixes = [{"prefix": "a/", "quota": "1Mi"}]
+    raw = resource(site=SITE, policy={"version": written, "sites": lines, "prefixes": prefixes})
+    old = subject()
+    source = {
+        "clusterId": old.cluster_id,
+        "genesisHash": "",
+        "successorId": old.successor().cluster_id,
+        "site": {"key": "", "files": [], "volumesId": "", "revisionMin": 1, "policyVersion": 5},
+        "origin": {"revision": 7, "hash": "ab" * 32},
+    }
+    raw["status"] = {"recoveredFrom": source, "policy": {"version": agreed}}
+    policy = subject_of(raw).cluster.spec.policy
+    assert policy is not None
+    assert policy.version == wanted
+    assert (policy.origin is not None) == (wanted == 1)

@@ -197,6 +197,7 @@ def test_a_request_that_cannot_succeed_stops_no_member(world: World) -> None:
     add_backup(world, "nowhere", claim="gone")
     for options, reason in {
         ",backup=foreign": "has no DWCPBackup foreign",
+        ",backup=own/a,backup=own/b": "only for sites",
         ",backup=nowhere": "gone does not exist",
         ",backup=own/../etc/dwcp-key": "the backup's file",
         ",claim=other": "invalid option",
@@ -207,7 +208,8 @@ def test_a_request_that_cannot_succeed_stops_no_member(world: World) -> None:
     world.kube.delete(CLAIMS, world.kube.all(CLAIMS)[f"demo-0-{TAG}"])
     assert "its data is lost when the member stops" in ask(world, phase="Refused")
     assert world.edit(site={"name": "paris", "address": "paris.example:7400"})
-    assert "sites-on-kubernetes.md" in ask(world, ",backup=own", "Refused")
+    assert "spec.policy is missing" in ask(world, ",backup=own,without=demo-0", "Refused")
+    assert "with --store: nowhere, own" in ask(world, ",without=demo-0", "Refused")
     assert not [write for write in world.kube.writes if re.match("DELETE .*/demo-[01]$", write)]
 
 

@@ -430,28 +430,6 @@ async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: 
     assert not [name for name in shop.server.names("pods") if name.endswith(("read", "restore"))]
 
 
-@pytest.mark.slow
-async def test_a_site_compares_the_shared_backup_with_its_volumes(shop: Namespace) -> None:
-    await shop.begin()
-    shop.delete()
-    shop.server.put(CLAIMS, {"metadata": {"name": "backups", "namespace": "shop"}})
-    shop.create(site={"name": "paris", "address": "paris.example:7400"}, bootstrap=BACKUP)
-    await shop.run(1)
-    shop.answer("To recover")
-    await shop.run(4)
-    start_readers(shop)
-    await shop.run(2)
-    compared = [f"--compare={url_of(member)}" for member in LAST]
-    assert served(shop)[:5] == ["/backup/old.dwcpbackup", *compared]
-    ended = {"name": "backup", "lastState": {"terminated": {"message": "it lacks edits"}}}
-    shop.get("pods", "demo-restore")["status"] = {
-        "podIP": "127.0.1.9",
-        "containerStatuses": [ended],
-    }
-    await shop.run(5)
-    assert re.search("it lacks edits.*label pvc", condition(shop.server, "Degraded")["message"])
-
-
 # --- another format ------------------------------------------------------------------------------
 
 

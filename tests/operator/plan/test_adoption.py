@@ -39,7 +39,7 @@ def test_only_the_original_volumes_of_all_last_members_are_adopted_without_a_que
     ("retained", "possible"),
     [
         ([COPIED], NOT_ADOPT),
-        ([replace(COPIED, lacks_backup=True)], {"new"}),
+        ([replace(COPIED, is_site=True)], {"new"}),
         ([replace(WHOLE, originals=named(0, 1, 2), copies=named(4))], ALL),
         ([replace(WHOLE, originals=named(0, 1, 2, 3))], ALL),
         ([replace(WHOLE, originals=named(0, 1, 3), copies=named(2, 4))], NOT_ADOPT),

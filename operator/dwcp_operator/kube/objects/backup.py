@@ -242,14 +242,20 @@ def restore_pod(
     """
     arguments = list(readers)
     source = subject.first_backup
+    site = subject.site_source
     if source:
-        file = (source.file or "").lstrip("/")
-        arguments = [f"{_location(source)}/{file}"]
+        files = site.files if site else (source.file or "",)
+        arguments = [f"{_location(source)}/{file.lstrip('/')}" for file in files]
         arguments += [f"--compare={url}" for url in readers]
         arguments += revision_option(subject)
         if source.time:
             arguments += ["--at", source.time]
-        arguments += ["--genesis", source.genesis_hash]
+        if source.genesis_hash:
+            arguments += ["--genesis", source.genesis_hash]
+    if site:
+        arguments.append(f"--site-key={site.key}")
+    if subject.shares_in and (own := subject.cluster.spec.site):
+        arguments.append(f"--share={_location(subject.shares_in)}/{subject.name}-{own.name}")
     # Data is "unproven" if its verification relies on the keys of former members, which may have
     # leaked. Without a backup (`source` is None), the data comes from the old volumes. We then
     # accept unproven data, because the user chose those volumes and the Pod cross-checks them.
@@ -262,6 +268,8 @@ def restore_pod(
     body["metadata"]["annotations"] = {SPEC_HASH: restore_hash(subject)}
     if source:
         _add_store(body, source)
+    elif subject.shares_in:
+        _add_store(body, subject.shares_in, writes=True)
     return _as_job(body, subject)
 
 
@@ -305,7 +313,9 @@ def restore_hash(subject: Subject) -> str:
     text += subject.cluster.spec.job_image or ""
     text += "".join(subject.cluster.spec.machine_names)
     if subject.source is not None:
-        text += subject.source.model_dump_json(exclude={"preview"})
+        text += subject.source.model_dump_json(exclude={"preview", "origin"})
+    if subject.shares_in is not None:
+        text += subject.shares_in.model_dump_json()
     return hashlib.sha256(f"{text}{revision_option(subject)}".encode()).hexdigest()[:16]
 
 
@@ -314,6 +324,8 @@ def revision_option(subject: Subject) -> list[str]:
 
     It is used when several sites restore a cluster together, and have agreed on that revision.
     """
+    if subject.site_source is not None:
+        return [f"--revision={subject.site_source.revision_min}"]
     policy = subject.cluster.spec.policy
     return [f"--revision={policy.origin.revision}"] if policy and policy.origin else []
 

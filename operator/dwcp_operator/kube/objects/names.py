@@ -21,12 +21,14 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from dwcp_operator.resource.backup_store import BackupStore
 from dwcp_operator.resource.cluster import API_VERSION, KIND, BackupSource, DWCPCluster
-from dwcp_operator.resource.recovery import RecoverySource
+from dwcp_operator.resource.recovery import RecoverySource, SiteSource
 from dwcp_operator.resource.secret_ids import SecretId
+from dwcp_operator.resource.sites import PolicyOrigin
 
 Object = dict[str, Any]
 """A Kubernetes object, as parsed from JSON."""
@@ -82,6 +84,8 @@ class Subject:
     """An error message if `spec.policy` is invalid. The policy is then omitted from `cluster`."""
     used: frozenset[str] | None = None
     """The names of all past and present members. None if some epoch records are missing."""
+    shares_in: BackupStore | None = None
+    """Where the restore Pod writes its result, in the first step of a site's recovery."""
 
     @property
     def name(self) -> str:
@@ -127,20 +131,37 @@ class Subject:
             adopted_id=successor_id(self.uid, self.cluster_id),
             recovered_from=self.cluster_id,
             domain=self.domain,
-        )
+        ).with_first_policy(None)
+
+    def with_first_policy(self, origin: PolicyOrigin | None) -> Subject:
+        """Read `spec.policy` as a recovered cluster's first policy. The resource is not changed."""
+        spec = self.cluster.spec
+        if spec.policy is None:
+            return self
+        spec = spec.model_copy(update={"policy": spec.policy.as_first(origin)})
+        return replace(self, cluster=self.cluster.model_copy(update={"spec": spec}))
+
+    def former(self) -> Subject:
+        """The cluster whose volumes were read for this cluster's recovery."""
+        site = self.site_source
+        return replace(self, adopted_id=site.volumes_id if site else self.recovered_from)
+
+    @property
+    def site_source(self) -> SiteSource | None:
+        """The part of `source` that only sites have."""
+        return None if self.source is None else self.source.site
 
     @property
     def first_backup(self) -> BackupSource | None:
         """The backup from which the cluster starts, or None.
 
-        A recovery ignores `spec.bootstrap`, which describes how the old cluster began. The
-        exception is a site: it names the sites' common backup there.
+        A recovery ignores `spec.bootstrap`, which describes how the old cluster began.
         """
         if self.source is not None and self.source.backup is not None:
-            fields = self.source.backup.manifest() | {"genesisHash": self.source.genesis_hash}
-            return BackupSource.model_validate(fields)
-        spec = self.cluster.spec
-        return spec.restore if spec.site or self.recovered_from is None else None
+            # Don't validate: a site that has only its key knows no genesis hash.
+            fields = dict(self.source.backup)
+            return BackupSource.model_construct(genesis_hash=self.source.genesis_hash, **fields)
+        return self.cluster.spec.restore if self.recovered_from is None else None
 
     @property
     def restores(self) -> bool:

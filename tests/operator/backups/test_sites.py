@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import pytest
 from msgspec.structs import replace
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.trust_sources import load_history
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import ZERO_HASH
 from dwcp.wire.sites import founding_record, sites_of
-from dwcp_operator.local.site_recovery import has_signed
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.server import prepare_site_backup
+from dwcp_operator.backups.sites import has_signed
+from dwcp_operator.backups.sources import Sources
 from support.client.members import signer
 from support.replica.site_keys import sites_genesis
 
@@ -35,3 +42,21 @@ def test_a_copied_line_proves_nothing() -> None:
 def test_a_copied_list_proves_nothing_without_its_members() -> None:
     genuine = genesis_signed_by("paris")
     assert not paris_accepts(replace(genuine, members=genuine.members[1:]))
+
+
+@pytest.mark.thorough
+def test_the_restore_pod_needs_a_key_that_took_part_or_the_genesis(tmp_path: Path) -> None:
+    (backup,) = Path(__file__).parents[2].glob("release/fixtures/0.2.0/sites-backup/*.dwcpbackup")
+    names = (str(backup), str(backup))
+    file = tmp_path / "joined"
+    without_genesis = Sources(load_history(None), print)
+    sites = sites_of(without_genesis.assemble(names[:1], file).record)
+    assert sites is not None
+    origin, _ = prepare_site_backup(without_genesis, names, (), file, sites.policy.sites[0].key)
+
+    new_key = signer("new site").public_key
+    with pytest.raises(BackupError, match="add --genesis"):
+        prepare_site_backup(without_genesis, names, (), file, new_key)
+    with_genesis = Sources(load_history(origin.genesis), print, revision=1)
+    same_origin, _ = prepare_site_backup(with_genesis, names, (), file, new_key)
+    assert same_origin == origin

@@ -1,0 +1,55 @@
+"""Decides from which state a site starts in a recovery, on a host or on Kubernetes.
+
+The new cluster starts only if all sites compute the same origin from the backups that they have
+exchanged. So the result must not depend on the platform, or on what only one site knows.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dwcp.trust_sources import SHARED_VERIFIER
+from dwcp.trusted_history import TrustedHistory
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.signing import ZERO_HASH
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.first_revision import shared_revision
+from dwcp_operator.backups.replay import Replay, Verified
+from dwcp_operator.plan.site import own_list
+from dwcp_runtime.files import pieces_of
+
+
+def common_start(
+    file: Path, joined: Verified, trusted: TrustedHistory, revision_min: int
+) -> Verified:
+    """Read the joined backup in `file` again, without anything that only this site knows."""
+    revision = max(shared_revision(joined.revision, joined.wall_ms / 1000), revision_min)
+    machines = trusted.machines(joined.importer.record(0))
+    only_genesis = TrustedHistory(joined.origin.genesis, machines=machines)
+    replay = Replay(only_genesis, starts_cluster=True, revision=revision)
+    replay.take_stored("the joined backups", pieces_of(file))
+    return replay.finish()
+
+
+def check_took_part(chain: RecordChain, site_key: bytes) -> None:
+    """Check a backup's records for a site that knows no genesis hash. Raises BackupError."""
+    if not has_signed(chain, site_key):
+        raise BackupError(
+            "this site's key does not show that the backup is from your cluster: ask a site "
+            "that you trust for the old genesis hash, and add --genesis HASH"
+        )
+
+
+def has_signed(chain: RecordChain, site_key: bytes) -> bool:
+    """True if this site took part in the cluster. All members must have signed its genesis.
+
+    The site's line in a policy proves nothing, because a forger can copy it.
+    """
+    genesis = chain.genesis
+    # A list in a genesis cannot name that genesis, so it could be a copy too. But its members sign
+    # only the genesis that their own site gives them.
+    first = own_list(genesis, site_key)
+    if first is not None and first.is_signed(ZERO_HASH, site_key, SHARED_VERIFIER):
+        return any(entry.member in genesis.members for entry in first.members)
+    lists = filter(None, (own_list(record, site_key) for record in chain.records))
+    return any(listed.is_signed(genesis.hash(), site_key, SHARED_VERIFIER) for listed in lists)
