@@ -6978,6 +6978,10 @@ spec:
                   successorId:
                     description: The id of the cluster that replaces it.
                     type: string
+                  volumesId:
+                    description: The id of the cluster whose volumes are read. It stays the same if you
+                      repeat the recovery before the new cluster has a genesis.
+                    type: string
                   members:
                     description: The former members whose volumes are read.
                     type: array
@@ -7073,7 +7077,6 @@ spec:
                     required:
                     - key
                     - files
-                    - volumesId
                     - revisionMin
                     - policyVersion
                     properties:
@@ -7085,10 +7088,6 @@ spec:
                         type: array
                         items:
                           type: string
-                      volumesId:
-                        description: The id of the cluster whose volumes are read. It stays the same if
-                          the site repeats the recovery before the sites agree.
-                        type: string
                       revisionMin:
                         description: The lower limit for the first revision.
                         type: integer

@@ -93,8 +93,8 @@ def recover(
     old_policy = cluster.raw["spec"].get("policy")
     policy = None if file is None else _policy_in(file, cluster)
     now = Resource(cluster.raw)
-    # Until the sites agree, a site can choose other data.
-    chooses_again = bool(backups) and "policy" in now.status and not _is_switching(now)
+    # Until the new cluster has a genesis, the user can choose other data.
+    chooses_again = bool(backups or without) and not _is_switching(now)
     if chooses_again or not _is_committed(now):
         target = target_of(cluster.raw)
         if target is None:
@@ -122,7 +122,7 @@ def recover(
         )
         show(status, text)
         return
-    label = f"dwcp.dev/cluster-id={status['recoveredFrom']['clusterId']}"
+    label = f"dwcp.dev/cluster-id={status['recoveredFrom']['volumesId']}"
     delete = cluster.command_line(f"delete pvc,secret -l {label}")
     text = (
         f"{cluster.name} is recovered. Restart the programs that mount a client's Secret.\n"
@@ -199,7 +199,8 @@ def _agree(cluster: KubeCluster, request: RecoveryRequest, timeout_s: float, *, 
     answers = _answers(cluster, request, timeout_s)
     shown = next((answer for answer in answers if "preview" in answer), None)
     if shown is None:
-        return  # somebody else has accepted the loss
+        # Somebody else has accepted a loss, or an unfinished recovery has just got its genesis.
+        raise KubeError(EXIT_REFUSED, "another recovery came first, perhaps with other data")
     click.echo(f"{cell_text(shown['message'])}.", err=True)
     if not yes:
         if not sys.stdin.isatty():

@@ -142,9 +142,13 @@ class RecoveryRound:
     def _request(self) -> RecoveryRequest:
         return RecoveryRequest.of(self._subject.cluster.metadata.annotations)
 
-    @property
-    def _history(self) -> VerifiedHistory | None:
-        return retained.verified_history(self.snapshot.find(CONFIG_MAP, self._subject.genesis_map))
+    async def _old_map(self) -> Object | None:
+        old = self.snapshot.cluster_with_data
+        kept = await self.writer.api.get(CONFIG_MAP, old.namespace, old.genesis_map)
+        return kept if kept and is_ours(old, kept) else None
+
+    async def _history(self) -> VerifiedHistory | None:
+        return retained.verified_history(await self._old_map())
 
     def _require_unpaused(self) -> None:
         if self._subject.cluster.paused:
@@ -189,6 +193,7 @@ class RecoveryRound:
             cluster_id=subject.cluster_id,
             genesis_hash=records[0].hash().hex() if records else request.genesis,
             successor_id=subject.successor().cluster_id,
+            volumes_id=self.snapshot.cluster_with_data.cluster_id,
             members=await self._readable(list(filter(subject.has_named, last_members))),
             backup=backups[0] if backups else None,
         )
@@ -228,17 +233,17 @@ class RecoveryRound:
 
     async def _records(self) -> list[EpochRecord]:
         """The old cluster's records. Empty for a site that has never had a cluster."""
-        old = site_recovery.old_cluster(self.snapshot)
-        kept = await self.writer.api.get(CONFIG_MAP, old.namespace, old.genesis_map)
-        records = retained.records_in(kept) if kept and is_ours(old, kept) else None
-        if records is None and self._status.genesis_hash is not None:
+        old = self.snapshot.cluster_with_data
+        records = retained.records_in(await self._old_map())
+        may_be_new = old.cluster.spec.site is not None and self._status.genesis_hash is None
+        if records is None and not may_be_new:
             problem = f"the ConfigMap {old.genesis_map} is missing or unreadable"
             raise RefusedError(f"{problem}: restore it")
         return records or []
 
     async def _readable(self, members: list[str]) -> tuple[str, ...]:
         """The members whose volumes we read. A copy of a volume counts too."""
-        subject = site_recovery.old_cluster(self.snapshot)
+        subject = self.snapshot.cluster_with_data
         without = self._request.without
         if strangers := sorted({*without} - {*members}):
             raise RefusedError(f"{strangers[0]} is not a member: choose from {', '.join(members)}")
@@ -255,12 +260,12 @@ class RecoveryRound:
                     f"the claim of {member} is being deleted, and its data is lost when the member "
                     f"stops. Take a backup first, and recover with --backup and --without {member}"
                 )
-        return tuple(self._prefer_intact(readable))
+        return tuple(await self._prefer_intact(readable))
 
-    def _prefer_intact(self, members: list[str]) -> list[str]:
+    async def _prefer_intact(self, members: list[str]) -> list[str]:
         # Members that went back may have written a longer log since. It must not win against the
         # log that has the lost writes.
-        history = self._history
+        history = await self._history()
         if history is None or not history.went_back or self._request.backups:
             return members
         return [member for member in members if member not in history.lacking] or members
@@ -327,16 +332,16 @@ class RecoveryRound:
             assert source is not None, "a checked successor has a source"
             await self._stop_members()
             preview = await self._preview(new, source)
-            renewed = await succession.renewed_keys(self.writer.api, self._subject)
+            renewed = await succession.renewed_keys(self.writer.api, self.snapshot)
         except ActionError as error:
             await self._wait("Failed", _lasting_problem(error))
         if preview is None:
             await self._wait("Reading", "the remaining data is being read and verified")
         if new.shares_in is not None:
-            await self._wait("Shared", _describe(source, preview, self._history, []))
+            await self._wait("Shared", _describe(source, preview, await self._history(), []))
         policy = new.cluster.spec.policy
         if self._request.consent != preview.id:
-            loss = _describe(source, preview, self._history, renewed)
+            loss = _describe(source, preview, await self._history(), renewed)
             if policy is not None:
                 records = await self._records()
                 notes = recovery_notes(policy.encoded(), records[-1] if records else None)
@@ -400,7 +405,7 @@ class RecoveryRound:
 
     async def _switch(self, source: RecoverySource) -> None:
         self._require_unpaused()
-        await succession.hand_over(self.writer, self._subject)
+        await succession.hand_over(self.writer, self.snapshot)
         generation = self.snapshot.generation
         message = "the new cluster is starting"
         status = ClusterStatus(

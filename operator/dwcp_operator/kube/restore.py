@@ -235,4 +235,7 @@ def _why_silent(snapshot: KubeSnapshot, error: MemberError) -> str:
     problem = f"{name} cannot serve the backup: {ended}"
     if snapshot.sources:
         problem += f". {recovery.advice(snapshot, server_pod, 'NAME')}"
+    subject = snapshot.subject
+    if subject.source is not None and subject.source.preview:
+        problem += ". To use other data, recover again with --backup"
     return problem

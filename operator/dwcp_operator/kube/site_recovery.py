@@ -27,13 +27,6 @@ from dwcp_operator.resource.secret_ids import SITE
 from dwcp_operator.resource.sites import SharedPolicy
 
 
-def old_cluster(snapshot: KubeSnapshot) -> Subject:
-    """The cluster that has the data. Until the sites agree on a recovery, it is the former one."""
-    subject = snapshot.subject
-    has_genesis = "genesisHash" in snapshot.raw["status"]
-    return subject if has_genesis or subject.site_source is None else subject.former()
-
-
 async def checked_source(
     api: KubeApi, snapshot: KubeSnapshot, backups: Sequence[RecoveryBackup]
 ) -> SiteSource:
@@ -47,11 +40,10 @@ async def checked_source(
         raise RefusedError(problem)
     written = SharedPolicy.model_validate(snapshot.raw["spec"]["policy"])
     named_revision = written.origin.revision if written.origin else 0
-    old = old_cluster(snapshot)
+    old = snapshot.cluster_with_data
     return SiteSource(
         key=key.hex(),
         files=tuple(backup.file for backup in backups),
-        volumes_id=old.cluster_id,
         revision_min=lowest_revision(await _first_revision_of(api, old), named_revision),
         policy_version=written.version,
     )

@@ -128,6 +128,13 @@ class KubeSnapshot:
         return {member: name for member, name in claims.items() if member not in subject.everyone}
 
     @property
+    def cluster_with_data(self) -> Subject:
+        """This cluster, or the former one while a recovery has not created its genesis."""
+        if self.subject.source is None or "genesisHash" in self.raw["status"]:
+            return self.subject
+        return self.subject.former()
+
+    @property
     def generation(self) -> int:
         """The generation of the spec that was read."""
         return self.subject.cluster.metadata.generation

@@ -30,7 +30,7 @@ from dwcp_operator.kube.api import (
 from dwcp_operator.kube.credentials import as_secret
 from dwcp_operator.kube.objects import secrets, storage
 from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, RECOVERED_LABEL, Object, Subject
-from dwcp_operator.kube.snapshot import is_ours
+from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.recovery import RecoverySource
 from dwcp_operator.resource.secret_ids import ADMIN, NEXT_ADMIN_FILE, SITE, SecretId
@@ -52,16 +52,18 @@ async def claims_of(api: KubeApi, old: Subject) -> dict[str, Object]:
     return retained.member_claims(old, own)
 
 
-async def renewed_keys(api: KubeApi, old: Subject) -> list[str]:
+async def renewed_keys(api: KubeApi, snapshot: KubeSnapshot) -> list[str]:
     """Name the keys that the successor cannot take over. Raises ApiError and StoreError."""
-    return [f"{name.kind} {name.owner}".strip() async for name, key in _keys(api, old) if not key]
+    return [
+        f"{name.kind} {name.owner}".strip() async for name, key in _keys(api, snapshot) if not key
+    ]
 
 
-async def hand_over(writer: Writer, old: Subject) -> None:
+async def hand_over(writer: Writer, snapshot: KubeSnapshot) -> None:
     """Do all steps. Raises ApiError and StoreError."""
-    await _retire(writer, old)
-    await _copy_keys(writer, old)
-    await _relabel(writer, old)
+    await _retire(writer, snapshot.subject)
+    await _copy_keys(writer, snapshot)
+    await _relabel(writer, snapshot.subject)
 
 
 async def _retire(writer: Writer, old: Subject) -> None:
@@ -87,9 +89,9 @@ def _other_owners(old: Subject, resource: Object) -> list[Object] | None:
     return [owner for owner in owners if owner["uid"] != old.uid] or None
 
 
-async def _copy_keys(writer: Writer, old: Subject) -> None:
-    new = old.successor()
-    async for name, key in _keys(writer.api, old):
+async def _copy_keys(writer: Writer, snapshot: KubeSnapshot) -> None:
+    new = snapshot.subject.successor()
+    async for name, key in _keys(writer.api, snapshot):
         if await writer.api.get(SECRET, new.namespace, new.secret(name)) is not None:
             continue
         if key is None:
@@ -100,17 +102,25 @@ async def _copy_keys(writer: Writer, old: Subject) -> None:
         await writer.create(body)
 
 
-async def _keys(api: KubeApi, old: Subject) -> AsyncIterator[tuple[SecretId, Secret | None]]:
+async def _keys(
+    api: KubeApi, snapshot: KubeSnapshot
+) -> AsyncIterator[tuple[SecretId, Secret | None]]:
     """Yield each key that the successor needs, with the old Secret if that is still good."""
+    old = snapshot.subject
+    has_genesis = "genesisHash" in snapshot.raw["status"]
     records = retained.records_in(await _own(api, old, CONFIG_MAP, old.genesis_map))
     if old.cluster.spec.site is not None:
         site_secret = await _secret(api, old, SITE)
         site_secret.key()  # fail if it is lost, because the policy accepts no other key
         yield SITE, site_secret
-    elif records is None:
-        raise StoreError(f"the ConfigMap {old.genesis_map} is missing or unreadable: restore it")
-    else:
+    elif records is not None:
         yield ADMIN, await _admin_key(api, old, records[-1])
+    elif has_genesis:
+        raise StoreError(f"the ConfigMap {old.genesis_map} is missing or unreadable: restore it")
+    else:  # the unfinished recovery that we replace has already checked this key
+        admin = await _secret(api, old, ADMIN)
+        is_good = admin.valid_key() is not None and not _is_rotating(old, admin)
+        yield ADMIN, admin if is_good else None
     for client in old.cluster.spec.client_names:
         yield SecretId("client", client), await _client_key(api, old, client, records or [])
 

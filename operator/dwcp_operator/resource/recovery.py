@@ -29,11 +29,13 @@ def target_of(raw: Mapping[str, Any]) -> str | None:
     """Identify the resource's current cluster. Returns None if it has not started yet.
 
     The genesis changes with each recovery, and the UID changes if the resource is created again.
-    So a request that has stayed behind in Git or in a backup matches nothing. A site can
-    recover without a genesis, and its id then takes that place.
+    So a request that has stayed behind in Git or in a backup matches nothing. A site or an
+    unfinished recovery may have no genesis, and its id then takes that place.
     """
     status = raw.get("status") or {}
     identity = status.get("genesisHash") or status.get("policy", {}).get("siteId")
+    if not identity and "recoveredFrom" in status:
+        identity = status.get("clusterId")
     if not identity:
         return None
     return f"{identity[:8]}@{raw['metadata']['uid'][:8]}"
@@ -132,9 +134,6 @@ class SiteSource(Model):
     """The site's public key."""
     files: Annotated[tuple[str, ...], Field(strict=False)]
     """The backups that are joined."""
-    volumes_id: str
-    """The id of the cluster whose volumes are read. It stays the same if the site repeats the
-    recovery before the sites agree."""
     revision_min: int
     """The lower limit for the first revision."""
     policy_version: int
@@ -151,6 +150,9 @@ class RecoverySource(Model):
     """The genesis hash of the former cluster. Empty for a site that had only its key."""
     successor_id: str
     """The id of the cluster that replaces it."""
+    volumes_id: str | None = None
+    """The id of the cluster whose volumes are read. It stays the same if you repeat the recovery
+    before the new cluster has a genesis."""
     members: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """The former members whose volumes are read."""
     backup: RecoveryBackup | None = None

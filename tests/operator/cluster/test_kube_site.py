@@ -170,7 +170,7 @@ def test_the_manifest_of_a_recovery_means_the_first_policy(
         "clusterId": old.cluster_id,
         "genesisHash": "",
         "successorId": old.successor().cluster_id,
-        "site": {"key": "", "files": [], "volumesId": "", "revisionMin": 1, "policyVersion": 5},
+        "site": {"key": "", "files": [], "revisionMin": 1, "policyVersion": 5},
         "origin": {"revision": 7, "hash": "ab" * 32},
     }
     raw["status"] = {"recoveredFrom": source, "policy": {"version": agreed}}

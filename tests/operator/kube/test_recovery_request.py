@@ -341,3 +341,30 @@ def test_a_quota_that_fits_only_some_members_is_found_before_the_consent(
     assert ask(world, phase=phase).endswith(f"raise {name} from {limit} to {enough}")
     hard[name] = enough
     ask(world, ",without=demo-3")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+def test_a_recovery_that_is_stuck_before_its_genesis_can_take_other_data(
+    world: World, is_withdrawn: bool
+) -> None:
+    before = deepcopy(world.status)
+    client_key = client_files(world)["client.key"]
+    lose_two_volumes(world)
+    add_backup(world, "nightly")
+    ask(world)
+    accept(world)
+    run_until(world, lambda: "recoveredFrom" in world.status)
+    accepted_origin = world.members.origin
+    world.members.origin = replace(accepted_origin, loss="more")
+    run_until(world, lambda: "has changed since you accepted it" in world.messages)
+
+    assert "compared with the volumes of demo-0, demo-1" in ask(world, ",backup=nightly")
+    if is_withdrawn:
+        world.annotate(RECOVER_ANNOTATION, "")
+        world.members.origin = accepted_origin
+    else:
+        accept(world)
+    wait_ready(world)
+    check_recovered(world, before, client_key)
+    assert ("backup" in world.status["recoveredFrom"]) != is_withdrawn

@@ -143,8 +143,8 @@ class Subject:
 
     def former(self) -> Subject:
         """The cluster whose volumes were read for this cluster's recovery."""
-        site = self.site_source
-        return replace(self, adopted_id=site.volumes_id if site else self.recovered_from)
+        volumes_id = self.source.volumes_id if self.source else None
+        return replace(self, adopted_id=volumes_id or self.recovered_from)
 
     @property
     def site_source(self) -> SiteSource | None:
