@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from importlib.metadata import version
@@ -182,3 +183,15 @@ def test_the_data_of_this_version_and_of_all_releases_is_read(
     for release in (own, *RELEASES):  # one after the other, because they may have the same ports
         check_stored(release, tmp_path_factory.mktemp(release.name))
         check_stored_sites(release, tmp_path_factory.mktemp(release.name))
+
+
+@pytest.mark.slow
+def test_stored_backups_are_pruned_after_an_update(release: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(release / "backups", tmp_path / "pruned")
+    key = f"--key-file={release / 'backup.key'}"
+    with local_cluster(unpacked(release, tmp_path)) as cluster:
+        cluster.ok("up", "--detach")
+        cluster.here("put", "after", "the update")
+        cluster.here("backup create", f"--to={folder}", key, "--keep=1")
+    (kept,) = folder.glob("*.dwcpbackup")
+    assert not (release / "backups" / kept.name).exists()

@@ -120,6 +120,9 @@ class Attempt:
         self._quota_bytes = known.current.settings.quota_bytes
         self._stored_index = 0
         self._has_quorum = True
+        self._deletes = False
+        self._is_complete = True
+        """False if a stored backup may lack recent writes."""
         self._other_sites: dict[bytes, Path] = {}
         self._warnings: list[str] = []
 
@@ -144,6 +147,8 @@ class Attempt:
         `on_removed` gets the URL of each old backup that is deleted. Raises NotTakenError,
         BadCluster, BackupError, OSError, and AdminError if the admin key is missing.
         """
+        self._deletes = policy.deletes
+        self._is_complete = volumes is None
         if policy.deletes:
             self._retention.check_alarm()
         with suppress(BackupError):  # a damaged file of the operator must not prevent a backup
@@ -269,9 +274,9 @@ class Attempt:
         self._tip_file.discard()
         has_increments = bool(chains) and max(chains[-1].files) > 0
         if not chains or not (incremental or has_increments):
-            return self._full(policy, timeout_s)
+            return self._full(timeout_s)
         if self._catalog.genesis(chains[-1]) not in (None, self._genesis):  # as after a recovery
-            return self._full(policy, timeout_s)
+            return self._full(timeout_s)
         if max(chains[-1].files) < incremental:
             # Try an incremental backup. If that fails, fall back to a full backup.
             with suppress(BackupError, NotTakenError, OSError):
@@ -280,7 +285,7 @@ class Attempt:
                     row = self._extend(chains[-1], verified)
                     self._note_test(chains[-1], verified, incremental)
                     return row
-        row = self._full(policy, timeout_s)
+        row = self._full(timeout_s)
         try:
             # Extend the old chain once more, so that it covers the time up to the new full backup.
             self._extend(chains[-1], self._fetch(chains[-1]))
@@ -313,12 +318,9 @@ class Attempt:
                     raise
                 time.sleep(RETRY_S)
 
-    def _full(self, policy: BackupPolicy, timeout_s: float) -> dict[str, object]:
+    def _full(self, timeout_s: float) -> dict[str, object]:
         verified = self.download(timeout_s)
-        if policy.deletes:
-            self._retention.check_next(
-                self.file, self._trusted, time.monotonic() + self._chain_s_max
-            )
+        self._retention.check_download()
         return self._store(self._catalog.next_name(self._name, time.time()), verified)
 
     def _extend(self, chain: Chain, verified: Verified) -> dict[str, object]:
@@ -326,12 +328,14 @@ class Attempt:
 
     def _store(self, name: str, verified: Verified) -> dict[str, object]:
         self._add(name, verified.origin.index)
+        self._retention.note_stored(name)
         return verified.row(self._catalog.storage.url(name), self.file.stat().st_size)
 
     def _add(self, name: str, index: int) -> None:
         self._catalog.add(name, self.file)
         self._stored_index = index
         if not self._has_quorum:  # only warn, because a failing cluster needs its backup most
+            self._is_complete = False
             self._warnings.append(f"{name} may lack recent writes: too few members answered")
 
     def _fetch(self, chain: Chain | None) -> Verified:
@@ -365,7 +369,7 @@ class Attempt:
                 problems.append(str(error))
                 continue
             try:
-                return self._verify(replay, member, files, index_min, is_full=chain is None)
+                return self._verify(replay, member, files, index_min, chain)
             except BackupError as error:
                 problems.append(str(error))
             replay = None
@@ -377,8 +381,7 @@ class Attempt:
         sender: Member,
         files: dict[bytes, Path],
         index_min: int,
-        *,
-        is_full: bool,
+        chain: Chain | None,
     ) -> Verified:
         """Check a download, and add the documents in `files` to it. Raises BackupError."""
         document_lists = replay.document_lists
@@ -393,13 +396,17 @@ class Attempt:
             raise BackupError(f"{sender.name}: it sent documents that were not requested")
         if self._is_padded(replay.importer.used_bytes - used_bytes):
             raise BackupError(f"{sender.name}: it is much larger than its content")
-        verified = self._add_documents(replay, files)
+        self._add_documents(replay, files)
+        if self._deletes:
+            ends_s = time.monotonic() + self._chain_s_max
+            self._retention.compare(replay, chain, self._trusted, ends_s)
+        verified = replay.finish()
         # Check that the members who signed the backup are still in the cluster, because a former
         # member's key may have leaked. Skip this check for the clients who signed document edits.
         # Otherwise a lying member could block all backups by sending an edit from a former client.
         finding = replay.importer.signers.judge_members(self._trusted)
         # With sites, we ignore the finding, because the state comes from our own trusted member.
-        if is_full and not self._record.has_sites and not finding.is_proven:
+        if chain is None and not self._record.has_sites and not finding.is_proven:
             raise BackupError(f"{sender.name}: {finding}")
         return verified
 
@@ -407,11 +414,10 @@ class Attempt:
         """True if the sender has inflated a valid download with useless bytes."""
         return self.file.stat().st_size > 2 * used_bytes + OVERHEAD_BYTES_MAX
 
-    def _add_documents(self, replay: Replay, files: dict[bytes, Path]) -> Verified:
+    def _add_documents(self, replay: Replay, files: dict[bytes, Path]) -> None:
         parts = documents.joined_parts(files.items(), replay, self._other_sites.items())
         documents.insert(parts, self.file)
         replay.take("the members' documents", map(framed, (*parts, replay.end)))
-        return replay.finish()
 
     @property
     def _chain_s_max(self) -> float:
@@ -508,6 +514,9 @@ class Attempt:
             expired = self._catalog.expired(
                 self._name, policy.keep or 1, policy.keep_days, time.time(), policy.incremental
             )
-            self._warnings += self._retention.prune(expired, self._trusted, on_removed)
+            if expired and self._is_complete:
+                self._warnings += self._retention.prune(expired, on_removed)
+            elif expired:
+                self._warnings.append("old backups are kept until a quorum answers for a new one")
         except OSError as error:
             self._warnings.append(f"old backups were not deleted: {error}")

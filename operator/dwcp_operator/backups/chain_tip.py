@@ -11,7 +11,7 @@ out of date, the next backup tests the whole chain and writes a new tip.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -27,6 +27,7 @@ TEST_EVERY_BACKUPS: Final = 60
 TEST_EVERY_S: Final = 6 * 3600
 TIP_BYTES_MAX: Final = 64 * 1024**2
 _DIGEST_BYTES: Final = 32
+_Note = TypeVar("_Note", bound=Struct)
 
 
 class LogEnd(Struct, frozen=True, array_like=True):
@@ -103,6 +104,26 @@ def _stored_versions(verified: Verified) -> dict[bytes, Versions]:
     return stored
 
 
+def load_note(catalog: Catalog, name: str, shape: type[_Note]) -> _Note | None:
+    """Read a small file that `save_note` wrote. None if it is missing or damaged."""
+    data = b""
+    with suppress(BackupError, OSError, msgspec.DecodeError):
+        for piece in catalog.read(name):
+            data += piece
+            if len(data) > TIP_BYTES_MAX:
+                return None
+        body = data[_DIGEST_BYTES:]
+        if data.startswith(digest_of([body])):
+            return msgspec.msgpack.decode(body, type=shape)
+    return None
+
+
+def save_note(catalog: Catalog, name: str, note: Struct) -> None:
+    """Store a small file beside the backups, with their key and a checksum. Raises OSError."""
+    body = msgspec.msgpack.encode(note)
+    catalog.storage.write(name, encrypt([digest_of([body]), body], catalog.key))
+
+
 class TipFile:
     """Stores the tip for one series of backups. It is encrypted with the backups' key."""
 
@@ -113,25 +134,14 @@ class TipFile:
 
     def load(self) -> ChainTip | None:
         """The tip, or None if it cannot be used."""
-        data = b""
-        with suppress(BackupError, OSError, msgspec.DecodeError):
-            for piece in self._catalog.read(self._name):
-                data += piece
-                if len(data) > TIP_BYTES_MAX:
-                    return None
-            body = data[_DIGEST_BYTES:]
-            if data.startswith(digest_of([body])):
-                tip = msgspec.msgpack.decode(body, type=ChainTip)
-                # `tip.stem` determines where the next backup is written, and a forged tip could put
-                # any path there. `began_s` returns 0 unless the stem has the form SERIES-TIME.
-                return tip if Chain(tip.stem, {}).began_s(self._series) else None
-        return None
+        tip = load_note(self._catalog, self._name, ChainTip)
+        # `tip.stem` determines where the next backup is written, and a forged tip could put any
+        # path there. `began_s` returns 0 unless the stem has the form SERIES-TIME.
+        return tip if tip and Chain(tip.stem, {}).began_s(self._series) else None
 
     def save(self, tip: ChainTip) -> None:
         """Replace the tip. Raises OSError."""
-        body = msgspec.msgpack.encode(tip)
-        pieces = encrypt([digest_of([body]), body], self._catalog.key)
-        self._catalog.storage.write(self._name, pieces)
+        save_note(self._catalog, self._name, tip)
 
     def discard(self) -> None:
         """Delete the tip, so that the next backup tests the whole chain.

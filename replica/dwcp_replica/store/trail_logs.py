@@ -231,7 +231,7 @@ class Share:
         assert block, "the first block of the log is missing"
         self._records.remove(_block_key(log, extent.first))
         first = extent.first + len(block)
-        self._set_extent(log, Extent(extent.start, first, max(first, extent.last), _end_of(block)))
+        self._set_extent(log, Extent(extent.start, first, max(first, extent.last), end_of(block)))
         self._count(log, -len(block))
 
     def _start(self, log: Log) -> Extent:
@@ -263,7 +263,7 @@ class Share:
     def _newest_row(self, log: Log) -> Point:
         extent = self._extents[log]
         block = read_block(self._records, log, extent.last)
-        newest = _end_of(block) if block else extent.lost
+        newest = end_of(block) if block else extent.lost
         assert newest is not None, "a log starts with a row"
         return newest
 
@@ -279,7 +279,8 @@ class Share:
         self._size_bytes += added_bytes
 
 
-def _end_of(block: bytes) -> Point:
+def end_of(block: bytes) -> Point:
+    """When the block's last row was written."""
     request, changes = _decode_record(bytes(_split_block(block)[-1]))
     return Point(request.index, changes[-1].revision, request.wall_ms)
 

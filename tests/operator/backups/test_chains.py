@@ -334,8 +334,9 @@ async def test_members_that_send_forged_or_old_data_are_skipped(
 
 def test_a_series_deletes_only_its_own_backups(history: History) -> None:
     before, after = ({p.name for p in (history.root / d).iterdir()} for d in ("good", "shared"))
-    (difference,) = before ^ after
-    assert "_weekly-" in difference
+    backup, lineage = sorted(before ^ after)
+    assert "_weekly-" in backup
+    assert lineage == backup.replace(".dwcpbackup", ".lineage")
 
 
 async def test_an_incremental_backup_spans_epochs_whose_records_were_dropped(

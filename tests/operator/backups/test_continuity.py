@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, Operation, PutRequest
 from dwcp.wire.records import EpochRecord, Settings
-from dwcp_operator.backups.continuity import break_in_store
+from dwcp_operator.backups.continuity import StoreFingerprint, break_in_store, remembers
 from dwcp_replica.store.layout import TRAIL, after
 from dwcp_replica.store.store import Store
 from dwcp_replica.store.trail_logs import read_logs
@@ -36,6 +36,7 @@ def without_trail(store: Store) -> Store:
 @pytest.mark.parametrize("later", [[], LATER, [*LATER, COMPACT]])
 def test_an_unbroken_history_agrees(later: list[Operation]) -> None:
     assert break_in_store(store_after(*GOOD), store_after(*GOOD, *later)) is None
+    assert remembers(store_after(*GOOD, *later), StoreFingerprint.of(store_after(*GOOD)))
 
 
 def test_a_shorter_history_is_found() -> None:
@@ -65,3 +66,10 @@ def test_a_busy_history_agrees_after_its_trail_has_dropped_rows() -> None:
     newer = store_after(*GOOD, *flood, COMPACT, genesis=genesis)
     assert any(extent.lost for extent in read_logs(newer.storage).values())
     assert break_in_store(store_after(*GOOD, genesis=genesis), newer) is None
+    assert not remembers(newer, StoreFingerprint.of(store_after(*GOOD, genesis=genesis)))
+
+
+def test_without_the_trail_only_the_right_hash_shows_that_a_history_continues() -> None:
+    older = StoreFingerprint.of(store_after(*GOOD))
+    assert remembers(without_trail(store_after(*GOOD, *LATER)), older)
+    assert not remembers(without_trail(store_after(*COMMON, *LATER)), older)

@@ -15,6 +15,7 @@ from dwcp import Client
 from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from support.backups.history import History, rows, run
 from support.client.documents import typed
+from support.replica.harness import QUICK
 from support.wait import until
 
 pytestmark = pytest.mark.slow
@@ -39,6 +40,13 @@ class Schedule:
                 written = await client.put(key, str(number))
             if compacts:
                 await client.compact(written.revision)
+
+    async def forget(self) -> None:
+        """Overwrite the audit trail, and compact the history."""
+        async with self.client() as client:
+            for _ in range(6):
+                await asyncio.gather(*(client.put("k" * 1000, "") for _ in range(50)))
+        await self.put("key", 1, compacts=True)
 
     async def take(self, *options: object) -> str:
         """Take a backup, and return its warning."""
@@ -73,7 +81,7 @@ class Schedule:
 @pytest.fixture
 async def schedule(tmp_path: Path) -> AsyncIterator[Schedule]:
     async with History(tmp_path) as cluster:
-        await cluster.begin()
+        await cluster.begin(msgspec.structs.replace(QUICK, quota_bytes=4 * 1024**2))
         yield Schedule(cluster)
 
 
@@ -91,7 +99,7 @@ async def test_no_backup_is_deleted_until_the_right_volumes_are_back(schedule: S
     await schedule.put("bad", 30)
     assert "other writes" in await schedule.refusal("--keep-days", 1)
     await schedule.put("bad", 1, compacts=True)
-    assert "other writes" in await schedule.refusal("--keep", 2)
+    assert "other changes" in await schedule.refusal("--keep", 2)
     assert schedule.files() == good
 
     await schedule.take()  # now the previous chain is from the wrong history too
@@ -103,7 +111,7 @@ async def test_no_backup_is_deleted_until_the_right_volumes_are_back(schedule: S
     await schedule.swap_volumes("wrong", load="right")
     await schedule.put("good", 1)
     await schedule.take("--keep", 1)
-    assert len(list(schedule.folder.iterdir())) == 1
+    assert len(schedule.files()) == 1
 
 
 async def test_lost_edits_of_a_document_are_noticed(schedule: Schedule) -> None:
@@ -133,8 +141,46 @@ async def test_only_a_known_break_stops_a_cluster_that_compacts(schedule: Schedu
     alarm.write_bytes(msgspec.json.encode(VerifiedHistory(epoch=0, record_hash="", went_back=True)))
     assert "history went back" in await schedule.refusal("--keep", 2)
     assert "may lack writes" in await schedule.take()
-    alarm.unlink()
 
-    max(schedule.files()).with_suffix(".diverged").touch()
-    await schedule.put("key", 2, compacts=True)
-    assert "an earlier attempt" in await schedule.refusal("--keep", 2)
+
+async def test_a_backup_stays_if_the_wrong_history_has_erased_its_traces(
+    schedule: Schedule,
+) -> None:
+    await schedule.swap_volumes("early")
+    await schedule.put("good", 1)
+    await schedule.take("--keep", 1)
+    (good,) = schedule.files()
+    await schedule.swap_volumes("right", load="early")
+    await schedule.forget()
+    for _ in range(2):
+        assert f"{good.name} are kept" in await schedule.take("--keep", 1)
+        assert good in schedule.files()
+        assert len(schedule.files()) == 2
+
+
+async def test_incremental_backups_let_a_busy_cluster_prune(schedule: Schedule) -> None:
+    for _ in range(5):
+        await schedule.forget()
+        assert not await schedule.take("--keep", 2, "--incremental", 1)
+    assert len({file.name.partition(".")[0] for file in schedule.folder.iterdir()}) == 2
+
+
+async def test_only_a_chain_without_a_lineage_is_read_again(schedule: Schedule) -> None:
+    await schedule.put("key", 1)
+    await schedule.take()
+    assert not await schedule.take("--keep", 2)
+    for file in schedule.files():
+        file.write_bytes(bytes(file.stat().st_size))
+    assert not await schedule.take("--keep", 1)
+    assert len(schedule.files()) == 1
+
+
+async def test_nothing_is_deleted_without_a_quorum(schedule: Schedule) -> None:
+    cluster = schedule.cluster
+    await schedule.take("--keep", 1)
+    await schedule.put("key", 3)
+    await asyncio.gather(*map(cluster.stop, cluster.places[2:]))
+    assert "old backups are kept" in await schedule.take("--keep", 1)
+    await asyncio.gather(*map(cluster.stop, cluster.places[:2]))
+    run("create", *cluster.options, "--to", schedule.folder, "--keep", 1, "--volumes", cluster.root)
+    assert len(schedule.files()) == 3

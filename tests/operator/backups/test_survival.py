@@ -263,7 +263,11 @@ async def test_everything_survives_new_members_a_restore_and_a_recovery(tmp_path
         options = ("--data", world.root, "--key-file", key)
         create = ("create", *options, "--to", tmp_path, "--incremental", 1)
         expected = await fill(world)
+        pruning = ("create", *options, "--to", world.root, "--keep", 1)
+        await asyncio.to_thread(rows, *pruning)
         await world.replace_all_members()
+        await asyncio.to_thread(rows, *pruning)
+        assert len(list(world.root.glob("*.dwcpbackup"))) == 1
         await asyncio.to_thread(rows, *create)
         await check(world, expected)
         (row,) = await asyncio.to_thread(rows, *create)

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import ClientIdentity, scope_of
+from dwcp.wire.records import ClientIdentity, Settings, scope_of
 from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_cli.cluster.backup import backup
 from dwcp_operator.backups.catalog import Catalog
@@ -25,7 +25,7 @@ from dwcp_runtime.wire.log import decode_batch
 from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_sim.clients.admin import NEVER_MS
 from support.replica.backups import write
-from support.replica.harness import Place, RawClient, Tasks
+from support.replica.harness import QUICK, Place, RawClient, Tasks
 from support.replica.membership import reach
 
 
@@ -71,8 +71,8 @@ class History(Tasks):
         self.options = ("--data", root, "--key-file", self.key)
         run("keygen", self.key)
 
-    async def begin(self) -> None:
-        self.writer = await self.bootstrap()
+    async def begin(self, settings: Settings = QUICK) -> None:
+        self.writer = await self.bootstrap(settings)
         (self.root / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(self.genesis))
         self.operator.admin.save(self.root / "admin.key")
 
