@@ -105,7 +105,7 @@ def find_break(older: Fingerprint, newer: Importer) -> str | None:
     """Say why `newer` does not continue `older`. None if nothing shows that."""
     return (
         _break_in_log(older, newer)
-        or _break_in_changes(older.store, newer.flush())
+        or break_in_changes(older.store, newer.flush())
         or _break_in_documents(older, newer.documents)
     )
 
@@ -126,14 +126,15 @@ def remembers(newer: Store, older: StoreFingerprint) -> bool:
 
 def break_in_store(older: Store, newer: Store) -> str | None:
     """Like `find_break`, for two whole states. This also compares the keys that still exist."""
-    problem = _break_in_changes(StoreFingerprint.of(older), newer)
+    problem = break_in_changes(StoreFingerprint.of(older), newer)
     is_compacted = _history_hash(newer, older.revision) is None
     if problem is None and is_compacted and not _has_same_keys(older, newer):
         return f"it has other writes up to revision {older.revision}"
     return problem
 
 
-def _break_in_changes(older: StoreFingerprint, newer: Store) -> str | None:
+def break_in_changes(older: StoreFingerprint, newer: Store) -> str | None:
+    """Like `find_break`, but compare only the history of the keys and the trail."""
     if newer.revision < older.revision:
         return f"it ends at revision {newer.revision}, before revision {older.revision}"
     if _history_hash(newer, older.revision) not in (None, older.history):

@@ -174,9 +174,7 @@ class Volumes:
             except IncompleteStateError as error:
                 problems.append(str(error))
                 continue
-            losses = [*verified.losses, *contents.losses(start, verified.origin.entry)]
-            losses += edits.losses(verified.record)
-            return replace(verified, losses=tuple(losses))
+            return replace(verified, losses=(*verified.losses, *edits.losses(verified.record)))
         raise contents.failure(problems)
 
     @property

@@ -14,7 +14,7 @@ import msgspec
 
 from dwcp.trust_sources import SHARED_VERIFIER
 from dwcp.trusted_history import RefutedError, TrustedHistory
-from dwcp.wire.chain import Certificate
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import (
     OTHER_FORMAT,
@@ -89,6 +89,13 @@ class Start:
         """The last entry of a backup that starts here."""
         return self.index + len(self.run.entries)
 
+    @property
+    def last_header(self) -> EntryHeader | None:
+        """The header of that entry. None if the log is empty."""
+        if self.run.entries:
+            return self.run.entries[-1].header
+        return None if self.checkpoint is None else self.checkpoint.header
+
 
 class Contents:
     """All that the volumes have. Raises BackupError, OSError and sqlite3.Error."""
@@ -138,7 +145,7 @@ class Contents:
             case "log":
                 for record in expanded((_decode_record(piece.data),)):
                     volume.has_log = True
-                    self._log_pool.add(record)
+                    self._log_pool.add(volume.number, record)
                     if isinstance(record, EpochBegun):
                         volume.epochs.append(record.certified)
             case "key":
@@ -269,15 +276,35 @@ class Contents:
 
     # --- what is lost ----------------------------------------------------------------------------
 
-    def losses(self, start: Start, top: bytes) -> list[Loss]:
-        """Describe what a backup from `start` lacks. `top` is the hash of its last entry."""
+    def unconnected(self, start: Start) -> dict[EntryHeader, Start]:
+        """The starts whose logs end before the log of `start` begins, by their last entries."""
+        if start.last_header is None:
+            return {}
+        first_index = min(self._log.hashes_up_to(start.last_header.hash()))
+        found: dict[EntryHeader, Start] = {}
+        for other in self.starts:
+            if other.last_header is not None and other.last_index < first_index:
+                found.setdefault(other.last_header, other)
+        return found
+
+    def losses(self, start: Start, top: bytes, rival: EntryHeader | None) -> list[Loss]:
+        """Describe what a backup from `start` lacks. `top` is the hash of its last entry.
+
+        `rival` is an entry of another history, if the states have shown one.
+        """
         losses = []
         if (last := self._log.last_index()) > start.last_index:
             text = f"the log had reached entry {last}, but the rest is damaged or missing"
             losses.append(Loss("damaged-until", last, text))
-        if (index := self._log.first_rival(top)) is not None:
-            text = f"the volumes have two histories from entry {index} on, and one is left out"
-            losses.append(Loss("other-history-from", index, text))
+        if rival := rival or self._log.first_rival(top):
+            numbers = self._log_pool.holders[rival.hash()]
+            names = (volume.source.name for volume in self._all if volume.number in numbers)
+            text = (
+                f"the volumes have two histories, which differ at entry {rival.index}. The one on "
+                f"{', '.join(names)} is left out, and may be the right one: see "
+                "docs/how-to/recover.md#if-the-volumes-have-two-histories"
+            )
+            losses.append(Loss("other-history-from", rival.index, text))
         unused = [
             _problem(volume)
             for volume in self._all

@@ -43,25 +43,31 @@ class LogPool:
         self.headers: dict[bytes, EntryHeader] = {}
         self.bodies: dict[bytes, bytes] = {}
         self.certificates: defaultdict[bytes, list[Certificate]] = defaultdict(list)
+        self.holders: defaultdict[bytes, set[int]] = defaultdict(set)
+        """The numbers of the volumes that have each header."""
 
-    def add(self, record: Record) -> None:
+    def add(self, volume: int, record: Record) -> None:
         """Keep the parts of a log record that a backup may need."""
         match record:
             case EntryRecord(entry):
-                self.headers.setdefault(entry.header.hash(), entry.header)
+                self._add_header(volume, entry.header)
                 self.bodies[batch_digest(entry.body)] = entry.body
             case BranchRecord(entries):
                 for entry in entries:
-                    self.add(EntryRecord(entry))
+                    self.add(volume, EntryRecord(entry))
             case CertificateRecord(certificate):
-                self.headers.setdefault(certificate.header.hash(), certificate.header)
+                self._add_header(volume, certificate.header)
                 self.certificates[certificate.header.hash()].append(certificate)
             case BaseRecord():
                 self.bodies[batch_digest(record.body)] = record.body
                 if record.certificate is not None:
-                    self.add(CertificateRecord(record.certificate))
+                    self.add(volume, CertificateRecord(record.certificate))
             case _:
                 pass
+
+    def _add_header(self, volume: int, header: EntryHeader) -> None:
+        self.headers.setdefault(header.hash(), header)
+        self.holders[header.hash()].add(volume)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,14 +138,19 @@ class ProvenLog:
         last = next(certified, None)
         return max(0 if last is None else last.index, self._history.newest.start_index)
 
-    def first_rival(self, top: bytes) -> int | None:
-        """The first index with a certified entry that contradicts the log that ends at `top`."""
-        ours = {}
+    def hashes_up_to(self, top: bytes) -> dict[int, bytes]:
+        """The entries' hashes by index, as far back from `top` as the volumes have the log."""
+        hashes = {}
         while (known := self._pool.headers.get(top)) is not None:
-            ours[known.index] = top
+            hashes[known.index] = top
             top = known.prev
+        return hashes
+
+    def first_rival(self, top: bytes) -> EntryHeader | None:
+        """The first certified entry that contradicts the log that ends at `top`."""
+        ours = self.hashes_up_to(top)
         for header in self._headers:
             is_other = header.index in ours and ours[header.index] != header.hash()
             if is_other and self._certificate_of(header):
-                return header.index
+                return header
         return None

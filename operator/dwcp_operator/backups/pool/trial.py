@@ -16,14 +16,16 @@ from __future__ import annotations
 import signal
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.epoch_chain import PackedRecords
 from dwcp.wire.quorum import liars
+from dwcp_operator.backups.continuity import StoreFingerprint, break_in_changes
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.pool.contents import Contents, Start, Volume
 from dwcp_operator.backups.pool.edits import EditPool
@@ -33,6 +35,7 @@ from dwcp_replica.store.backup.loss import Loss
 from dwcp_replica.store.backup.state import record_parts
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.machine import OtherResultsError
+from dwcp_replica.store.store import Store
 from dwcp_runtime.files import replacing
 from dwcp_runtime.wire.backup import (
     FORMAT,
@@ -118,6 +121,7 @@ class Trial:
         losses: list[Loss] = []
         if any(record.settings.machine for record in self._contents.chain.records):
             marks, losses = self._choose_marks()
+        unconnected = self._unconnected_ends()
         with replacing(output.file) as out:
             replay = Replay(
                 self._contents.trusted,
@@ -128,8 +132,27 @@ class Trial:
             self._replay(replay, marks)
             for part in self._edits.parts(replay):
                 replay.take_part(part)
+            rival = _find_rival(unconnected, replay.importer.flush())
             verified = replay.finish()
+        losses += self._contents.losses(self._start, verified.origin.entry, rival)
         return replace(verified, losses=(*verified.losses, *losses))
+
+    def fingerprint(self) -> StoreFingerprint:
+        """Execute the log without writing a backup. Raises the same errors as `run`."""
+        replay = Replay(self._contents.trusted)
+        self._replay(replay, ())
+        return StoreFingerprint.of(replay.importer.flush())
+
+    def _unconnected_ends(self) -> dict[EntryHeader, StoreFingerprint]:
+        """A volume far behind may just lag, or have the writes that all the others have lost."""
+        ends = {}
+        for header, start in self._contents.unconnected(self._start).items():
+            if self._contents.is_disputed(start):  # a forged state could cause any error
+                continue
+            trial = Trial(self._contents, self._edits, start, Cut(), self._entry_s_max)
+            with suppress(StuckError, IncompleteStateError, BackupFaultError):
+                ends[header] = trial.fingerprint()
+        return ends
 
     def _choose_marks(self) -> tuple[ResultMarks, list[Loss]]:
         """Try the marks of each volume. Returns those for the backup, and the remaining doubts."""
@@ -251,6 +274,13 @@ class Trial:
             raise
         except (MemoryError, RecursionError, OverflowError) as error:
             raise StuckError(index, Cause.FAILS, f"causes {type(error).__name__}") from None
+
+
+def _find_rival(ends: dict[EntryHeader, StoreFingerprint], store: Store) -> EntryHeader | None:
+    for header, fingerprint in ends.items():
+        if break_in_changes(fingerprint, store):
+            return header
+    return None
 
 
 @contextmanager
