@@ -22,6 +22,7 @@ from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp_operator.admin.directory import load_genesis
 from dwcp_operator.backups.encryption import write_key
 from dwcp_operator.backups.replay import Verified
+from dwcp_operator.backups.storage import Bucket
 from dwcp_operator.local import recovery, switch
 from dwcp_operator.local.control import newest_record, read_only_platform
 from dwcp_operator.local.errors import LocalError, RefusedChangeError
@@ -30,6 +31,7 @@ from dwcp_operator.local.processes import find_members
 from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from dwcp_operator.secret_store import new_key
 from support.cli.local import MANIFEST, Local, local_cluster
+from support.peers.s3 import s3_server
 from support.replica.ports import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
@@ -195,6 +197,24 @@ def test_a_backup_may_be_from_the_history_that_went_back(stopped: Local, origina
     (stopped.root / HISTORY_FILE).write_bytes(msgspec.json.encode(alarm))
     backup = (f"--backup={original / 'backups'}", f"--key-file={original / 'key'}")
     assert "after the history went back" in stopped.refused("recover", *backup)
+
+
+def test_a_recovery_takes_the_newest_backup_in_a_bucket(
+    stopped: Local, original: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = "s3://backups/single"
+    (tmp_path / "s3").mkdir()
+    with s3_server(tmp_path / "s3") as variables:
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        for file in (original / "backups").iterdir():
+            Bucket(url).write(file.name, iter([file.read_bytes()]))
+        stopped.ok("recover", f"--backup={url}", f"--key-file={original / 'key'}", "--yes")
+        assert balance(stopped) == "2"
+        for _ in range(2):
+            stopped.here("backup create", f"--to={url}-new", "--keep=1")
+        backup, lineage = sorted(file.name for file in Bucket(f"{url}-new").files())
+        assert lineage == backup.replace(".dwcpbackup", ".lineage")
 
 
 def test_the_service_starts_the_new_cluster(stopped: Local, original: Path) -> None:
