@@ -123,6 +123,7 @@ NOT_FOLLOWED = {
         "operator/local/layout.py: recover",
         "operator/local/platform.py: recover",
         "operator/local/recovery.py: recover",
+        "operator/local/switch.py: down",
     },
     "tests/cli/cluster/test_recover_sites.py": {"cli/cluster/recover.py: recover"},
     "tests/cli/data/test_doc.py": {

@@ -150,9 +150,10 @@ def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
 
 def ask_and_switch(layout: Layout, request: Request, read: Callable[[], Successor]) -> Stop:
     """Replace the cluster with the result of `read`, if the user accepts its loss."""
-    switch.check_movable(layout)
+    switch.check_movable(layout)  # reading can take minutes
     files_read = _fingerprint(layout)
     successor = read()
+    switch.check_movable(layout, successor.dropped_keys)
     shown = successor.verified
     if not request.consents(shown):
         raise RefusedChangeError("nothing was changed. To accept the loss, add --yes")

@@ -19,12 +19,13 @@ from __future__ import annotations
 import os
 import secrets
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 import msgspec
+import psutil
 
 from dwcp import system
 from dwcp.wire.records import CLUSTER_ID_BYTES, Origin
@@ -98,21 +99,32 @@ def former_folder(layout: Layout) -> Path:
     return layout.former / genesis_hash.hex()[:8]
 
 
-def check_movable(layout: Layout) -> None:
-    """Raise RefusedChangeError if renames cannot move the old cluster away."""
+def check_movable(layout: Layout, dropped_keys: Iterable[Path] = ()) -> None:
+    """Raise RefusedChangeError if one of the renames in `finish` would fail."""
     former = former_folder(layout)
     if former.exists():
         raise RefusedChangeError(f"{former} is needed for the old volumes: move it away")
-    for folder in (layout.former, layout.members, *layout.members.glob("*")):
-        if folder.is_symlink() or folder.is_mount():
+    moved = [*_retired(layout, dropped_keys), layout.manifest, layout.cluster_file]
+    parents = {path.parent for path in moved} - {layout.root}
+    # A volume would move with its parent, but the next boot would mount it for a new member.
+    volumes = list(layout.members.glob("*"))
+    folders = [layout.recovery, layout.former, layout.members, *parents, *volumes]
+    # `is_mount` misses a bind mount within one file system.
+    mounts = {Path(mount.mountpoint) for mount in psutil.disk_partitions(all=True)}
+    for path in (*folders, *moved):
+        is_elsewhere = path in folders and (path.is_symlink() or path.is_mount())
+        if is_elsewhere or path.resolve() in mounts:
             raise RefusedChangeError(
-                f"{folder} is a link or a mount point, so the old volumes cannot be moved to "
-                f"{former}: stop the cluster, and put a copy of that folder in its place"
+                f"{path} is a link or a mount point, so the old cluster cannot be moved to "
+                f"{former}: run `dwcp down {layout.flag}`, copy the content, remove the link or "
+                "the mount for good, and put the copy in its place"
             )
+        if path not in volumes and path.is_dir() and not os.access(path, os.W_OK):
+            raise RefusedChangeError(f"the recovery must change {path}: make it writable")
 
 
 def stage(
-    layout: Layout, manifest: DWCPCluster, origin: Origin, dropped_keys: Iterable[Path]
+    layout: Layout, manifest: DWCPCluster, origin: Origin, dropped_keys: Sequence[Path]
 ) -> None:
     """Write the new cluster's files into the scratch folder. The old members must be stopped.
 
@@ -120,6 +132,7 @@ def stage(
 
     Raises AdminError, LocalError, NoFreePortsError, OSError.
     """
+    check_movable(layout, dropped_keys)
     old = Layout(layout.recovery / _OLD)
     new = Layout(layout.recovery / _NEW)
     for folder in (old.root, new.root, layout.former):
@@ -131,21 +144,22 @@ def stage(
     replace_file(new.origin, msgspec.msgpack.encode(origin))
     write_manifest(new, manifest, manifest.metadata.generation + 1)
     store_cluster(new, _next_cluster_file(read_cluster(layout.root), manifest))
-    retired = [*_files_of_cluster(layout), *dropped_keys]
     # If a rotation was unfinished, use the new admin key. The old key may have leaked.
     if layout.next_admin_key.exists():
         replace_file(new.admin_key, layout.next_admin_key.read_bytes())
-        retired += [layout.admin_key, layout.next_admin_key]
 
-    names = [str(path.relative_to(layout.root)) for path in retired]
+    names = [str(path.relative_to(layout.root)) for path in _retired(layout, dropped_keys)]
     for parent in {(old.root / name).parent for name in names}:
         make_directory(parent, 0o700)
     plan = _Plan(str(former_folder(layout).relative_to(layout.root)), names)
     replace_file(layout.recovery / _STAGED_PLAN, msgspec.json.encode(plan))
 
 
-def _files_of_cluster(layout: Layout) -> list[Path]:
+def _retired(layout: Layout, dropped_keys: Iterable[Path]) -> list[Path]:
     """The files that are valid only with the present genesis."""
+    keys = list(dropped_keys)
+    if layout.next_admin_key.exists():
+        keys += [layout.admin_key, layout.next_admin_key]
     return [
         layout.members,
         layout.genesis,
@@ -158,6 +172,7 @@ def _files_of_cluster(layout: Layout) -> list[Path]:
         layout.root / HISTORY_FILE,
         layout.root / LAST_BACKUP_FILE,
         layout.root / "tokens",
+        *keys,
     ]
 
 

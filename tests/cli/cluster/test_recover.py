@@ -330,3 +330,30 @@ def test_a_kill_at_any_step_leaves_the_old_cluster_or_the_new_one(
             newest_record(Layout(rebooted)).cluster_id.hex()
             == read_cluster(stopped.root).cluster_id
         )
+
+
+@pytest.mark.parametrize("name", ["members", "members/single-0", "clients", "manifest.yaml"])
+def test_a_bind_mount_is_refused_before_any_change(stopped: Local, name: str) -> None:
+    unshare = ["unshare", "--map-root-user", "--mount"]
+    if not shutil.which("unshare") or subprocess.call([*unshare, "true"]) != 0:
+        pytest.skip("needs mount namespaces")
+    (stopped.root / "clients").mkdir(exist_ok=True)
+    (stopped.root / "clients" / "revoked.key").write_bytes(new_key())
+    before = contents(stopped.root)
+    mount = ["sh", "-c", 'mount --bind "$0" "$0" && exec "$@"', str(stopped.root / name)]
+    command = [*unshare, *mount, *stopped.command, "recover", f"--data={stopped.root}", "--yes"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=90, check=False)
+    assert f"{name} is a link or a mount point" in done.stderr
+    assert contents(stopped.root) == before
+
+
+def test_a_copy_can_replace_a_linked_volume(stopped: Local, tmp_path: Path) -> None:
+    volume = Layout(stopped.root).volume("single-0")
+    elsewhere = volume.rename(tmp_path / "elsewhere")
+    volume.symlink_to(elsewhere)
+    assert "`dwcp down" in stopped.refused("recover", "--yes")
+    stopped.here("down")
+    volume.unlink()
+    shutil.copytree(elsewhere, volume)
+    stopped.ok("recover", "--yes")
+    assert balance(stopped) == "3"
