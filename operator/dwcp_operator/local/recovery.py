@@ -72,6 +72,7 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.status.readiness import inconsistency_in
 from dwcp_replica.store.backup.loss import Loss
+from dwcp_runtime.files import pieces_of, replacing
 from dwcp_runtime.wire.volume import MIB, Shares
 
 CHECK_AGAIN_S: Final = 5.0
@@ -145,7 +146,29 @@ def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
         with suppress(_RepeatedError):
             return ask_and_switch(layout, request, read)
     request.warn(CONTINUES)
+    if _awaits_signatures(layout):
+        return _replace_new_members(layout, draft)
     return Stop(is_service=False)
+
+
+def _awaits_signatures(layout: Layout) -> bool:
+    return layout.record.exists() and not layout.genesis.exists() and not _has_served(layout)
+
+
+def _replace_new_members(layout: Layout, draft: Path) -> Stop:
+    """Switch again with the same data, because a member that must sign may have lost its volume.
+
+    This needs no consent. No client has the new genesis yet, so nobody can have written anything.
+    """
+    with stopped(layout) as stop, changing(layout):
+        if _awaits_signatures(layout):
+            with replacing(draft) as copy:
+                copy.writelines(pieces_of(layout.backup))
+            origin = msgspec.msgpack.decode(layout.origin.read_bytes(), type=Origin)
+            switch.stage(layout, open_layout(layout.root).manifest, origin, dropped_keys=())
+            switch.commit(layout)
+            switch.finish(layout)
+    return stop
 
 
 def ask_and_switch(layout: Layout, request: Request, read: Callable[[], Successor]) -> Stop:
@@ -184,9 +207,12 @@ def is_unfinished(layout: Layout) -> bool:
     if not layout.genesis.exists():
         return True
     # The origin's file is no proof. It comes back whenever a member stays silent, even years later.
+    return not _has_served(layout) and _looks_intact(layout)
+
+
+def _has_served(layout: Layout) -> bool:
     history = _verified_history(layout)
-    has_served = history is not None and history.index > 0
-    return not has_served and _looks_intact(layout)
+    return history is not None and history.index > 0
 
 
 def _looks_intact(layout: Layout) -> bool:

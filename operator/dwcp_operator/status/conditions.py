@@ -723,7 +723,8 @@ def _fault(seen: Situation) -> _Problem | None:
         return _Problem(
             Reason.VOLUME_LOST,
             f"the new cluster needs {lost[0]}. If its volume is lost for good, delete this cluster "
-            "and its members' volumes, which have no data yet. Then create it again",
+            "and its members' volumes, which have no data yet. Then create it again. But if "
+            "`dwcp recover` has created it, delete nothing, and run that command again",
         )
     troubles = list(filter(None, map(_trouble, seen.steps)))
     if troubles:

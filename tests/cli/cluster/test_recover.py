@@ -357,3 +357,16 @@ def test_a_copy_can_replace_a_linked_volume(stopped: Local, tmp_path: Path) -> N
     shutil.copytree(elsewhere, volume)
     stopped.ok("recover", "--yes")
     assert balance(stopped) == "3"
+
+
+def test_a_new_volume_is_lost_before_the_genesis_is_signed(stopped: Local) -> None:
+    layout = Layout(stopped.root)
+    replace_cluster(stopped.root)
+    committed = shutil.copytree(stopped.root, stopped.root.with_name("committed"))
+    stopped.ok("up", "--detach")
+    stopped.here("down")
+    shutil.copy(layout.record, committed)  # it names a member whose key is about to be lost
+    shutil.rmtree(stopped.root)
+    committed.rename(stopped.root)
+    stopped.ok("recover")
+    assert balance(stopped) == "3"
