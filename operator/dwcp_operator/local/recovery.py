@@ -184,7 +184,7 @@ def ask_and_switch(layout: Layout, request: Request, read: Callable[[], Successo
     with stopped(layout) as stop, changing(layout):
         if _fingerprint(layout) != files_read:
             successor = read()
-        if _is_worse(successor.verified, shown):
+        if _may_be_worse(successor.verified, shown):
             request.warn("the loss has changed since it was shown")
             if not request.consents(successor.verified):
                 raise RefusedChangeError(
@@ -427,9 +427,12 @@ def _fingerprint(layout: Layout) -> dict[Path, tuple[int, int]]:
     return fingerprint
 
 
-def _is_worse(result: Verified, shown: Verified) -> bool:
+def _may_be_worse(result: Verified, shown: Verified) -> bool:
     has_other_loss = any(loss not in shown.losses for loss in result.losses)
-    return has_other_loss or result.origin.index < shown.origin.index
+    # Even a longer log can lack writes that were shown, if it is from another history.
+    has_other_log = result.origin.entry != shown.origin.entry
+    has_fewer_edits = result.origin.documents_bytes < shown.origin.documents_bytes
+    return has_other_loss or has_other_log or has_fewer_edits
 
 
 # --- stop and start ------------------------------------------------------------------------------

@@ -370,3 +370,23 @@ def test_a_new_volume_is_lost_before_the_genesis_is_signed(stopped: Local) -> No
     committed.rename(stopped.root)
     stopped.ok("recover")
     assert balance(stopped) == "3"
+
+
+def test_consent_does_not_cover_another_history(stopped: Local, tmp_path: Path) -> None:
+    with local_cluster(shutil.copytree(stopped.root, tmp_path / "other")) as other:
+        for local, values in ((stopped, "4"), (other, "56789")):
+            local.ok("up", "--detach")
+            for value in values:
+                local.here("put", "balance", value)
+            local.here("down")
+    revisions = []
+
+    def consents(verified: Verified) -> bool:
+        revisions.append(verified.revision)
+        shutil.rmtree(stopped.root / "members")
+        shutil.copytree(other.root / "members", stopped.root / "members")
+        return len(revisions) == 1
+
+    with pytest.raises(RefusedChangeError, match="not changed"):
+        replace_cluster(stopped.root, consents)
+    assert revisions == [5, 9]
