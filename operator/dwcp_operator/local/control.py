@@ -299,7 +299,7 @@ class _Start:
             return not may_be_over or self._has_heard_the_members(status)
         if waits_for_sites(status) or status.summary == "Evicted":
             return True
-        if available_reason(status) not in _SERVING:
+        if available_reason(status) not in SERVING:
             return False
         now = time.monotonic()
         if self._stragglers_until is None:
@@ -356,7 +356,7 @@ class _Start:
         return f"{what}. It keeps running: see `dwcp status {layout.flag}`"
 
 
-_SERVING: Final = (Reason.REQUESTS_SUCCEED, Reason.STORE_FULL)
+SERVING: Final = (Reason.REQUESTS_SUCCEED, Reason.STORE_FULL)
 
 
 def _not_ready(status: ClusterStatus) -> list[str]:

@@ -70,6 +70,7 @@ from dwcp_operator.resource.cluster import (
     ClusterStatus,
     DWCPCluster,
 )
+from dwcp_operator.status.cluster_status import available_reason
 from dwcp_operator.status.readiness import inconsistency_in
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.files import pieces_of, replacing
@@ -138,7 +139,17 @@ def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
     Raises AdminError, BackupError, LocalError, NoFreePortsError, OSError, QuorumAliveError.
     """
     check_no_quorum(layout, request.warn)
-    read = partial(_read, layout, draft, request)
+    was_healthy = _was_stopped_healthy(layout)
+
+    def read() -> Successor:
+        successor = _read(layout, draft, request)
+        if was_healthy and not request.backups and not successor.verified.losses:
+            raise RefusedChangeError(
+                "the cluster worked until it was stopped, and has all its volumes: start it with "
+                f"`dwcp up {layout.flag}`. To recover it anyway, delete {layout.status}"
+            )
+        return successor
+
     if not is_unfinished(layout):
         return ask_and_switch(layout, request, read)
     # If the new members cannot load their data, another backup is the only way out.
@@ -219,6 +230,18 @@ def _looks_intact(layout: Layout) -> bool:
     members = read_cluster(layout.root).members
     has_volumes = all((layout.volume(member.name) / IDENTITY_FILE).exists() for member in members)
     return has_volumes and inconsistency_in(read_status(layout)) is None
+
+
+def _was_stopped_healthy(layout: Layout) -> bool:
+    return not _is_supervised(layout) and _reports_health(layout) and _looks_intact(layout)
+
+
+def _is_supervised(layout: Layout) -> bool:
+    return find_supervisor(read_supervisor(layout)) is not None
+
+
+def _reports_health(layout: Layout) -> bool:
+    return available_reason(read_status(layout)) in control.SERVING
 
 
 def check_not_repeated(layout: Layout, origin: Origin) -> None:
