@@ -76,7 +76,8 @@ from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.files import pieces_of, replacing
 from dwcp_runtime.wire.volume import MIB, Shares
 
-CHECK_AGAIN_S: Final = 5.0
+CHECK_AGAIN_S: Final = 1.0
+DOUBT_S_MAX: Final = 60.0
 STOP_S_MAX: Final = 30.0
 START_S_MAX: Final = 120.0
 CONTINUES: Final = (
@@ -262,12 +263,20 @@ def check_no_quorum(layout: Layout, warn: Warn) -> None:
     if not layout.genesis.exists() or (history is not None and history.went_back):
         return
     chain = load_chain(layout.root, warn)
-    try:
-        asyncio.run(check_members(chain))
-    except QuorumAliveError:
-        # Members that hang on an entry restart, and answer until they reach that entry again.
-        time.sleep(CHECK_AGAIN_S)
-        asyncio.run(check_members(chain))
+    deadline = time.monotonic() + DOUBT_S_MAX
+    while True:
+        try:
+            asyncio.run(check_members(chain))
+        except QuorumAliveError:
+            # The supervisor restarts members that hang on an entry. They answer until they reach
+            # that entry again, so wait until they either serve a request or fall silent.
+            is_in_doubt = _is_supervised(layout) and not _reports_health(layout)
+            if not is_in_doubt or time.monotonic() > deadline:
+                raise
+            warn(f"a quorum answers, but has served no request: waiting up to {DOUBT_S_MAX:g} s")
+            time.sleep(CHECK_AGAIN_S)
+        else:
+            return
 
 
 async def check_members(chain: RecordChain) -> None:

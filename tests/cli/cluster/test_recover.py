@@ -26,8 +26,8 @@ from dwcp_operator.backups.storage import Bucket
 from dwcp_operator.local import recovery, switch
 from dwcp_operator.local.control import newest_record, read_only_platform
 from dwcp_operator.local.errors import LocalError, RefusedChangeError
-from dwcp_operator.local.layout import Layout, open_layout, prepare, read_cluster
-from dwcp_operator.local.processes import find_members
+from dwcp_operator.local.layout import Layout, open_layout, prepare, read_cluster, read_supervisor
+from dwcp_operator.local.processes import find_members, find_supervisor
 from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from dwcp_operator.secret_store import new_key
 from support.cli.local import MANIFEST, Local, local_cluster
@@ -398,3 +398,26 @@ def test_consent_does_not_cover_another_history(stopped: Local, tmp_path: Path) 
     with pytest.raises(RefusedChangeError, match="not changed"):
         replace_cluster(stopped.root, consents)
     assert revisions == [5, 9]
+
+
+def test_a_quorum_that_serves_nothing_is_watched_until_it_fails(stopped: Local) -> None:
+    layout = Layout(stopped.root)
+    stopped.ok("up", "--detach")
+    with pytest.raises(recovery.QuorumAliveError):
+        recovery.check_no_quorum(layout, pytest.fail)
+    supervisor = find_supervisor(read_supervisor(layout))
+    assert supervisor is not None
+    warnings = []
+
+    def kill_after_two_checks(warning: str) -> None:
+        warnings.append(warning)
+        if len(warnings) == 2:
+            find_members(layout, ["single-0"])["single-0"].kill()
+
+    supervisor.suspend()
+    try:
+        layout.status.unlink()
+        recovery.check_no_quorum(layout, kill_after_two_checks)
+    finally:
+        supervisor.resume()
+    assert len(warnings) == 2
