@@ -174,6 +174,8 @@ def _print_shared(layout: Layout, shared: SharedBackup) -> None:
 def _consents(verified: Verified, *, yes: bool) -> bool:
     from dwcp_operator.backups.catalog import time_text
 
+    for file in verified.files:
+        _print_note(f"Backup: {file}")
     when = time_text(verified.wall_ms / 1000)
     click.echo(f"The data ends at revision {verified.revision}, at {when}.", err=True)
     click.echo(f"Loss: {verified.loss}.", err=True)

@@ -71,6 +71,7 @@ class Verified:
     - `documents_ms`: when the members copied the documents for this backup.
     - `losses`: what may be missing.
     - `finding`: whether the backup is proven genuine, based on the user's trusted records.
+    - `files`: the stored backups that a recovery has chosen.
     """
 
     origin: Origin
@@ -83,6 +84,7 @@ class Verified:
     finding: Finding = field(compare=False)
     importer: Importer = field(compare=False)
     end: BackupEnd = field(compare=False)
+    files: tuple[str, ...] = field(default=(), compare=False)
 
     @property
     def warning(self) -> str:

@@ -94,14 +94,15 @@ class Sources:
             verified = self._recover_volumes(volumes, path)
             verified.check_consent(self.warn, accepts_unproven=self.accepts_unproven)
             return verified
-        verified = self.assemble([self._newest(name) for name in backups], path)
+        files = tuple(self._newest(name) for name in backups)
+        verified = self.assemble(files, path)
         losses = list(verified.losses)
         if volumes:
             losses += self._left_behind(verified, path, volumes)
         if self.trusted.genesis not in (None, verified.origin.genesis):
             text = "all writes since the last recovery or restore are lost"
             losses.append(Loss("earlier-cluster", 1, text))
-        return replace(verified, losses=tuple(losses))
+        return replace(verified, losses=tuple(losses), files=files)
 
     def find_branch(
         self, longer: Verified, longer_file: Path, shorter: Origin, shorter_file: Path

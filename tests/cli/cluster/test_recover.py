@@ -159,10 +159,13 @@ def test_an_encrypted_backup_replaces_all_volumes(stopped: Local, original: Path
     backup = f"--backup={original / 'backups'}"
     key = f"--key-file={original / 'key'}"
     assert "--key-file" in stopped.refused("recover", backup, "--yes")
-    assert "compared with the volumes" in stopped.refused("recover", backup, key)
+    question = stopped.refused("recover", backup, key)
+    assert "compared with the volumes" in question
+    assert f"Backup: {max(original.glob('backups/*.0001.dwcpbackup'))}" in question
     shutil.rmtree(stopped.root / "members")
     (stopped.root / "members" / "never-joined" / "wal").mkdir(parents=True)
     assert "--backup" in stopped.refused("recover", "--yes")
+    assert "volumes" not in stopped.refused("recover", backup, key).partition("Loss:")[2]
     stopped.ok("recover", backup, key, "--yes")
     assert balance(stopped) == "2"
 
