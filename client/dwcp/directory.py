@@ -83,7 +83,12 @@ def no_cluster(directory: Path) -> str:
     The advice in the message depends on which files the directory contains.
     """
     names = {path.name for path in directory.iterdir()} if directory.is_dir() else set()
-    if "site.key" in names:
+    if {"cluster.json", "former"} <= names:
+        advice = (
+            "its recovery is unfinished. Wait for it, or continue it with "
+            f"`dwcp recover {data_flag(directory)}`"
+        )
+    elif "site.key" in names:
         advice = (
             "this site has not founded or joined a cluster yet. All sites must apply the same "
             f"spec.policy. On this site, run `dwcp up -f FILE {data_flag(directory)}`"

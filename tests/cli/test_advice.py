@@ -120,6 +120,7 @@ NOT_FOLLOWED = {
     "tests/cli/cluster/test_lifecycle.py": {"cli/diagnostics/top.py: status"},
     "tests/cli/cluster/test_recover.py": {
         "cli/cluster/recover.py: backup restore",
+        "client/directory.py: recover",
         "operator/local/layout.py: recover",
         "operator/local/platform.py: recover",
         "operator/local/recovery.py: recover",

@@ -372,6 +372,7 @@ def test_a_copy_can_replace_a_linked_volume(stopped: Local, tmp_path: Path) -> N
 def test_a_new_volume_is_lost_before_the_genesis_is_signed(stopped: Local) -> None:
     layout = Layout(stopped.root)
     replace_cluster(stopped.root)
+    assert "`dwcp recover" in stopped.refused("backup create", f"--to={stopped.root}", code=3)
     committed = shutil.copytree(stopped.root, stopped.root.with_name("committed"))
     stopped.ok("up", "--detach")
     stopped.here("down")
