@@ -60,6 +60,8 @@ def cluster_status(
         for name in seen.desired.members
     )
     ready = sum(member.ready for member in members)
+    # Without a quorum, the survivors cannot elect a leader, so they keep naming the lost one.
+    has_leader = seen.has_quorum or any(member.role == "leader" for member in members)
     return ClusterStatus(
         observed_generation=generation,
         mode=_mode(agreed.mode),
@@ -71,9 +73,9 @@ def cluster_status(
         summary=summary(seen),
         epoch=agreed.epoch,
         term=agreed.view,
-        leader=agreed.primary,
+        leader=agreed.primary if has_leader else None,
         ready=f"{ready}/{seen.n}",
-        tolerates=f"{seen.down_max} down, {seen.liars} lying",
+        tolerates=f"{seen.down_max} down, {seen.liars} lying" if seen.has_quorum else None,
         replicas=len([member for member in members if member.role != "stopped"]),
         selector=f"{SELECTOR_LABEL}={seen.desired.cluster}",
         cluster_id=cluster_id,

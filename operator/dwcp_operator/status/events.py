@@ -112,7 +112,7 @@ def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[
     """The events that users care about, in the order in which they are reported."""
     yield from _members(before, after)
     last_leadership = None if before is None else (before.term, before.leader)
-    if after.term is not None and last_leadership != (after.term, after.leader):
+    if after.leader is not None and last_leadership != (after.term, after.leader):
         note = f"{after.leader} leads in epoch {after.epoch}, term {after.term}"
         yield Transition(EventReason.LEADER_CHANGED, note)
     if before and before.mode and after.mode and before.mode != after.mode:

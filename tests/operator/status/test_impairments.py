@@ -147,6 +147,14 @@ def test_only_a_new_request_makes_up_for_missing_reports(cluster: Cluster) -> No
     assert "QuorumLost" not in {shown.reason for shown in cluster.status().conditions}
 
 
+def test_a_lost_quorum_has_no_dead_leader_and_tolerates_nothing(cluster: Cluster) -> None:
+    assert cluster.status().leader == "demo-0"
+    assert cluster.status().tolerates == "1 down, 1 lying"
+    del cluster.reports[0], cluster.reports[1]
+    assert cluster.status().leader is None
+    assert cluster.status().tolerates is None
+
+
 def test_no_recovery_is_advised_while_enough_members_run(cluster: Cluster) -> None:
     cluster.cut(0, 1)
     cluster.cut(0, 2)
