@@ -90,7 +90,9 @@ _REFUSALS: Final = (BusyReply, Rejected)
 _decode_pull: Final = decoder_of(Pull)
 _WENT_BACK_ADVICE: Final = (
     "Acknowledged writes may be lost, probably because volumes were restored from snapshots. "
-    "Recover the cluster as in docs/how-to/alerts.md#dwcphistorywentback, then restart this program"
+    "See docs/how-to/alerts.md#dwcphistorywentback. Recover the cluster with "
+    "`dwcp recover --data DIR` on its host, or with `kubectl dwcp recover {name} -n {namespace}`, "
+    "then restart this program"
 )
 _log = logging.getLogger("dwcp")
 
@@ -594,7 +596,9 @@ class Driver:
 
     def _failed(self) -> errors.DWCPError:
         if proof := self.history_guard.proof:
-            return errors.HistoryWentBack(f"{proof}. {_WENT_BACK_ADVICE}")
+            genesis = self.genesis
+            advice = _WENT_BACK_ADVICE.format(name=genesis.cluster, namespace=genesis.namespace)
+            return errors.HistoryWentBack(f"{proof}. {advice}")
         failure = self._lifecycle.failure
         reason = f"{failure!r}; create a new one"
         if isinstance(failure, errors.BadCluster):

@@ -92,6 +92,8 @@ NOT_FOLLOWED = {
         "cli/data/lock.py: status",
         "cli/diagnostics/links.py: status",
         "client/directory.py: status",
+        "client/driver.py: kubectl recover",
+        "client/driver.py: recover",
         "console/src/conditions.ts: status",
         "console/src/index.html: status",
         "gateway/auth/account_store.py: status",

@@ -34,7 +34,9 @@ async def test_a_client_that_only_watches_notices_and_never_resumes(loopback: Lo
             await writer.put("a", "lost")
         await anext(watch)
         await loopback.restart(entries=0)
-        with pytest.raises(HistoryWentBack, match="then restart this program"):
+        with pytest.raises(
+            HistoryWentBack, match=r"recover \w+ -n \w+`, then restart this program"
+        ):
             await asyncio.wait_for(anext(watch), WAIT_S)
         async with connect(loopback) as writer:
             for _ in range(3):
