@@ -6,11 +6,17 @@ sets up the interpreter. node/process.py does the rest, and node/config.py lists
 
 from __future__ import annotations
 
+import os
+import signal
+
+if __name__ == "__main__":
+    # A container's first process ignores signals for which it has no handler. So install a handler
+    # before all other imports. The handler can simply exit, because no file is open yet.
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+
 import asyncio
 import faulthandler
 import logging
-import os
-import signal
 import ssl
 import sys
 from collections.abc import Sequence
@@ -24,9 +30,6 @@ from dwcp_runtime.event_loop import EventLoop, on_loop_error
 from dwcp_runtime.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
-    # A container's first process ignores signals for which it has no handler. So install a handler
-    # before the slow imports. The handler can simply exit, because no file is open yet.
-    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     collect_rarely()  # otherwise, garbage collection takes a tenth of the startup time
 
 from dwcp.wire.records import MachineSetting

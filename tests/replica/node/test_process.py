@@ -6,6 +6,8 @@ import asyncio
 import json
 import resource
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -344,3 +346,15 @@ async def test_one_liar_changes_no_answer(cluster: Processes) -> None:
         client.agreed(answers[:3])
         assert isinstance(answers[3], Reply)
         assert answers[3].results != answers[0].results
+
+
+@pytest.mark.slow
+def test_sigterm_has_a_handler_during_the_first_imports() -> None:
+    """Without one, a container's first process would ignore the signal."""
+    command = [sys.executable, "-X", "importtime", "-m", "dwcp_replica"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr is not None
+        assert any("asyncio" in line for line in process.stderr)
+        process.terminate()
+        process.communicate(timeout=30)
+    assert process.returncode == 0
