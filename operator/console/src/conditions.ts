@@ -12,6 +12,8 @@ export interface Banner {
   command?: string;
 }
 
+const RECOVERY_HELP = "dwcp recover --help";
+
 const isInconsistent = (condition: Condition) => condition.type === "Consistent" && condition.status === "False";
 
 /** The cluster's health in a few words. */
@@ -114,7 +116,8 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
   "Consistent False": {
     tone: "bad",
     title: "Repairs have stopped",
-    next: "Don’t delete any volume: it may have the only good copy.",
+    next: "Don’t delete any volume: it may have the only good copy. If you must recover the cluster:",
+    command: RECOVERY_HELP,
   },
   "Impaired True DNSFailure": {
     tone: "warn",
@@ -196,7 +199,7 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     tone: "bad",
     title: "Writes have stopped",
     next: "Bring members back until a quorum votes. If they are gone for good, recover the cluster from those that are left:",
-    command: "dwcp recover --help",
+    command: RECOVERY_HELP,
   },
   "Degraded True": {
     tone: "warn",
@@ -279,7 +282,9 @@ export function banners(conditions: Condition[], cluster: string | null): Banner
       const state = `${one.type} ${one.status}`;
       const advice = ADVICE[`${state} ${one.reason}`] ?? ADVICE[state];
       const message = one.message.replace(/^[a-z]+(?= )/, (word) => word.charAt(0).toUpperCase() + word.slice(1));
-      return advice ? [{ ...advice, message, command: fitting(advice.command) }] : [];
+      // Only the operator knows the full command, with the cluster's directory or name.
+      const recovery = advice?.command === RECOVERY_HELP ? message.match(/`((?:kubectl )?dwcp recover [^`]*)`/)?.[1] : undefined;
+      return advice ? [{ ...advice, message, command: recovery ?? fitting(advice.command) }] : [];
     })
     .sort((a, b) => order.indexOf(a.tone) - order.indexOf(b.tone));
 }
