@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 import ssl
 from collections.abc import Iterator
@@ -114,6 +115,7 @@ class ReplicaProcess:
         self._fault: LocalFault | None = None
         self._why_not_started: str | None = None
         self._removed = False
+        self._is_restoring = False
 
     async def run(self) -> int:
         """Run until SIGTERM or SIGINT; return the exit code.
@@ -139,6 +141,10 @@ class ReplicaProcess:
 
     def stop(self) -> None:
         """Ask the process to shut down."""
+        if self._is_restoring and self.config.owns_process:
+            # The restore's thread cannot be cancelled, and the next start repeats its work.
+            _log.info("stopped")
+            os._exit(EXIT_STOPPED)
         self._stop.set()
 
     # --- phases ---------------------------------------------------------------------------------
@@ -261,12 +267,14 @@ class ReplicaProcess:
             return True  # a joining member gets the state from the other members
         while source is not None and restore_backup.is_due(directory, signed):
             self._why_not_started = f"taking the state from {source}"
+            self._is_restoring = True
             try:
                 await restore_backup.restore(directory, signed, source, self.config)
             except restore_backup.RestoreError as error:
                 self._why_not_started = f"the backup cannot be restored: {error}"
                 _log.error("restore-failed", extra={"detail": str(error)})
                 await wait_at_most(restore_backup.AGAIN_S, self._stop.wait())
+            self._is_restoring = False
             if self._stop.is_set():
                 return False
         self._why_not_started = None

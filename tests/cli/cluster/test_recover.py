@@ -27,9 +27,10 @@ from dwcp_operator.local import recovery, switch
 from dwcp_operator.local.control import newest_record, read_only_platform
 from dwcp_operator.local.errors import LocalError, RefusedChangeError
 from dwcp_operator.local.layout import Layout, open_layout, prepare, read_cluster, read_supervisor
-from dwcp_operator.local.processes import find_members, find_supervisor
+from dwcp_operator.local.processes import find_members, find_supervisor, member_command
 from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from dwcp_operator.secret_store import new_key
+from dwcp_replica.node.restore_backup import DONE
 from support.cli.local import MANIFEST, Local, local_cluster
 from support.peers.s3 import s3_server
 from support.replica.ports import free_port
@@ -425,3 +426,20 @@ def test_a_quorum_that_serves_nothing_is_watched_until_it_fails(stopped: Local) 
     finally:
         supervisor.resume()
     assert len(warnings) == 2
+
+
+def test_a_member_stops_while_it_loads_the_data(stopped: Local, tmp_path: Path) -> None:
+    layout = Layout(stopped.root)
+    stopped.ok("recover", "--yes")
+    stopped.here("down")
+    volume = layout.volume("single-0")
+    for file in (volume / DONE, volume / "log-opened", *volume.glob("wal/*")):
+        file.unlink()
+    endless = tmp_path / "endless"
+    os.mkfifo(endless)
+    cluster_file = read_cluster(layout.root)
+    command = member_command(layout, cluster_file, cluster_file.member("single-0"))
+    # Opening the pipe waits until the member reads it.
+    with subprocess.Popen([*command, f"--restore={endless}"]) as member, endless.open("wb"):
+        member.terminate()
+        assert member.wait(timeout=20) == 0
