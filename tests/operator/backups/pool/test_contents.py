@@ -178,6 +178,15 @@ def test_data_without_a_good_copy_is_never_lost_silently(stopped: Stopped) -> No
         stopped.recover()
 
 
+@pytest.mark.parametrize("text", [b"SQLite format", b"AUTOINCREMENT"])
+def test_documents_survive_damage_to_the_header_or_schema(stopped: Stopped, text: bytes) -> None:
+    before = stopped.recover()
+    for volume in stopped.volumes:
+        file = volume / "documents.db"
+        flip(file, file.read_bytes().index(text))
+    assert stopped.recover().importer.images == before.importer.images
+
+
 def test_an_edit_that_is_damaged_everywhere_is_a_loss(stopped: Stopped) -> None:
     for volume in stopped.volumes:
         destroy(volume / "documents.db", b"edit-3")
