@@ -140,17 +140,12 @@ def replace_cluster(layout: Layout, draft: Path, request: Request) -> Stop:
     Raises AdminError, BackupError, LocalError, NoFreePortsError, OSError, QuorumAliveError.
     """
     check_no_quorum(layout, request.warn)
-    was_healthy = _was_stopped_healthy(layout)
-
-    def read() -> Successor:
-        successor = _read(layout, draft, request)
-        if was_healthy and not request.backups and not successor.verified.losses:
-            raise RefusedChangeError(
-                "the cluster worked until it was stopped, and has all its volumes: start it with "
-                f"`dwcp up {layout.flag}`. To recover it anyway, delete {layout.status}"
-            )
-        return successor
-
+    if not request.backups and _was_stopped_healthy(layout):
+        request.warn(
+            "the cluster worked until it was stopped, and has all its volumes. "
+            f"It needs no recovery if `dwcp up {layout.flag}` starts it"
+        )
+    read = partial(_read, layout, draft, request)
     if not is_unfinished(layout):
         return ask_and_switch(layout, request, read)
     # If the new members cannot load their data, another backup is the only way out.

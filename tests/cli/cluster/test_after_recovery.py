@@ -48,7 +48,6 @@ def test_a_schedule_and_an_export_continue(cluster: Local, tmp_path: Path) -> No
         cluster.wait("the first backup", is_backed_up)
         for source in ((), (f"--backup={oldest}", "--accept-unproven")):
             cluster.here("down")
-            cluster.allow_recovery()
             cluster.ok("recover", "--yes", *source)
             cluster.wait("a backup of the new cluster", is_backed_up)
     assert len({catalog.genesis(chain).hash() for chain in catalog.chains()}) == 3

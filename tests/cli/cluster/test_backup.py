@@ -242,7 +242,6 @@ def test_a_recovered_cluster_has_the_data(cluster: Local, tmp_path: Path) -> Non
     cluster.start(manifest(tmp_path / "one.yaml", replicas=1, trust="Crash"))
     cluster.here("put", "colour", "blue")
     cluster.here("down")
-    cluster.allow_recovery()
     cluster.ok("recover", "--yes")
     assert cluster.here("get", "colour") == "colour\nblue\n"
 
@@ -274,7 +273,6 @@ def test_a_restored_cluster_has_its_settings_and_accepts_its_manifest(
             spec["bootstrap"] = {"backup": {"file": "earlier", "genesisHash": "a" * 64}}
         if way == "recover":
             old.root.rename(new.root)
-            new.allow_recovery()
             new.ok("recover", "--yes")
         elif way == "no manifest":
             assert "cannot bring back spec.gateway" in dwcp(*restore)

@@ -41,7 +41,6 @@ def test_new_restored_and_recovered_clusters_are_ignored(cluster: Local, tmp_pat
     cluster.here("down")
     with local_cluster(tmp_path / "restored") as restored:
         cluster.ok("backup restore", backup["file"], "--to", str(restored.root))
-    cluster.allow_recovery()
     cluster.ok("recover", "--yes")
     assert len(list(tmp_path.glob("*/admin.key"))) == 2
     assert staged(tmp_path) == {"cluster.yaml", ".gitignore"}

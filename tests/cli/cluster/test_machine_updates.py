@@ -107,7 +107,6 @@ def test_answers_survive_wrong_code_an_update_a_restore_and_a_recovery(
         subprocess.run([*local.command, *words, "--to", undone.root], check=True, timeout=120)
         assert versions_so_far(undone) == b"111"
     with local_cluster(local.root) as recovered:
-        recovered.allow_recovery()
         recovered.ok("recover", "--yes")
         assert versions_so_far(recovered) == b"11222"
 

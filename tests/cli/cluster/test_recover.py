@@ -59,7 +59,6 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
             local.here("put", "balance", value)
             local.here("backup create", *options)
         local.here("put", "balance", "3")
-    local.allow_recovery()
     return folder
 
 
@@ -135,9 +134,8 @@ def test_the_next_boot_starts_the_recovered_cluster(stopped: Local, tmp_path: Pa
 
     stopped.here("down")
     before = contents(stopped.root)
-    assert "start it with `dwcp up" in stopped.refused("recover", "--yes")
+    assert "needs no recovery if `dwcp up" in stopped.refused("recover")
     assert contents(stopped.root) == before
-    stopped.allow_recovery()
     stopped.ok("recover", "--yes")
     assert balance(stopped) == "4"
     assert len(list(former.root.parent.iterdir())) == 2
@@ -193,7 +191,6 @@ def test_a_recovered_cluster_that_breaks_is_not_just_restarted(
     stopped.wait("an entry", lambda: history.exists() and json.loads(history.read_text())["index"])
     stopped.here("down")
     asyncio.run(read_only_platform(layout).serve_backup())  # as for a member that stays silent
-    stopped.allow_recovery()
     assert "any later writes are lost" in stopped.refused("recover")
 
     shutil.rmtree(layout.members)
@@ -274,7 +271,6 @@ def test_consent_does_not_cover_a_greater_loss(stopped: Local, original: Path) -
     stopped.ok("up", "--detach")
     stopped.here("put", "balance", "4")
     stopped.here("down")
-    stopped.allow_recovery()
     revisions = []
 
     def consents(verified: Verified) -> bool:
@@ -391,7 +387,6 @@ def test_consent_does_not_cover_another_history(stopped: Local, tmp_path: Path) 
             for value in values:
                 local.here("put", "balance", value)
             local.here("down")
-    stopped.allow_recovery()
     revisions = []
 
     def consents(verified: Verified) -> bool:

@@ -41,7 +41,6 @@ def test_a_flipped_bit_on_every_volume_loses_nothing(
             data = file.read_bytes()
             assert value in data
             file.write_bytes(data.replace(value, value.capitalize()))
-        local.allow_recovery()
         local.ok("recover", "--yes")
         with SyncClient.from_directory(local.root) as client:
             assert {kv.key: kv.value for kv in client.scan(prefix="k/")} == VALUES

@@ -61,10 +61,6 @@ class Local:
         tree: dict[str, Any] = json.loads(self._invoke("status", "-o", "json").stdout)
         return tree
 
-    def allow_recovery(self) -> None:
-        """Let `dwcp recover` replace this stopped cluster, although it was healthy."""
-        (self.root / "status.json").unlink(missing_ok=True)
-
     def names(self) -> list[str]:
         return [member["name"] for member in self.status()["members"]]
 

@@ -46,7 +46,6 @@ from support.wait import WaitTimeoutError, until_sync
 DATA = "app/data/"
 CHECKPOINT_WRITES = 110
 SELF_REPAIR_S = 15
-ONLY_STOPPED = "worked until it was stopped"
 ADVICE_MAX = 4
 """How many suggestions in a row the user follows for one rescue."""
 RENAMES_MAX = 30
@@ -231,9 +230,6 @@ class BadDay:
         if done.returncode == EXIT_NO_ANSWER and self._layout.genesis.read_bytes() == genesis:
             self._follow(done, "down")
             done = self._host.run(*words)
-        if ONLY_STOPPED in done.stdout and self._layout.genesis.read_bytes() == genesis:
-            self._layout.status.unlink()
-            done = self._host.run(*words)
         printed += done.stdout
         self._wait_healthy()
         assert self._layout.genesis.read_bytes() != genesis, "the old cluster still runs"
@@ -259,8 +255,6 @@ class BadDay:
                 return words
             if done.returncode == EXIT_NO_ANSWER:
                 self._follow(done, "down")
-            elif ONLY_STOPPED in done.stdout:
-                self._layout.status.unlink()
             elif "--accept-unproven" in done.stdout:
                 words = [*words, "--accept-unproven"]
             else:

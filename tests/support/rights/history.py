@@ -222,8 +222,6 @@ class History:
             for number, name in enumerate(self._clients):
                 Layout(self._own.root).client_key(number, name).unlink(missing_ok=True)
         for operator in self._operators:
-            if not self._has_sites:
-                operator.allow_recovery()
             operator.ok("recover", *backups, "--yes")
         if self._has_sites:
             for site in self._operators:
