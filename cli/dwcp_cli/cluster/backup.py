@@ -595,16 +595,9 @@ def serve(
         if share is not None:
             loss = f"with the file {share_backup(file, share, key)} alone, {loss}"
         click.echo(f"serving entry {origin.index} on {join_address(*listen)}")
+        version = cluster_version_of(file, origin)
         asyncio.run(
-            serve_backup(
-                file,
-                origin,
-                loss,
-                *listen,
-                origin_port,
-                files,
-                cluster_version=cluster_version_of(file, origin),
-            )
+            serve_backup(file, origin, loss, *listen, origin_port, files, cluster_version=version)
         )
 
 
