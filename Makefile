@@ -155,12 +155,13 @@ record: setup-dev ## record the logs, formats and data that later versions must 
 reference: setup-dev ## write the reference pages for commands, metrics and errors
 	@$(BIN)/python -m tools.reference
 
-generate: reference ## regenerate CRDs, reference pages, traces and latency tables
+generate: reference ## regenerate CRDs, alert rules, reference pages, traces and latency tables
 	@$(BIN)/python -m tools.crds > crds/dwcpclusters.yaml
 	@cp crds/dwcpclusters.yaml charts/dwcp-operator/files/dwcpclusters.yaml
 	@$(BIN)/python -m tools.crds backups > crds/dwcpbackups.yaml
 	@cp crds/dwcpbackups.yaml charts/dwcp-operator/files/dwcpbackups.yaml
 	@$(BIN)/python -m tools.resource_reference backups > docs/reference/dwcpbackup.md
+	@$(BIN)/python -m tools.monitoring
 	@$(BIN)/python -m tools.values_schema > charts/dwcp-cluster/values.schema.json
 	@$(BIN)/python -m tools.resource_reference > docs/reference/dwcpcluster.md
 	@$(BIN)/python -m grpc_tools.protoc -I gateway --python_out=gateway --pyi_out=gateway gateway/dwcp_gateway/proto/*.proto
