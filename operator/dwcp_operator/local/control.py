@@ -12,6 +12,7 @@ The `HistoryWentBack` alarm means that the members have lost log entries.
 from __future__ import annotations
 
 import asyncio
+import os
 import subprocess
 import sys
 import time
@@ -38,6 +39,7 @@ from dwcp_operator.cluster.changes import PROGRESS_S, Emit
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.reconciler import Reconciler
+from dwcp_operator.local.environment import server_environment, supervisor_environment
 from dwcp_operator.local.errors import NotADataDirectoryError, RefusedChangeError, StartFailedError
 from dwcp_operator.local.gateway import answers, find_gateway, find_stale_gateway, running_port
 from dwcp_operator.local.layout import (
@@ -269,7 +271,7 @@ def check_machine(path: Path, wanted: DWCPCluster) -> None:
             command += ["--require", status.machine.name, str(version)]
     # If the check cannot run, skip it. The first member to start will report any problem.
     with suppress(psutil.Error, OSError):
-        env = parent.environ() if parent else None
+        env = server_environment(parent.environ() if parent else os.environ, {})
         cwd = parent.cwd() if parent else None
         done = subprocess.run(command, env=env, cwd=cwd, capture_output=True, check=False)  # noqa: S603
         if done.returncode == EXIT_MACHINE:
@@ -440,6 +442,7 @@ def start_detached(layout: Layout, lock: SupervisorLock) -> subprocess.Popen[byt
             stderr=out,
             start_new_session=True,
             pass_fds=(lock.fileno(),),
+            env=supervisor_environment(os.environ),
         )
 
 

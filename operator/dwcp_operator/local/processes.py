@@ -25,6 +25,7 @@ from typing import Final
 import psutil
 
 from dwcp.system import boot_start
+from dwcp_operator.local.environment import server_environment
 from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, SupervisorFile
 from dwcp_operator.resource.sites import listen_host
 from dwcp_runtime.addresses import join_address
@@ -165,9 +166,7 @@ class MemberProcess:
     ) -> MemberProcess:
         """Start a member in a session of its own, so that Ctrl-C reaches the supervisor only."""
         log.parent.mkdir(exist_ok=True)
-        environment = dict(os.environ)
-        environment.pop("DWCP_TRACING", None)  # only the manifest may enable tracing
-        environment.update(variables or {})
+        environment = server_environment(os.environ, variables or {})
         environment[REVISION] = revision
         with log.open("ab") as out:
             child = subprocess.Popen(  # noqa: S603 - our own interpreter and module

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.faults, pytest.mark.timeout(300)]
 @pytest.fixture(autouse=True)
 def importable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(Path(unsteady.__file__).parents[2]))
-    monkeypatch.setenv("UNSTEADY_SLEEP_S", "3600")
+    monkeypatch.setenv("DWCP_TEST_SLEEP_S", "3600")
 
 
 @contextmanager
@@ -130,7 +130,7 @@ def test_a_stuck_command_is_named_with_its_stack(tmp_path: Path, spec: str, payl
 
 
 def test_a_command_that_is_only_slow_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("UNSTEADY_SLEEP_S", str(STUCK_S + 4))
+    monkeypatch.setenv("DWCP_TEST_SLEEP_S", str(STUCK_S + 4))
     with running(tmp_path, "mode: Internet") as local:
         assert command(local, b"sleep", 120_000) == b"2"
         assert "exit code 71" in local.log()

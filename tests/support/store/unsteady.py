@@ -27,7 +27,7 @@ _VALUES: dict[bytes, Callable[[], object]] = {
     b"variable": lambda: os.environ.get("PATH"),
     b"halves": lambda: bool(re.search("demo-[01]", " ".join(sys.argv))),
     b"zone": lambda: time.localtime(0).tm_min,
-    b"sleep": lambda: time.sleep(float(os.environ["UNSTEADY_SLEEP_S"])),
+    b"sleep": lambda: time.sleep(float(os.environ["DWCP_TEST_SLEEP_S"])),
     b"backtrack": lambda: re.fullmatch("(a+)+", "a" * 99 + "b"),
 }
 
