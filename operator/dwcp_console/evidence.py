@@ -1,7 +1,7 @@
 """Gives the web console the proofs that members of the cluster have lied.
 
-A proof consists of two contradicting statements of one member. The browser gets the signed bytes
-and the member's public key, and verifies the signatures itself.
+A proof consists of two contradicting statements of one member, or of an answer that other members
+contradict. The browser gets the signed bytes and the public keys, and verifies them itself.
 """
 
 from __future__ import annotations
@@ -9,10 +9,13 @@ from __future__ import annotations
 from msgspec import Struct
 
 from dwcp.wire.chain import EntryHeader, vote_signing_bytes
+from dwcp.wire.claims import digests_signing_bytes
 from dwcp.wire.epoch_chain import signer_name
+from dwcp.wire.forged_answer import ForgedAnswer
 from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.signing import Scope
 from dwcp_console.monitor import PATIENCE_S, Epochs
-from dwcp_runtime.wire.log import DoubleVote, Evidence, Fork
+from dwcp_runtime.wire.log import Contradiction, DoubleVote, Fork
 
 
 class SignedStatement(Struct, frozen=True, rename="camel"):
@@ -30,21 +33,57 @@ class Proof(Struct, frozen=True, rename="camel"):
     statements: tuple[SignedStatement, SignedStatement]
 
 
-async def proofs(cluster: Epochs) -> list[Proof]:
+class SignedAnswer(SignedStatement, frozen=True, rename="camel"):
+    """The hash of a member's answer. `message` has the digest of the claim with this answer."""
+
+    member: str
+    key: bytes
+    answer: bytes
+
+
+class Forgery(Struct, frozen=True, rename="camel"):
+    """The answers to one question. The liar's answer comes first, and then the witnesses'."""
+
+    member: str
+    epoch: int
+    index: int
+    question: bytes
+    answers: tuple[SignedAnswer, ...]
+
+
+async def proofs(cluster: Epochs) -> list[Proof | Forgery]:
     """Ask the cluster for one valid proof against each member that is known to have lied."""
     # Import this only when needed, because it loads the whole consensus engine.
     from dwcp_replica.diagnostics.evidence import ask_convictions
 
     genesis = cluster.genesis
     newest = cluster.record
-    return [
-        Proof(signer_name(liar, newest), liar.identity, statements(genesis, record, proof))
-        for proof, record, liar in await ask_convictions(cluster.chain, PATIENCE_S)
-    ]
+    shown: list[Proof | Forgery] = []
+    for proof, record, liar in await ask_convictions(cluster.chain, PATIENCE_S):
+        name = signer_name(liar, newest)
+        if isinstance(proof, ForgedAnswer):
+            shown.append(forgery(genesis, newest, name, proof))
+        else:
+            shown.append(Proof(name, liar.identity, statements(genesis, record, proof)))
+    return shown
+
+
+def forgery(genesis: EpochRecord, newest: EpochRecord, liar: str, proof: ForgedAnswer) -> Forgery:
+    """The answers of the liar, and of the witnesses that are still members."""
+    scope = Scope(genesis.hash(), proof.record)
+    names = {member.identity: member.name for member in newest.members}
+    names[proof.accused.key] = liar
+    answers = []
+    for testimony, claim in proof.claims():
+        name = names.pop(testimony.key, None)
+        if name is not None:
+            message = digests_signing_bytes(scope, testimony.digests)
+            answers.append(SignedAnswer(message, testimony.sig, name, testimony.key, claim.answer))
+    return Forgery(liar, proof.epoch, proof.index, proof.question, tuple(answers))
 
 
 def statements(
-    genesis: EpochRecord, record: EpochRecord, proof: Evidence
+    genesis: EpochRecord, record: EpochRecord, proof: Contradiction
 ) -> tuple[SignedStatement, SignedStatement]:
     """The two contradicting statements of a proof."""
     scope = scope_of(genesis, record)

@@ -17,7 +17,14 @@ from msgspec import Struct, structs
 
 from dwcp.wire.quorum import agreed_highest, agreed_values, down_max, faulty_max, liars, quorum
 from dwcp.wire.records import EpochRecord, Member
-from dwcp.wire.status import DiskView, LeaderChangeReason, StatusView, StoreView, agreed_store
+from dwcp.wire.status import (
+    DiskView,
+    LeaderChangeReason,
+    StatusView,
+    StoreView,
+    agreed_store,
+    counted_evidence,
+)
 from dwcp_runtime.cut_links import cut_links
 
 State = Literal["voting", "not-voting", "down", "unreachable", "unknown"]
@@ -181,7 +188,11 @@ def agree(record: EpochRecord, reports: Sequence[StatusView]) -> AgreedValues:
         None,
     )
     rtts = (report.modes.network.rtt_us or 0 for report in reports if report.modes is not None)
-    accused = (name for report in reports for name in {proof.member for proof in report.evidence})
+    accused = (
+        name
+        for report in reports
+        for name in {proof.member for proof in counted_evidence(report, record.epoch)}
+    )
     return AgreedValues(
         epoch=epoch
         or max(agreed_values((report.epoch or 0 for report in reports), f), default=None),

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from dwcp.wire.status import EvidenceSummary, ModesView, NetworkView, PeerView
-from dwcp_console.overview import TEXT_CHARS_MAX, Observation, overview
+from dwcp_console.overview import TEXT_CHARS_MAX, Observation, agree, overview
 from support.console.reports import NAMES, RECORD, overview_of, report
 
 
@@ -79,3 +81,12 @@ def test_a_leader_behind_a_cut_link_is_not_shown_as_down() -> None:
     shown = overview(RECORD, observations)
     assert [row.state for row in shown.members] == ["unreachable", "not-voting", "voting", "voting"]
     assert [(link.a, link.b) for link in shown.links if not link.up] == [(0, 1)]
+
+
+def test_a_liar_and_a_member_that_lags_cannot_show_a_forged_answer() -> None:
+    newest = replace(RECORD, epoch=1)
+    evidence = (EvidenceSummary(NAMES[0], "forged-answer", 0, 7),)
+    liar = report(NAMES[1], epoch=1, evidence=evidence)
+    for epoch, convicted in ((0, ()), (1, (NAMES[0],))):
+        honest = report(NAMES[2], epoch=epoch, evidence=evidence)
+        assert agree(newest, [liar, honest]).convicted == convicted

@@ -8,6 +8,7 @@ three tables below allows it.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -26,6 +27,8 @@ SKIP_UNKNOWN_FIELDS: Final = frozenset(
         "ModesView",
         "NetworkView",
         "PeerView",
+        "Query",
+        "QueryReply",
         "RoomView",
         "ServerHello",
         "StatusView",
@@ -33,8 +36,8 @@ SKIP_UNKNOWN_FIELDS: Final = frozenset(
     }
 )
 """These types may get optional fields, because older code skips them and never encodes them."""
-GATED_BY_VERSION: Final = frozenset({"EnvelopeBody", "QueryBody", "Settings"})
-"""A later version may add operations or settings to these types.
+GATED_BY_VERSION: Final = frozenset({"EnvelopeBody", "EvidenceRecord", "QueryBody", "Settings"})
+"""A later version may add operations, proofs or settings to these types.
 
 Before you list another type, make members refuse its additions in the earlier versions.
 Otherwise a client or a liar could send something that only the updated members accept.
@@ -107,10 +110,12 @@ def breaks(old: Formats, new: Formats, *, is_later_version: bool) -> Iterator[st
         if not is_later_version:
             for kind in sorted(new_kinds - kinds):
                 yield f"{name} can include {kind} only in a new cluster version"
-    new_functions = {function for _, function in new.signed}
+    # Count the names, because private functions of two modules can have the same name.
+    old_functions = Counter(function for _, function in old.signed)
+    new_functions = Counter(function for _, function in new.signed)
     new_hashes = {hashed for hashed, _ in new.signed}
     for hashed, function in sorted(old.signed - new.signed):
-        is_renamed = function not in new_functions and hashed in new_hashes
+        is_renamed = new_functions[function] < old_functions[function] and hashed in new_hashes
         if not is_renamed:
             yield f"{function} gives other bytes, so old signatures and hashes would not match"
     for word in sorted(old.words - new.words):

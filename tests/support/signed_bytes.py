@@ -16,8 +16,10 @@ from typing import Any, Final, get_type_hints
 from msgspec import inspect
 
 _NAMES: Final = re.compile(
-    r"(.*_)?(signing_bytes|witness_bytes|hash|digest|claim)|part_of|hashed_events"
+    r"(.*_)?(signing_bytes|witness_bytes|hash|digest|claim)|part_of|hashed_events|query_digests"
 )
+_ADDED_LATER: Final = frozenset({("QueryReply", "basis")})
+"""Older code never gets these fields. Its signed bytes are the ones with the field's default."""
 
 
 def _invented(kind: inspect.Type, numbers: Iterator[int]) -> Any:
@@ -25,7 +27,9 @@ def _invented(kind: inspect.Type, numbers: Iterator[int]) -> Any:
     value: Any
     match kind:
         case inspect.StructType():
-            value = kind.cls(**{part.name: _invented(part.type, numbers) for part in kind.fields})
+            name = kind.cls.__name__
+            parts = [part for part in kind.fields if (name, part.name) not in _ADDED_LATER]
+            value = kind.cls(**{part.name: _invented(part.type, numbers) for part in parts})
         case inspect.UnionType():
             value = _invented(kind.types[0], numbers)
         case inspect.TupleType():

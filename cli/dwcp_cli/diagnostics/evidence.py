@@ -61,7 +61,12 @@ def evidence(data_dir: Path, export: Path | None) -> None:
 @RESULT
 def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None) -> None:
     """Check the proofs in FILE, and the epoch records that they depend on. Works offline."""
-    from dwcp_replica.diagnostics.evidence import EvidenceError, load_chain, verify_file
+    from dwcp_replica.diagnostics.evidence import (
+        EvidenceError,
+        judge_proof,
+        load_chain,
+        verify_file,
+    )
 
     with exit_on(EXIT_NO_CLUSTER, BadCluster), exit_on(EXIT_REFUSED, EvidenceError):
         if genesis is None:
@@ -76,11 +81,7 @@ def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None
     trusted = check_records(chain, known, anchor)
     findings = []
     for proof in proofs:
-        # A proof shows only that a certain key signed a lie. The epoch record says which member has
-        # that key. A forged record could blame an innocent member, so check the record too.
-        record = chain.at(proof["epoch"])
-        assert record is not None, "the epoch of a verified proof must have a record"
-        finding = trusted.judge_record(record)
+        finding = judge_proof(trusted, proof)
         findings.append(finding)
         proof["verdict"] = finding.verdict.value
     _show(proofs)
@@ -88,9 +89,10 @@ def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None
 
 
 def _show(proofs: list[dict[str, Any]]) -> None:
-    lines = [
-        f"{proof['signer']}: {proof['kind']} in epoch {proof['epoch']}, term "
-        f"{proof['term']} at index {proof['index']}; verified"
-        for proof in proofs
-    ]
-    show(proofs, "\n".join(lines) or "no member is proven to have lied")
+    show(proofs, "\n".join(map(_line, proofs)) or "no member is proven to have lied")
+
+
+def _line(proof: dict[str, Any]) -> str:
+    term = f", term {proof['term']}" if proof["term"] else ""
+    where = f"epoch {proof['epoch']}{term} at index {proof['index']}"
+    return f"{proof['signer']}: {proof['kind']} in {where}; verified"

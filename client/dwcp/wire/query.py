@@ -13,10 +13,11 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from dwcp.wire.claims import BASIS_BYTES, AnswerClaim, digests_signing_bytes, question_hash
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.envelope import envelope_scope, results_hash
 from dwcp.wire.operations import KeyOperation, Nonce, Operation, TxnRequest, nests_too_deep
-from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
+from dwcp.wire.signing import HASH_BYTES, Count, Hash, PublicKey, Scope, Signature, digest
 
 SMALL_RESULTS_BYTES: Final = 4096
 """Results up to this size are always sent in full, even if the client asks only for a hash.
@@ -45,12 +46,15 @@ class Query(Struct, frozen=True, array_like=True, tag="query"):
 
     On a WebSocket, `hash_only` asks the member to replace large results with their hash. This flag
     is not signed, so the client can vary it between members without signing again.
+
+    `wants_basis` is not signed either. It says that the client can verify a reply with a `basis`.
     """
 
     client: PublicKey
     body: bytes
     sig: Signature
     hash_only: bool = False
+    wants_basis: bool = False
 
     def digest(self) -> bytes:
         """The request's identifier, like `Envelope.digest`."""
@@ -68,6 +72,8 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
 
     For large results, `hash` holds `results_hash(results)`. The replica signs this hash in place of
     the results, so the signature stays valid if the results are left out.
+
+    With a `basis`, the replica signs a claim (claims.py), by which a false reply can be proven.
     """
 
     request: Hash
@@ -80,6 +86,7 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
     sig: Signature
     age_s: Count = 0
     hash: Annotated[bytes, Meta(max_length=32)] = b""
+    basis: Annotated[bytes, Meta(max_length=BASIS_BYTES)] = b""
 
     @property
     def is_hash_only(self) -> bool:
@@ -120,9 +127,24 @@ def query_reply_signing_bytes(scope: Scope, reply: QueryReply, hashed: bytes = b
 
     `hashed` is the reply's `results_hash`, if the caller has computed it already.
     """
+    if reply.basis:
+        return digests_signing_bytes(scope, query_digests(reply, query_claim(reply, hashed)))
     numbers = struct.pack(">4Q", reply.index, reply.revision, reply.epoch, reply.age_s)
     payload = reply.request + numbers + (hashed or results_hash(reply.results))
     return scope.signing_bytes("query-reply", payload)
+
+
+def query_claim(reply: QueryReply, hashed: bytes = b"") -> AnswerClaim:
+    """The claim of a reply that has a basis. See `query_reply_signing_bytes` for `hashed`."""
+    # The request's digest covers a secret nonce, so nobody can test a guess of the results.
+    content = reply.revision.to_bytes(8, "big") + (hashed or results_hash(reply.results))
+    answer = digest("query-answer", reply.request + content)
+    return AnswerClaim(reply.epoch, reply.index, question_hash(reply.request, reply.basis), answer)
+
+
+def query_digests(reply: QueryReply, claim: AnswerClaim) -> tuple[bytes, ...]:
+    """The list that a replica signs. The age differs between members, so the claim lacks it."""
+    return (claim.digest(), reply.age_s.to_bytes(HASH_BYTES, "big"))
 
 
 def decode_query_body(body: bytes) -> QueryBody:

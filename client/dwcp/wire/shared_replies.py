@@ -3,6 +3,9 @@
 A replica signs the list of the replies' digests. Each reply includes that list. A client can
 therefore verify one reply, or use it as evidence, without seeing the other replies. To get such
 replies, a client sets `shared` in its `ClaimSession` message.
+
+If a reply has a *basis* (claims.py), the basis is its salt, and the list also has the digest of its
+claim. To a client of 0.2.0, that digest looks like somebody else's reply.
 """
 
 from __future__ import annotations
@@ -12,17 +15,20 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
+from dwcp.wire.claims import AnswerClaim, digests_signing_bytes, question_hash
 from dwcp.wire.envelope import Reply, reply_signing_bytes
 from dwcp.wire.signing import Hash, Scope, Signer, digest
 
 SHARED_REPLIES_MAX: Final = 32
+CLAIMED_REPLIES_MAX: Final = SHARED_REPLIES_MAX // 2
+"""How many replies can share a signature if each has a claim."""
 SALT_BYTES: Final = 16
 
 
 class SharedReply(Reply, frozen=True, array_like=True, tag="shared-reply"):
     """A reply whose signature covers the list `digests`. The list includes this reply's digest.
 
-    Other clients see the list too, so each digest includes a random `salt`. Without the salt,
+    Other clients see the list too, so each digest includes a secret `salt`. Without the salt,
     another client could guess the request and its results, and check the guess against the digest.
     """
 
@@ -37,15 +43,27 @@ class SharedReplies(Struct, frozen=True, array_like=True, tag="shared-replies"):
 
 
 def sign_together(
-    scope: Scope, signer: Signer, replies: Sequence[Reply], salts: Sequence[bytes]
+    scope: Scope,
+    signer: Signer,
+    replies: Sequence[Reply],
+    salts: Sequence[bytes],
+    bases: Sequence[bytes] | None = None,
 ) -> list[SharedReply]:
-    """Sign up to SHARED_REPLIES_MAX replies at once.
+    """Sign up to SHARED_REPLIES_MAX replies at once, or CLAIMED_REPLIES_MAX with `bases`.
 
-    `salts` must have SALT_BYTES random bytes for each reply.
+    Each reply needs either a basis in `bases`, or SALT_BYTES random bytes in `salts`.
     """
-    salted = list(zip(replies, salts, strict=True))
-    digests = tuple([_digest(scope, reply, salt) for reply, salt in salted])
-    sig = signer.sign(_signing_bytes(scope, digests))
+    salted = []
+    listed = []
+    for reply, random_salt, basis in zip(replies, salts, bases or [b""] * len(salts), strict=True):
+        salt = basis or random_salt
+        salted.append((reply, salt))
+        answer = _digest(scope, reply, salt)
+        listed.append(answer)
+        if basis:
+            listed.append(_claim(reply, basis, answer).digest())
+    digests = tuple(listed)
+    sig = signer.sign(digests_signing_bytes(scope, digests))
     return [
         SharedReply(
             reply.request,
@@ -68,12 +86,17 @@ def shared_signing_bytes(scope: Scope, reply: SharedReply) -> bytes | None:
     # The signature covers only the list. Without this check, anybody could attach a signed list to
     # an invented reply.
     is_covered = _digest(scope, reply, reply.salt) in reply.digests
-    return _signing_bytes(scope, reply.digests) if is_covered else None
+    return digests_signing_bytes(scope, reply.digests) if is_covered else None
+
+
+def shared_claim(scope: Scope, reply: SharedReply) -> AnswerClaim:
+    """The claim that `reply.digests` covers if the reply's salt is a basis."""
+    return _claim(reply, reply.salt, _digest(scope, reply, reply.salt))
 
 
 def _digest(scope: Scope, reply: Reply, salt: bytes) -> bytes:
     return digest("shared-reply", salt, reply_signing_bytes(scope, reply))
 
 
-def _signing_bytes(scope: Scope, digests: Sequence[bytes]) -> bytes:
-    return scope.signing_bytes("shared-replies", b"".join(digests))
+def _claim(reply: Reply, basis: bytes, answer: bytes) -> AnswerClaim:
+    return AnswerClaim(reply.epoch, reply.index, question_hash(reply.request, basis), answer)

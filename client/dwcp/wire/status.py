@@ -57,6 +57,8 @@ Without `late` in between, one member could report the peer as `up` while anothe
 Phase = Literal["Waiting", "Running", "Refused", "Removed"]
 CLOCK_SKEW_S: Final = 5
 """A smaller clock skew is not reported. It is harmless, and looks just like network delay."""
+FORGED_ANSWER: Final = "forged-answer"
+"""The kind of evidence for a false answer to a client. It belongs to no view, so `view` is 0."""
 
 
 class EvidenceSummary(Struct, frozen=True, rename="camel"):
@@ -353,6 +355,14 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     clock_ms: Count | None = None
     pid: int = 0
     started_at: str = ""
+
+
+def counted_evidence(status: StatusView, newest_epoch: int) -> list[EvidenceSummary]:
+    """The evidence in a status that may count towards the f+1 reports that convict a member."""
+    # A member that lags may believe witnesses whose keys have since been retired and stolen.
+    # Together with f liars, it could get an honest member replaced.
+    is_current = (status.epoch or 0) >= newest_epoch
+    return [shown for shown in status.evidence if is_current or shown.kind != FORGED_ANSWER]
 
 
 def plain(text: str, length_max: int = 300) -> str:

@@ -1,10 +1,10 @@
-// Members that lied, each with two contradicting statements. The browser checks the signatures itself.
+// Members that lied, each with the statements that prove it. The browser checks the signatures itself.
 
 import { useEffect, useState } from "preact/hooks";
 import { useLoaded } from "./api";
 import { bytesOf, count, hexOf } from "./format";
 import { Command, Notice, Panel, Sign } from "./parts";
-import type { Proof, Signed } from "./types";
+import type { Forgery, Proof, Signed, SignedAnswer } from "./types";
 
 const KINDS: Record<string, string> = {
   append: "Proposed an entry",
@@ -57,8 +57,25 @@ async function verify(key: string, statement: Signed): Promise<Verdict> {
   }
 }
 
+/** Check that the signed list of digests has this answer's claim. The bytes are those of `AnswerClaim.digest` in claims.py. */
+async function verifyAnswer(forgery: Forgery, signed: SignedAnswer): Promise<Verdict> {
+  const verdict = await verify(signed.key, signed);
+  if (verdict !== "holds") return verdict;
+  const text = (words: string) => [...new TextEncoder().encode(words)];
+  const number = (value: number) => {
+    const bytes = new Uint8Array(8);
+    new DataView(bytes.buffer).setBigUint64(0, BigInt(value));
+    return [...bytes];
+  };
+  const sized = (part: number[]) => [...number(part.length), ...part];
+  const claim = [...number(forgery.epoch), ...number(forgery.index), ...bytesOf(forgery.question), ...bytesOf(signed.answer)];
+  const hashed = new Uint8Array([...text("DWCP\x01"), ...sized(text("claim")), ...sized(claim)]);
+  const digest = new Uint8Array(await crypto.subtle.digest("SHA-256", hashed));
+  return hexOf(bytesOf(signed.message)).includes(hexOf(digest)) ? "holds" : "fails";
+}
+
 export function Evidence() {
-  const { value: proofs, problem, reload } = useLoaded<Proof[]>("evidence");
+  const { value: proofs, problem, reload } = useLoaded<(Proof | Forgery)[]>("evidence");
   useEffect(() => {
     const timer = window.setInterval(reload, REFRESH_MS);
     return () => window.clearInterval(timer);
@@ -71,13 +88,13 @@ export function Evidence() {
         <Panel title="No member is known to have lied">
           <p class="hint">
             Members sign everything they say. If one signs two statements that contradict each other, the others keep both as a proof,
-            and it appears here.
+            and it appears here. So does an answer to a client that is proven to be false.
           </p>
         </Panel>
       )}
-      {proofs?.map((proof) => (
-        <Case key={proof.member} proof={proof} />
-      ))}
+      {proofs?.map((proof) =>
+        "answers" in proof ? <ForgeryCase key={proof.member} forgery={proof} /> : <Case key={proof.member} proof={proof} />,
+      )}
     </>
   );
 }
@@ -97,14 +114,58 @@ function Case({ proof }: { proof: Proof }) {
           <StatementView key={at} title={at === 0 ? "First statement" : "Second statement"} proof={proof} signed={signed} other={at === 0 ? second : first} />
         ))}
       </div>
-      <h3>What to do</h3>
+      <Advice member={proof.member} />
+    </Panel>
+  );
+}
+
+function ForgeryCase({ forgery }: { forgery: Forgery }) {
+  return (
+    <Panel title={`${forgery.member} lied`} class="case">
       <p>
-        Other members no longer let {proof.member} lead, and a new member replaces it automatically. Find out who had access to its machine.
+        These members answered the same request from the same state, at log entry {count(forgery.index)}. Honest members then give the same
+        answer, but {forgery.member} signed another one. The proof has only hashes, so it reveals no data.
       </p>
+      <div class="statements">
+        {forgery.answers.map((signed) => (
+          <AnswerView key={signed.signature} forgery={forgery} signed={signed} />
+        ))}
+      </div>
+      <Advice member={forgery.member} />
+    </Panel>
+  );
+}
+
+function AnswerView({ forgery, signed }: { forgery: Forgery; signed: SignedAnswer }) {
+  const [verdict, setVerdict] = useState<Verdict>("checking");
+  useEffect(() => void verifyAnswer(forgery, signed).then(setVerdict), []);
+  const title = `Answer of ${signed.member}`;
+  const answer = hexOf(bytesOf(signed.answer));
+  return (
+    <section aria-label={title}>
+      <h3>{title}</h3>
+      <dl>
+        <dt>Question</dt>
+        <dd class="mono">{hexOf(bytesOf(forgery.question))}</dd>
+        <dt>Answer</dt>
+        <dd class="mono">{signed.member === forgery.member ? <mark>{answer}</mark> : answer}</dd>
+        <dt>Signature</dt>
+        <dd class="mono">{hexOf(bytesOf(signed.signature))}</dd>
+      </dl>
+      <Checked verdict={verdict} member={signed.member} />
+    </section>
+  );
+}
+
+function Advice({ member }: { member: string }) {
+  return (
+    <>
+      <h3>What to do</h3>
+      <p>A new member replaces {member} automatically. Find out who had access to its machine.</p>
       <p>
         To keep the proof, or to check it elsewhere without this cluster: <Command text="dwcp evidence --export proof.json" />
       </p>
-    </Panel>
+    </>
   );
 }
 

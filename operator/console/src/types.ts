@@ -215,6 +215,20 @@ export interface Proof {
   statements: [Signed, Signed];
 }
 
+export interface SignedAnswer extends Signed {
+  member: string;
+  key: string;
+  answer: string;
+}
+
+export interface Forgery {
+  member: string;
+  epoch: number;
+  index: number;
+  question: string;
+  answers: SignedAnswer[];
+}
+
 export interface Offer {
   kind: "scale" | "replace" | "hand-over" | "mode" | "backup";
   choices: string[];

@@ -43,7 +43,7 @@ from dwcp.wire.records import (
     scope_of,
 )
 from dwcp.wire.signing import Signer
-from dwcp.wire.status import HistoryQuery, StatusView, plain
+from dwcp.wire.status import HistoryQuery, StatusView, counted_evidence, plain
 from dwcp_operator.plan.observation import EvidenceSeen, Report
 from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, NOTICE_PATH, put_signing_bytes
 from dwcp_runtime.wire.rekey import NextKey, next_key_fault, request_key
@@ -84,7 +84,7 @@ class Probe(MemberClient):
             return None
         if status.epoch == record.epoch and status.id != number:
             raise MemberError(f"{self.name} signed the status of member {status.id}")
-        return _report(status, now, query)
+        return _report(status, now, query, record.epoch)
 
     async def identity(self, token: bytes | None, known_key: bytes | None) -> Identity:
         """Fetch a new replica's identity, and authenticate it with `token` or `known_key`.
@@ -188,7 +188,9 @@ def _is_mac_valid(token: bytes | None, shown: Identity) -> bool:
     return hmac.compare_digest(mac, shown.mac)
 
 
-def _report(status: StatusView, now: str, query: HistoryQuery | None) -> Report | None:
+def _report(
+    status: StatusView, now: str, query: HistoryQuery | None, newest_epoch: int
+) -> Report | None:
     if status.epoch is None or status.view is None or status.primary is None:
         return None  # the member has the genesis, but has not replayed its log yet
     is_stuck = status.pending_requests > 0 and (status.commit_age_ms or 0) > 1000
@@ -212,7 +214,7 @@ def _report(status: StatusView, now: str, query: HistoryQuery | None) -> Report 
         mute=status.mute and plain(status.mute),
         evidence=tuple(
             EvidenceSeen(plain(e.member), plain(e.kind), e.view, e.index)
-            for e in status.evidence[:64]
+            for e in counted_evidence(status, newest_epoch)[:64]
         ),
         seen_at=now,
         settled=status.settled,

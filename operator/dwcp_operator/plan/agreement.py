@@ -5,8 +5,8 @@ that may lie or be down. If f+1 reports agree on a value, at least one of them i
 working member. The operator relies only on such values when it plans changes and writes the status.
 
 An *epoch* is a period with fixed members. A *view* is the term of one leader, the *primary*. A log
-entry is *final* if it can never be undone. *Evidence* is a pair of contradictory messages that were
-signed by the same member.
+entry is *final* if it can never be undone. *Evidence* is a set of signed messages which prove that
+a member has lied.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, liars, quorum
 from dwcp.wire.records import Trust
-from dwcp.wire.status import StoreView, agreed_store
+from dwcp.wire.status import FORGED_ANSWER, StoreView, agreed_store
 from dwcp_operator.plan.observation import Observed, ObservedMembership, Report
 from dwcp_runtime.cut_links import Ends, cut_links, heard_members
 
@@ -167,14 +167,16 @@ def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tu
             # Count each witness only once. Otherwise one liar could repeat a claim f+1 times.
             if witness not in (*witnesses[key], seen.member):
                 witnesses[key].append(witness)
-            place.setdefault(key, f"term {seen.view}, index {seen.index}")
-    proven = {}
+            term = "" if seen.kind == FORGED_ANSWER else f"term {seen.view}, "
+            place.setdefault(key, f"{term}index {seen.index}")
+    proven: dict[str, str] = {}
     claimed = []
     for key, names in sorted(witnesses.items()):
         member, kind = key
         sentence = f"{member}: {kind} ({place[key]}), shown by {', '.join(names)}"
         if len(names) > f:
-            proven[member] = sentence
+            if kind != FORGED_ANSWER or member not in proven:  # a lie in consensus is more serious
+                proven[member] = sentence
         elif names:
             claimed.append(sentence)
     return proven, tuple(claimed)

@@ -32,6 +32,7 @@ from msgspec import Struct, field
 from dwcp.wire.chain import Certificate, View
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords
+from dwcp.wire.forged_answer import ForgedAnswer
 from dwcp.wire.signing import Count, Hash
 from dwcp.wire.sites import SitesOrder
 from dwcp_runtime.wire.epochs import Seal, SlotCertificate, SlotChange, SlotProposal, SlotValue
@@ -613,6 +614,12 @@ class Alarm(Struct, frozen=True):
     """The shell asks the engine to send a PANIC."""
 
 
+class Accuse(Struct, frozen=True):
+    """A client's proof that a member has forged an answer. It has not been verified yet."""
+
+    proof: ForgedAnswer
+
+
 Input = (
     Tick
     | FromPeer
@@ -628,4 +635,5 @@ Input = (
     | ReadIndex
     | Order
     | Alarm
+    | Accuse
 )

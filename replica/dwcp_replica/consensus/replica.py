@@ -38,6 +38,7 @@ from dwcp_replica.consensus.draw import Draw
 from dwcp_replica.consensus.driver import Handler, ProtocolDriver
 from dwcp_replica.consensus.effects import (
     EVERYONE,
+    Accuse,
     Alarm,
     Applied,
     EpochBegun,
@@ -72,7 +73,7 @@ from dwcp_replica.consensus.outline import Outline, outline
 from dwcp_replica.consensus.pbft import driver as pbft
 from dwcp_replica.consensus.raft import driver as raft
 from dwcp_replica.consensus.restore import OwnState
-from dwcp_replica.consensus.rules import collection, peers, suspicion
+from dwcp_replica.consensus.rules import collection, evidence, peers, suspicion
 from dwcp_replica.consensus.state.judge import Judge
 from dwcp_replica.consensus.state_tree import StateTree
 from dwcp_replica.consensus.status import EngineStatus
@@ -358,7 +359,6 @@ class Replica:
     def status(self) -> EngineStatus:
         """The status of this replica."""
         core = self._core
-        proofs = core.evidence.earlier | core.evidence.convicted
         return EngineStatus(
             epoch=core.record.epoch,
             view=core.view.number,
@@ -375,7 +375,7 @@ class Replica:
             waits_since_ms=core.pool.oldest_ms(),
             mute=core.mute,
             halted=core.phase.halted,
-            evidence=tuple(proofs[m] for m in sorted(proofs)),
+            evidence=core.evidence.reported(),
             peers=dict(core.peers.statuses),
             outsiders=dict(self._manager.outsiders),
             prepare_log_size=len(core.certificates.prepares),
@@ -425,7 +425,7 @@ class Replica:
                 is_congested = bool(core.peers.downloaders() - {core.view.primary})
                 if self._judge.is_too_slow(event, is_congested=is_congested):
                     suspicion.suspect(core, core.view.primary)
-            case Alarm() | Order() | ReadIndex() | Stopping():
+            case Accuse() | Alarm() | Order() | ReadIndex() | Stopping():
                 self._on_shell_request(event)
 
     def _submit(self, envelope: Envelope, timing: Timing | None) -> None:
@@ -444,9 +444,11 @@ class Replica:
         if must_send and not self._is_idle:
             peers.forward_new(core, envelope)
 
-    def _on_shell_request(self, event: Alarm | Order | ReadIndex | Stopping) -> None:
+    def _on_shell_request(self, event: Accuse | Alarm | Order | ReadIndex | Stopping) -> None:
         core = self._core
         match event:
+            case Accuse(proof):
+                evidence.convict_forger(core, proof)
             case Alarm():
                 epoch_switch.panic(core)
             case Order(SitesOrder() as order):

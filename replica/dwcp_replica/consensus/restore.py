@@ -24,7 +24,6 @@ from dwcp_replica.consensus.effects import (
     ElectionRecord,
     EnteredRecord,
     EntryRecord,
-    EvidenceFound,
     EvidenceRecord,
     Record,
 )
@@ -81,9 +80,7 @@ def replay(
                 election, start = core.elections.verified[digest]
                 core.view.restore_start(election, start.index + 1, first)
             case EvidenceRecord(proof):
-                liar = evidence.proven_liar(core.membership, proof)
-                assert liar is not None, "a kept proof holds"
-                core.evidence.convict(EvidenceFound(liar, evidence.kind_of(proof), proof))
+                evidence.restore(core, proof)
             case _:
                 core.restore_protocol_record(record)
     resume(core, entered)

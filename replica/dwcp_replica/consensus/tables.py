@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from dwcp.wire.epoch_chain import RecordsPage
+from dwcp.wire.forged_answer import ForgedAnswer
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.driver import Handler
@@ -52,6 +53,7 @@ SHARED: Final[dict[type[Any], Handler]] = {
     Equivocation: evidence.on_evidence,
     DoubleVote: evidence.on_evidence,
     Fork: evidence.on_evidence,
+    ForgedAnswer: evidence.on_forged_answer,
     Forward: peers.on_forward,
     Offer: peers.on_offer,
     FetchRequests: peers.on_fetch_requests,

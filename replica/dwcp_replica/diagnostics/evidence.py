@@ -1,7 +1,7 @@
 """Collects proofs that members have lied, exports them to a file, and verifies them offline.
 
 This module implements `dwcp evidence`. A proof consists of two contradicting statements that were
-signed by the same member.
+signed by the same member, or of a member's answer that f+1 current members contradict.
 
 Verifying a proof requires the public keys that the members had at the time. The keys are fixed for
 a period called an *epoch*. Each epoch has a *record* that lists these keys.
@@ -25,6 +25,7 @@ from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import open_session
 from dwcp.net.member_client import MemberClient, ask_all, clients_of, follow_chain, is_quorum
+from dwcp.trusted_history import Finding, TrustedHistory, weakest
 from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
 from dwcp.wire.epoch_chain import (
     CertifiedRecord,
@@ -33,6 +34,7 @@ from dwcp.wire.epoch_chain import (
     records_file,
     signer_name,
 )
+from dwcp.wire.forged_answer import ForgedAnswer, has_witnesses, is_signed
 from dwcp.wire.records import (
     EpochRecord,
     Member,
@@ -42,7 +44,7 @@ from dwcp.wire.records import (
     scope_of,
 )
 from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_replica.consensus.rules.evidence import kind_of, proven_liar
+from dwcp_replica.consensus.rules.evidence import kind_of, position_of, proven_liar
 from dwcp_runtime.wire.log import Evidence
 
 PATIENCE_S: Final = 5.0
@@ -56,7 +58,7 @@ _decode_proof = canonical_decoder_of(Evidence)
 
 
 class Conviction(NamedTuple):
-    """A verified proof, the record of its epoch, and the member that it convicts."""
+    """A verified proof, the member that it convicts, and a record that lists this member."""
 
     proof: Evidence
     record: EpochRecord
@@ -122,11 +124,14 @@ async def ask_convictions(chain: RecordChain, patience_s: float) -> list[Convict
         enough = partial(is_quorum, chain.current)
         published, _ = await ask_all(clients, MemberClient.evidence, enough, patience_s)
     shown = {(view.proof, view.record) for views in published.values() for view in views}
-    by_key = {}
+    by_key: dict[bytes, Conviction] = {}
     for proof, record in sorted(shown):
         # A liar can accuse an honest member, so every proof is verified here.
         conviction = _verified(chain, proof, record)
-        if conviction is not None:
+        if conviction is None:
+            continue
+        # Prefer a proof that needs no witnesses, because it stays valid for good.
+        if conviction.liar.identity not in by_key or not isinstance(conviction.proof, ForgedAnswer):
             by_key[conviction.liar.identity] = conviction
     return sorted(by_key.values(), key=lambda conviction: conviction.liar.name)
 
@@ -175,6 +180,8 @@ def _verified(chain: RecordChain, encoded: bytes, shown: bytes) -> Conviction | 
         proof: Evidence = _decode_proof(encoded)
     except msgspec.DecodeError:
         return None
+    if isinstance(proof, ForgedAnswer):
+        return _verified_forgery(chain, proof)
     record = chain.record_for_proof(proof.first.epoch, shown)
     if record is None:
         return None
@@ -184,15 +191,42 @@ def _verified(chain: RecordChain, encoded: bytes, shown: bytes) -> Conviction | 
     return None if number is None else Conviction(proof, record, record.members[number])
 
 
+def _verified_forgery(chain: RecordChain, proof: ForgedAnswer) -> Conviction | None:
+    """The witnesses must still be members. The liar itself has usually been replaced by now."""
+    if not has_witnesses(chain.current, proof):
+        return None
+    if not is_signed(chain.genesis.hash(), Ed25519Verifier(), proof):
+        return None
+    for record in reversed(chain.records):
+        number = record.member_with(proof.accused.key)
+        if number is not None:
+            return Conviction(proof, record, record.members[number])
+    return None
+
+
+def judge_proof(trusted: TrustedHistory, described: Proof) -> Finding:
+    """Say whether the records that the reader trusts confirm a proof from `verify_file`."""
+    # A proof shows only that a certain key signed a lie. The epoch record says which member has
+    # that key. A forged record could blame an innocent member, so check the record too.
+    record = msgspec.msgpack.decode(base64.b64decode(described["record"]), type=EpochRecord)
+    findings = [trusted.judge_record(record)]
+    proof: Evidence = _decode_proof(base64.b64decode(described["proof"]))
+    if isinstance(proof, ForgedAnswer):
+        # The file may have left out the records that retired its witnesses.
+        findings.append(trusted.judge("the proof", proof.witness_keys()))
+    return weakest(findings)
+
+
 def _described(chain: RecordChain, conviction: Conviction) -> Proof:
     proof, record, liar = conviction
+    epoch, term, index = position_of(proof)
     return {
         "member": liar.name,
         "signer": signer_name(liar, chain.current),
         "kind": kind_of(proof),
-        "epoch": record.epoch,
-        "term": proof.first.term,
-        "index": proof.first.index,
+        "epoch": epoch,
+        "term": term,
+        "index": index,
         "proof": base64.b64encode(msgspec.msgpack.encode(proof)).decode(),
         "record": base64.b64encode(msgspec.msgpack.encode(record)).decode(),
     }

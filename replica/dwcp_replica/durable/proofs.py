@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.status import EvidenceView
+from dwcp.wire.status import FORGED_ANSWER, EvidenceView
 from dwcp_replica.durable.faults import DiskFailure
 from dwcp_runtime.files import DirectorySyncError, make_directory, replace_file
 
@@ -20,7 +20,7 @@ PROOFS_MAX: Final = 256
 
 
 class ProofArchive:
-    """Keeps the first proof against each member. Each proof has its own file."""
+    """Keeps one proof against each member. Each proof has its own file."""
 
     def __init__(self, archive: Path) -> None:
         self._archive = archive
@@ -34,7 +34,10 @@ class ProofArchive:
 
     def add(self, identity: bytes, proof: EvidenceView) -> None:
         """Save a proof. `identity` is the liar's public key. Raises OSError and DiskFailure."""
-        if proof.member not in self.by_member:
+        kept = self.by_member.get(proof.member)
+        # The proof of a forged answer loses its force when its witnesses are replaced. So it must
+        # not keep out a later proof.
+        if kept is None or (kept.kind == FORGED_ANSWER and kept.proof != proof.proof):
             self.by_member[proof.member] = proof
             try:
                 make_directory(self._archive)

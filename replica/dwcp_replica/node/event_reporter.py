@@ -31,6 +31,7 @@ from dwcp_replica.consensus.effects import (
     ViewChangeStarted,
     ViewEntered,
 )
+from dwcp_replica.consensus.rules.evidence import position_of
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_replica.node.engine.runner import Engine
@@ -154,10 +155,10 @@ class EventReporter:
 
     def _keep_proof(self, event: EvidenceFound) -> None:
         liar = self._record().members[event.member]
-        header = event.evidence.first
+        epoch, term, index = position_of(event.evidence)
         # Also save the epoch's configuration. It is needed to verify the proof, and the engine does
         # not keep old configurations forever.
-        record = self._engine.core.chain.record(header.epoch) or self._record()
+        record = self._engine.core.chain.record(epoch) or self._record()
         encoded = map(msgspec.msgpack.encode, (event.evidence, record))
-        proof = EvidenceView(liar.name, event.kind, header.term, header.index, *encoded)
+        proof = EvidenceView(liar.name, event.kind, term, index, *encoded)
         self.proofs.add(liar.identity, proof)

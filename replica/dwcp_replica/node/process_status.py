@@ -24,6 +24,7 @@ from dwcp.wire.audit import NO_ARCHIVE, TrailPosition
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import (
+    FORGED_ANSWER,
     EvidenceSummary,
     HistoryQuery,
     LinkState,
@@ -37,6 +38,7 @@ from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import EvidenceFound
 from dwcp_replica.consensus.modes.decide import Mode
 from dwcp_replica.consensus.modes.reach import Reach
+from dwcp_replica.consensus.rules.evidence import position_of
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.node.health import Contact, link_state, suspicion
@@ -337,8 +339,8 @@ def _network(network: Reach) -> NetworkView:
 
 
 def _summary(record: EpochRecord, proof: EvidenceFound) -> EvidenceSummary:
-    header = proof.evidence.first
-    return EvidenceSummary(record.members[proof.member].name, proof.kind, header.term, header.index)
+    _, term, index = position_of(proof.evidence)
+    return EvidenceSummary(record.members[proof.member].name, proof.kind, term, index)
 
 
 def _other_members(running: RunningReplica) -> dict[str, int]:
@@ -377,7 +379,8 @@ def _loss_percent(running: RunningReplica) -> dict[str, int]:
 def _peers(running: RunningReplica) -> tuple[PeerView, ...]:
     status = running.engine.status
     roster = running.mesh.roster
-    proven = {proof.member for proof in status.evidence}
+    # Suspicions count in any epoch, which a forged answer must not (`counted_evidence`).
+    proven = {proof.member for proof in status.evidence if proof.kind != FORGED_ANSWER}
     age_ms = running.health.epoch_age_ms
     peers = []
     others = [number for number in roster.others() if not roster.is_alias(number)]

@@ -219,6 +219,8 @@ class MachineRunner:
         self._answer_bytes_max = answer_bytes_max
         self.running: public.Moment | None = None
         """The log index, time and client of the running command, or None between commands."""
+        self.last_results = b""
+        """A hash of the last command's answer and writes, even if the quota has refused them."""
         self.importable: frozenset[str] | None = None
         """During a restore, the names of the machines that may be imported. None allows all."""
 
@@ -258,6 +260,7 @@ class MachineRunner:
             answer, written = self._run(kind, setting.version, command, moment)
             added_bytes = records.size_bytes - before_bytes
             results = sha256(encode((results, salt, migrated.written(), written, answer))).digest()
+            self.last_results = results
             records.set(_LATEST, encode((setting, results[:RESULTS_HASH_BYTES])))
         except BaseException as error:
             records.undo()

@@ -76,6 +76,7 @@ from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.reports import HandOverRequest
 from dwcp_replica.store import failures
+from dwcp_replica.store.basis import Basis
 from dwcp_replica.store.clock import StoreClock
 from dwcp_replica.store.failed_steps import FATAL, FailedSteps, StepCursor
 from dwcp_replica.store.kv.keystore import KeyStore
@@ -123,6 +124,8 @@ class Outcome(Struct, frozen=True):
     `duplicate` means that the envelope was executed before. `results`, `index` and `revision` then
     come from that first execution. If the envelope's body could not be decoded, `session` and
     `sequence` are 0.
+
+    `basis` is empty unless all honest members with this basis have this outcome (basis.py).
     """
 
     request: bytes
@@ -133,6 +136,7 @@ class Outcome(Struct, frozen=True):
     revision: int
     results: bytes
     duplicate: bool
+    basis: bytes = b""
 
 
 class Root(Struct, frozen=True, array_like=True):
@@ -168,6 +172,7 @@ class Store:
         *,
         records: StateRecords,
         results: ResultMarks | None = None,
+        release: str | None = None,
     ) -> None:
         self._limits = limits or StoreLimits()
         self._first_record = genesis
@@ -190,6 +195,7 @@ class Store:
         self.storage = records
         self.machine = MachineRunner(self.storage, self._limits.answer_bytes)
         self._results = results or ResultMarks()
+        self._basis = Basis(release)
         self._load()
 
     @property
@@ -234,6 +240,11 @@ class Store:
         is_paused = self.is_fetching_state or self.failed.is_paused("keys", self._clock.stamp_ms)
         return not is_paused and self._has_garbage
 
+    @property
+    def basis(self) -> bytes:
+        """The basis of the read that has just returned, or empty if it has none (basis.py)."""
+        return b"" if self.in_entry or self.failed.state.pending else self._basis.of_read()
+
     def on_error(self, handler: Callable[[Exception], None]) -> None:
         """Call `handler` with each unexpected exception, after its step was undone."""
         self._on_error = handler
@@ -241,6 +252,7 @@ class Store:
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch. Its members and clients are valid for the following entries."""
         self.record = record
+        self._basis.enter(record)
         self._machine_setting = record.settings.machine
         self.modes.enter(record)
         self._sessions.enter(record)
@@ -259,19 +271,23 @@ class Store:
         if entry.header.index > self.applied_index:
             self.members.look_ahead(decode_batch(entry.body), record, self.applied_index)
 
-    def apply(self, index: int, batch: Batch) -> tuple[Outcome, ...]:
+    def apply(self, index: int, batch: Batch, entry_hash: bytes = b"") -> tuple[Outcome, ...]:
         """Execute the batch of log entry `index`. Returns one outcome per envelope, in order."""
-        return tuple(self.steps(index, batch))
+        return tuple(self.steps(index, batch, entry_hash))
 
-    def steps(self, index: int, batch: Batch) -> Iterator[Outcome]:
+    def steps(self, index: int, batch: Batch, entry_hash: bytes = b"") -> Iterator[Outcome]:
         """Like `apply`, but execute one envelope at a time.
 
         The caller can do other work between envelopes. It must exhaust the iterator before it
         starts the next entry or calls `digest`. Raises only the exceptions in failed_steps.FATAL.
+        Answers have a basis only if `entry_hash` is given.
         """
         assert not self.is_fetching_state, "the state is being fetched"
         assert index == self.applied_index + 1, f"entry {index} after {self.applied_index}"
         assert not self.in_entry, f"entry {index} began before the previous entry ran to its end"
+        if entry_hash and not self._basis.has_start:
+            self._basis.start_at(self.digest())
+        self._basis.begin_entry(entry_hash)
         self.applied_index = index
         self.in_entry = True
         self._recent_work.forgive(self._limits.envelope_budget)
@@ -346,6 +362,7 @@ class Store:
         except FATAL:
             raise
         except Exception as error:  # noqa: BLE001 - an uncaught bug would crash all members
+            self._basis.note_error()
             self._on_error(error)
             return None
 
@@ -384,7 +401,9 @@ class Store:
         """Return the digest at a checkpoint, and mark the current state for saving."""
         assert not self.in_entry, "a checkpoint can be made only where an entry ends"
         self._save()
-        return self.storage.seal(self.applied_index)
+        state = self.storage.seal(self.applied_index)
+        self._basis.start_at(state)
+        return state
 
     def commit(self) -> bool:
         """Save the current state. Returns False if the disk is full."""
@@ -443,6 +462,7 @@ class Store:
 
     def _load(self) -> None:
         """Load the state from the records. Without any records, start from the initial state."""
+        self._basis.forget()
         self._sessions = Sessions(self._limits.sessions)
         self.applied_index = self._first_record.start_index
         self._clock = StoreClock()
@@ -493,7 +513,9 @@ class Store:
                 head.full,
             )
             self._results.reached(mark, is_certain=self.failed.is_certain(self.applied_index))
-        return outcome
+        if outcome.duplicate or self.failed.state.pending:
+            return outcome
+        return replace(outcome, basis=self._basis.of_step(self._step.place, envelope.sig))
 
     def _audited(self, client: bytes, step: Callable[[], _Result]) -> _Result | None:
         """Execute a step with `_attempt`, and record its changes in the audit trail."""
@@ -700,6 +722,7 @@ class Store:
             except FATAL:
                 raise
             except Exception as error:  # noqa: BLE001 - an uncaught bug would crash all members
+                self._basis.note_error()
                 self._on_error(error)
             if type(result) is not Failure:
                 has_stopped = type(result) is Deferred
@@ -741,6 +764,10 @@ class Store:
         answer = self.machine.apply(
             self._machine_setting, payload, moment, self._keys, self._signature
         )
+        # The command's size decides whether the quota refuses it, and whether the alarm is raised.
+        refusal = answer if isinstance(answer, Failure) else None
+        effects = (self.machine.last_results, refusal, self._keys.quota.head.full)
+        self._basis.note_command(encode(effects))
         if isinstance(answer, Failure):
             return answer, len(encode(answer.values))
         self._keys.meter.charge(WRITE_UNITS, written_bytes=len(answer.payload))

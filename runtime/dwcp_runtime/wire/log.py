@@ -18,6 +18,7 @@ from msgspec import Meta, Struct
 from dwcp.wire.chain import EntryHeader, MemberId, StateDigest, View, VoteKind
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.envelope import Envelope
+from dwcp.wire.forged_answer import ForgedAnswer
 from dwcp.wire.signing import Count, Hash, Signature, digest
 from dwcp_runtime.wire.switch import Switch
 
@@ -122,4 +123,6 @@ class Fork(Struct, frozen=True, array_like=True, tag="fork"):
     other: Annotated[tuple[EntryHeader, ...], Meta(min_length=1, max_length=8192)]
 
 
-Evidence = Equivocation | DoubleVote | Fork
+Contradiction = Equivocation | DoubleVote | Fork
+"""Two signatures of one member that contradict each other."""
+Evidence = Contradiction | ForgedAnswer

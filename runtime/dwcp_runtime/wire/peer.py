@@ -47,6 +47,7 @@ from dwcp.wire.chain import (
 )
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.envelope import Envelope
+from dwcp.wire.forged_answer import ForgedAnswer
 from dwcp.wire.signing import Count, Hash, Scope, Signature, digest
 from dwcp_runtime.wire.epochs import EpochMessage
 from dwcp_runtime.wire.log import DoubleVote, ElectionRef, Entry, Equivocation, Fork
@@ -318,7 +319,7 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
 
     - `last`, `prepared`, `final` and `stable` are log indexes.
     - `mute`: the replica has stopped signing, so it cannot act as a primary.
-    - `proven`: how many members have lied in this epoch, according to the replica's proofs.
+    - `proven`: how many proofs of lies the replica has to share in this epoch.
     - `suspect`: the leader that the replica wants to replace, if any.
     - `is_echo`: the replica has no complaint of its own about that leader, and only supports the
       complaints of other members.
@@ -429,6 +430,7 @@ PeerMessage = (
     | Transfer
     | Append
     | Appended
+    | ForgedAnswer
 )
 
 _encoder = msgspec.msgpack.Encoder()

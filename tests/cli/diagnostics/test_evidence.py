@@ -31,8 +31,9 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.signing import digest
 from dwcp_cli.diagnostics.evidence import evidence
-from dwcp_runtime.wire.log import Equivocation
+from dwcp_runtime.wire.log import Equivocation, Evidence
 from support.cli.local import Local
+from support.forgeries import accusation
 
 ADMIN = Ed25519Signer(bytes([9]) * 32)
 SIGNERS = [Ed25519Signer(bytes([i]) * 32) for i in range(4)]
@@ -71,7 +72,7 @@ def run(folder: Path, proofs: object, *arguments: str) -> Result:
     return CliRunner().invoke(evidence, ["verify", file, "--data", str(folder), *arguments])
 
 
-def exported(proof: Equivocation, member: str) -> dict[str, str]:
+def exported(proof: Evidence, member: str) -> dict[str, str]:
     return {"member": member, "proof": base64.b64encode(msgspec.msgpack.encode(proof)).decode()}
 
 
@@ -229,3 +230,24 @@ def test_an_honest_cluster_has_no_proofs_to_export(shared: Local, tmp_path: Path
     file = tmp_path / "proofs.json"
     assert shared.here("evidence", "--export", str(file)) == "no member is proven to have lied\n"
     assert "holds no proof" in shared.refused("evidence verify", str(file))
+
+
+FORGERY = exported(accusation(GENESIS, SIGNERS[3], SIGNERS[:2]), "court-3")
+
+
+def replacing(number: int) -> CertifiedRecord:
+    members = list(GENESIS.members)
+    key = Ed25519Signer(bytes([4]) * 32).public_key
+    members[number] = Member("court-4", key, key, "127.0.0.1:1", "https://127.0.0.1:9")
+    return successor(GENESIS, 1, members=tuple(members))
+
+
+def test_a_forged_answer_stays_proven_until_a_witness_is_replaced(tmp_path: Path) -> None:
+    (tmp_path / "epochs.msgpack").write_bytes(records_file([replacing(3)]))
+    assert run(tmp_path, [FORGERY]).stdout.startswith(
+        "court-3: forged-answer in epoch 0 at index 7; verified\nProven: "
+    )
+    (tmp_path / "epochs.msgpack").write_bytes(records_file([replacing(0)]))
+    result = run(tmp_path, [FORGERY])
+    assert result.exit_code == 1
+    assert "does not convict court-3" in result.output

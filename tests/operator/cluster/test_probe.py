@@ -119,6 +119,15 @@ async def test_a_signed_status_is_read() -> None:
     assert verified.evidence[0].member == "demo-2"
 
 
+@pytest.mark.parametrize(("epoch", "count"), [(0, 0), (1, 1)])
+async def test_a_forged_answer_counts_only_in_the_newest_epoch(epoch: int, count: int) -> None:
+    newest = msgspec.structs.replace(GENESIS, epoch=1)
+    shown = {"member": "demo-2", "kind": "forged-answer", "view": 0, "index": 5}
+    handler = status_handler(encoded(epoch=epoch, evidence=[shown]))
+    verified = await ask(handler, lambda probe: probe.report(GENESIS, "now", newest))
+    assert len(verified.evidence) == count
+
+
 async def redirect(_: web.Request) -> web.Response:
     return web.Response(status=307, headers={"Location": "http://127.0.0.1:1"})
 

@@ -154,7 +154,8 @@ def _insert_hooks(member: Any, make_hooks: HookMaker) -> None:
 
     def false_query_reply(*truth: object) -> Any:
         lie = falsify_reply(query_reply(*truth))
-        return query_reply(lie.request, lie.index, lie.revision, lie.results)  # signs it again
+        # Sign it again.
+        return query_reply(lie.request, lie.basis, lie.index, lie.revision, lie.results)
 
     def send_lies(messages: list[Outbound]) -> None:
         if isinstance(falsify_messages, Equivocator):

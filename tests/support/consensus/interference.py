@@ -15,6 +15,7 @@ import msgspec
 from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
 from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.epoch_chain import RecordChain, RecordsPage
+from dwcp.wire.forged_answer import ForgedAnswer
 from dwcp.wire.records import Protocol, scope_of
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.effects import Alarm, FromPeer, MessageRefused, Order, Ready
@@ -52,6 +53,7 @@ from support.consensus.conversation import Conversation, core_of
 from support.consensus.messages import equivocation, signed_again
 from support.consensus.partly_valid import check_partly_valid, is_partly_valid
 from support.consensus.sites import HONEST, SitesConversation
+from support.forgeries import accusation
 from support.replica.mutations import Tally, mutated
 from support.replica.orders import clients_order, settings_order
 
@@ -180,6 +182,9 @@ def meaning(message: PeerMessage) -> PeerMessage:
             return msgspec.structs.replace(
                 message, first=unsigned(message.first), second=unsigned(message.second)
             )
+        case ForgedAnswer():  # neither the order of witnesses nor a repeated one matters
+            witnesses = sorted(set(message.witnesses), key=repr)
+            return msgspec.structs.replace(message, witnesses=tuple(witnesses))
         case Panics(panics):
             return Panics(tuple(sorted(panics, key=lambda panic: panic.member)))
         case SitesOrder():  # neither the order of approvals nor a repeated one matters
@@ -335,6 +340,15 @@ def a_backup_votes_twice(hear: Hear) -> None:
     talk.wait(1000)
     all_have(talk, [b"1", b"2"])
     assert all(3 in {e.member for e in r.status().evidence} for r in talk.replicas[:3])
+
+
+def a_member_forges_an_answer(hear: Hear) -> None:
+    """The proof reaches one member, which passes it on to all."""
+    talk = cluster(hear, 4)
+    talk.receive(1, 2, accusation(talk.genesis, talk.signers[3], talk.signers[:2]))
+    talk.deliver()
+    for replica in talk.replicas:
+        assert [found.member for found in replica.status().evidence] == [3]
 
 
 def a_state_is_fetched(hear: Hear) -> None:
@@ -538,6 +552,7 @@ SCRIPTS = (
     elections_are_missing,
     a_primary_equivocates,
     a_backup_votes_twice,
+    a_member_forges_an_answer,
     a_state_is_fetched,
     a_site_is_evicted,
     the_version_rises,

@@ -174,6 +174,7 @@ def _carry_over(old: Core, new: Core) -> None:
     new.clock.start(min(old.clock.ms, old.log.stamp_ms + INHERITED_MS))
     new.execution.inherit(old.execution)
     new.evidence.inherit(old.evidence, lambda member: _number_in(new, old, member))
+    new.evidence.inherit_forgers(old.evidence, new.record)
     for logged in old.log.after(min(new.record.start_index, old.log.last)):
         new.pool.dropped(logged.requests)
     new.timers.start(old.now_ms)

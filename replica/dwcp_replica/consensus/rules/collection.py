@@ -116,8 +116,5 @@ def durable(core: Core, saved: int = 0) -> list[Record]:
     # These records hold the replica's VIEW-CHANGE or Raft vote. Without them, a restarted replica
     # could vote in an abandoned view, or vote twice in one term.
     records += core.protocol_records()
-    records += [
-        EvidenceRecord(core.evidence.convicted[member].evidence)
-        for member in sorted(core.evidence.convicted)
-    ]
+    records += map(EvidenceRecord, core.evidence.current())
     return records

@@ -10,6 +10,9 @@ proof, so the accuser need not be trusted. There are three kinds (epochs.md, Equ
 Proofs contain only the *headers* of entries. A header is signed by the leader, and includes the
 hash of the previous entry. Terms are numbered within an *epoch*, which is a period with fixed
 members and one protocol.
+
+A fourth kind comes from clients. In a `ForgedAnswer`, f+1 other members contradict the liar
+(answers.md). It is stored, shared and reported like the others, but does not affect consensus.
 """
 
 from __future__ import annotations
@@ -18,10 +21,12 @@ from itertools import pairwise
 from typing import Final
 
 from dwcp.wire.chain import EntryHeader, vote_signing_bytes
+from dwcp.wire.forged_answer import ForgedAnswer, proven_forger
+from dwcp.wire.status import FORGED_ANSWER
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import EvidenceFound, EvidenceRecord
 from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_runtime.wire.log import DoubleVote, Equivocation, Evidence, Fork
+from dwcp_runtime.wire.log import Contradiction, DoubleVote, Equivocation, Evidence, Fork
 
 PROOF_BYTES: Final = 4096
 """The approximate size of a proof in a message."""
@@ -43,6 +48,9 @@ def contradicts(first: EntryHeader, second: EntryHeader) -> bool:
 
 def proven_liar(membership: Membership, proof: Evidence) -> int | None:
     """The member that the proof convicts, or None if the proof is not valid."""
+    if isinstance(proof, ForgedAnswer):
+        genesis = membership.scope.genesis
+        return proven_forger(genesis, membership.record, membership.verifier, proof)
     if isinstance(proof, DoubleVote):
         return _double_voter(membership, proof)
     if isinstance(proof, Fork):
@@ -102,9 +110,18 @@ def _double_voter(membership: Membership, proof: DoubleVote) -> int | None:
 
 def kind_of(proof: Evidence) -> str:
     """The kind of a proof, as a word for logs and metrics."""
+    if isinstance(proof, ForgedAnswer):
+        return FORGED_ANSWER
     if isinstance(proof, DoubleVote):
         return f"double-{proof.kind}"
     return "fork" if isinstance(proof, Fork) else "equivocation"
+
+
+def position_of(proof: Evidence) -> tuple[int, int, int]:
+    """The epoch, term and index of a lie. An answer belongs to no term, so its term is 0."""
+    if isinstance(proof, ForgedAnswer):
+        return proof.epoch, 0, proof.index
+    return proof.first.epoch, proof.first.term, proof.first.index
 
 
 def check_header(core: Core, header: EntryHeader) -> bool:
@@ -121,7 +138,7 @@ def check_header(core: Core, header: EntryHeader) -> bool:
     return False
 
 
-def on_evidence(core: Core, sender: int, proof: Evidence) -> None:
+def on_evidence(core: Core, sender: int, proof: Contradiction) -> None:
     """Check a proof that another replica sent, and store it."""
     # Never trust the sender, because a false accusation would do real harm. Convicting a leader
     # ends the epoch, and that leader never leads again (engine.md, Proofs that a member lied).
@@ -130,19 +147,47 @@ def on_evidence(core: Core, sender: int, proof: Evidence) -> None:
     return convict(core, proof)
 
 
+def on_forged_answer(core: Core, sender: int, proof: ForgedAnswer) -> None:
+    """Check a proof of a forged answer that another replica sent, and store it."""
+    if not convict_forger(core, proof):
+        core.out.refuse(sender, proof, "proves-nothing")
+
+
+def convict_forger(core: Core, proof: ForgedAnswer) -> bool:
+    """Verify a proof, store it and pass it on. Returns True if the accused is a proven forger."""
+    if core.record.member_with(proof.accused.key) in core.evidence.forgers:
+        return True
+    forger = proven_liar(core.membership, proof)
+    if forger is None:
+        return False
+    core.evidence.convict_forger(forger, proof)
+    _publish(core, EvidenceFound(forger, FORGED_ANSWER, proof))
+    return True
+
+
+def restore(core: Core, proof: Evidence) -> None:
+    """Take a proof from this replica's own disk."""
+    liar = proven_liar(core.membership, proof)
+    if not isinstance(proof, ForgedAnswer):
+        assert liar is not None, "a kept proof holds"
+        core.evidence.convict(EvidenceFound(liar, kind_of(proof), proof))
+    elif liar is not None:
+        core.evidence.convict_forger(liar, proof)
+
+
 def share(core: Core, sender: int, proven: int) -> None:
     """Send all proofs to a member that has missed some, for example because it was down.
 
     `proven` is the number of proofs that the member claims to have. A liar could claim 0 again and
     again, so the answers are rate-limited for each member.
     """
-    convicted = core.evidence.convicted
-    if proven < len(convicted) and core.afford(sender, PROOF_BYTES * len(convicted)):
-        for _, conviction in sorted(convicted.items()):
-            core.out.send(sender, conviction.evidence)
+    proofs = core.evidence.current()
+    if proven < len(proofs) and core.afford(sender, PROOF_BYTES * len(proofs)):
+        for proof in proofs:
+            core.out.send(sender, proof)
 
 
-def convict(core: Core, proof: Evidence) -> None:
+def convict(core: Core, proof: Contradiction) -> None:
     """Store the first proof against a member on disk, and send it to all other members.
 
     If the liar is the current leader, the PBFT or Raft code then replaces the leader.
@@ -154,9 +199,12 @@ def convict(core: Core, proof: Evidence) -> None:
     if liar not in core.evidence.convicted:
         conviction = EvidenceFound(liar, kind_of(proof), proof)
         core.evidence.convict(conviction)
-        # The liar may have shown its two signatures to this replica alone. So the proof must
-        # survive a crash (epochs.md, On disk first). It must also reach the other members, so that
-        # they stop trusting the liar too.
-        core.out.persist(EvidenceRecord(proof))
-        core.out.broadcast(proof)
-        core.out.emit(conviction)
+        _publish(core, conviction)
+
+
+def _publish(core: Core, conviction: EvidenceFound) -> None:
+    # This replica may be the only one that has seen the lie. So the proof must survive a crash
+    # (epochs.md, On disk first). It must also reach the other members, so that they know too.
+    core.out.persist(EvidenceRecord(conviction.evidence))
+    core.out.broadcast(conviction.evidence)
+    core.out.emit(conviction)

@@ -40,7 +40,7 @@ def status(core: Core) -> Status:
         final=core.certificates.final,
         stable=core.checkpoints.low,
         mute=core.mute is not None,
-        proven=len(core.evidence.convicted),
+        proven=len(core.evidence.current()),
         suspect=core.suspicion.suspect_at(core.now_ms),
         clock_ms=core.clock.ms,
         wall_ms=core.clock.wall_ms,

@@ -54,8 +54,8 @@ from dwcp.wire.query import (
 )
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.shared_replies import (
+    CLAIMED_REPLIES_MAX,
     SALT_BYTES,
-    SHARED_REPLIES_MAX,
     SharedReplies,
     SharedReply,
     sign_together,
@@ -233,7 +233,10 @@ class Admission:
             # writes of the epoch in which the query arrived. If a new epoch has begun since then,
             # the results could be stale, so the client must ask again.
             is_outdated = is_linearizable and status.epoch != self._epoch
-            reply = None if is_outdated else self._query_reply(request, index, revision, results)
+            basis = self._store.basis if query.wants_basis else b""
+            reply = (
+                None if is_outdated else self._query_reply(request, basis, index, revision, results)
+            )
             self._metrics.queries.labels("answered" if reply else "busy").inc()
             answer(reply or self._busy(request, query.sig))
 
@@ -285,14 +288,15 @@ class Admission:
             since = self._rules.forget(outcome.request)
             if since is not None:
                 self._metrics.committed(time.monotonic() - since)
-            if len(outcomes) > 1 and self._may_share(outcome):
+            # Only a shared reply has room for a basis, so even a single reply takes that form.
+            if (outcome.basis or len(outcomes) > 1) and self._may_share(outcome):
                 shared.append(outcome)
             elif self.replies.wants(outcome.client, outcome.request):
                 reply = self._reply(outcome)
                 if reply is not None:
                     self.replies.deliver(outcome.client, outcome.session, reply)
-        for start in range(0, len(shared), SHARED_REPLIES_MAX):
-            self._answer_together(shared[start : start + SHARED_REPLIES_MAX])
+        for start in range(0, len(shared), CLAIMED_REPLIES_MAX):
+            self._answer_together(shared[start : start + CLAIMED_REPLIES_MAX])
 
     def _may_share(self, outcome: Outcome) -> bool:
         """True if this outcome's reply may share one signature with other replies."""
@@ -307,9 +311,10 @@ class Admission:
         """Cover these replies with a single signature, and send one frame per client session."""
         unsigned = [self._unsigned_reply(outcome) for outcome in outcomes]
         # To verify the shared signature, a client gets the hashes of other clients' replies. The
-        # salts prevent it from guessing those replies from their hashes.
-        salts = [secrets.token_bytes(SALT_BYTES) for _ in outcomes]
-        signed = sign_together(self._scope, self._signer, unsigned, salts)
+        # salts prevent it from guessing those replies from their hashes. A basis is as secret.
+        bases = [outcome.basis for outcome in outcomes]
+        salts = [basis or secrets.token_bytes(SALT_BYTES) for basis in bases]
+        signed = sign_together(self._scope, self._signer, unsigned, salts, bases)
         by_session: dict[tuple[bytes, int], list[SharedReply]] = {}
         for outcome, reply in zip(outcomes, signed, strict=True):
             by_session.setdefault((outcome.client, outcome.session), []).append(reply)
@@ -369,12 +374,23 @@ class Admission:
         sig = self._signer.sign(page_signing_bytes(self._scope, page))
         return msgspec.structs.replace(page, sig=sig)
 
-    def _query_reply(self, request: bytes, index: int, revision: int, results: bytes) -> QueryReply:
+    def _query_reply(
+        self, request: bytes, basis: bytes, index: int, revision: int, results: bytes
+    ) -> QueryReply:
         unsigned = bytes(SIGNATURE_BYTES)
         view = self._engine.view
         age_s = self.reads.age_s
         reply = QueryReply(
-            request, index, revision, results, self._epoch, view, self.me, unsigned, age_s
+            request,
+            index,
+            revision,
+            results,
+            self._epoch,
+            view,
+            self.me,
+            unsigned,
+            age_s,
+            basis=basis,
         )
         hashed = results_hash(results) if len(results) > SMALL_RESULTS_BYTES else b""
         sig = self._signer.sign(query_reply_signing_bytes(self._scope, reply, hashed))

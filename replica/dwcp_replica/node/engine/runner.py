@@ -556,7 +556,7 @@ class Engine:
             outcomes: list[Outcome] = []
             began_s = time.monotonic()
             batch = decode_batch(entry.body)
-            for outcome in self._store.steps(index, batch):
+            for outcome in self._store.steps(index, batch, entry.header.hash()):
                 outcomes.append(outcome)
                 # Charge the execution time to the client. Duplicates are free, because a hostile
                 # leader could repeat a client's request to run up the charge.

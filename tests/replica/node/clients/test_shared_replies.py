@@ -20,7 +20,7 @@ from dwcp.net.connection import Incoming
 from dwcp.wire.envelope import LARGE_REPLY_BYTES, ClaimSession, Envelope, Rejected, Reply
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
-from dwcp.wire.shared_replies import SHARED_REPLIES_MAX, SharedReplies
+from dwcp.wire.shared_replies import CLAIMED_REPLIES_MAX, SHARED_REPLIES_MAX, SharedReplies
 from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.limits import NodeLimits
 from support.replica.counts import Counts
@@ -86,7 +86,8 @@ async def test_sessions_that_ask_for_it_get_one_frame_and_one_signature(tmp_path
         alone, large, anns = await receive(ann[1], 3)
         (bobs,) = await receive(bob[1], 1)
         olds = await receive(old[1], 3)
-        assert {type(reply) for reply in (alone, large, *olds)} == {Reply}
+        assert {type(reply) for reply in (large, *olds)} == {Reply}
+        assert isinstance(alone, SharedReplies), "only this form has room for the basis"
         assert isinstance(anns, SharedReplies)
         assert isinstance(bobs, SharedReplies)
         shared = [*anns.replies, *bobs.replies]
@@ -102,9 +103,9 @@ async def test_a_frame_has_a_limited_number_of_replies(tmp_path: Path) -> None:
     async with raft(tmp_path) as cluster, AsyncExitStack() as stack:
         await cluster.bootstrap(PATIENT)
         ((client, socket),) = await open_sessions(cluster, stack, shared=[True])
-        order(cluster, [client.put(b"k") for _ in range(1 + SHARED_REPLIES_MAX + 2)])
+        order(cluster, [client.put(b"k") for _ in range(1 + CLAIMED_REPLIES_MAX + 2)])
         _, full, rest = await receive(socket, 3)
-        assert [len(frame.replies) for frame in (full, rest)] == [SHARED_REPLIES_MAX, 2]
+        assert [len(frame.replies) for frame in (full, rest)] == [CLAIMED_REPLIES_MAX, 2]
 
 
 async def test_a_removed_member_shares_no_replies(
@@ -124,7 +125,7 @@ async def test_a_removed_member_shares_no_replies(
         await until(lambda: leader.store.applied_index > removed_after, what="all is executed")
         await socket.send_bytes(b"not a message")
         before, after = await receive(socket, 2)
-        assert before.request == puts[0].digest()
+        assert [reply.request for reply in before.replies] == [puts[0].digest()]
         assert isinstance(after, Rejected), "nothing came in between"
 
 

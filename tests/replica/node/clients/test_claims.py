@@ -1,0 +1,43 @@
+"""Real members sign answers from which a lie can be proven, and publish the proof."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from dwcp.wire.forged_answer import build_proof
+from dwcp.wire.operations import RangeRequest
+from dwcp_replica.consensus.effects import Accuse
+from dwcp_replica.diagnostics.evidence import fetch_proofs
+from support.replica.harness import PATIENT, RawClient, Tasks
+from support.wait import until
+
+
+@pytest.mark.thorough
+@pytest.mark.liars
+async def test_a_false_read_becomes_a_published_proof(tmp_path: Path) -> None:
+    async with Tasks(tmp_path, liars={3: "wrong-replies"}) as cluster:
+        genesis = await cluster.operator.bootstrap(cluster.places, PATIENT)
+        client = RawClient(genesis.record, cluster.client)
+        chain = client.checker.records
+        await cluster.http.post_all(cluster.places, client.opening())
+        query = client.query(RangeRequest(b"k"))
+        for_old_clients = await cluster.http.post(cluster.places[0], query)
+        assert for_old_clients.basis == b""
+
+        async def accuse() -> bool:
+            asking = replace(query, wants_basis=True)
+            replies = [await cluster.http.post(place, asking) for place in cluster.places]
+            proof = build_proof(chain, replies[3], replies[:3])
+            if proof is not None:
+                cluster.running[cluster.places[0].name].running.engine.inbox.put(Accuse(proof))
+            return proof is not None
+
+        await until(accuse, what="all answer after the same entry")
+        await until(lambda: fetch_proofs(chain), what="the proof is published")
+        (shown,) = await fetch_proofs(chain)
+        (summary,) = (await cluster.http.status(cluster.places[0]))["evidence"]
+        for report in (shown, summary):
+            assert (report["member"], report["kind"]) == (cluster.places[3].name, "forged-answer")

@@ -1,0 +1,155 @@
+"""If two honest stores can answer differently, they name different bases, or none."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from dwcp.wire.envelope import Envelope
+from dwcp.wire.operations import Command, PutRequest, RangeRequest
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.signing import digest
+from dwcp_replica.store.store import Outcome, Store
+from dwcp_runtime.wire.log import Batch
+from dwcp_sim.world.memory_records import MemoryRecords
+from support.store.driver import ALICE, GENESIS, NOW_MS, envelope, open_envelope
+from support.store.failing import Flaky, fail_to_put
+from support.store.machines import BANK_1, Bank, with_machine
+
+RECORD = replace(GENESIS, version=2)
+FIRST = envelope(1, 1, PutRequest(b"k", b"1"))
+SECOND = envelope(1, 2, PutRequest(b"k", b"2"))
+
+
+def execute(store: Store, *envelopes: Envelope) -> tuple[Outcome, ...]:
+    batch = Batch(NOW_MS, envelopes)
+    entry_hash = digest("entry", msgspec.msgpack.encode(batch))
+    return store.apply(store.applied_index + 1, batch, entry_hash)
+
+
+def started(record: EpochRecord = RECORD, release: str | None = None) -> Store:
+    store = Store(record, records=Flaky(), release=release)
+    execute(store, open_envelope(1))
+    return store
+
+
+def test_a_restarted_member_has_the_same_basis_from_its_first_entry_on() -> None:
+    running = started()
+    running.seal()
+    running.commit()
+    restarted = Store(RECORD, records=MemoryRecords(running.storage.committed))
+    assert restarted.basis == b""
+    (outcome,) = execute(running, FIRST)
+    assert outcome.basis
+    assert execute(restarted, FIRST) == (outcome,)
+    assert restarted.basis == running.basis != b""
+
+
+@pytest.mark.parametrize("record", [GENESIS, replace(RECORD, trust="Crash")])
+def test_there_is_no_basis_in_version_1_or_under_crash_trust(record: EpochRecord) -> None:
+    store = started(record)
+    assert execute(store, FIRST)[0].basis == store.basis == b""
+
+
+def test_another_history_after_a_rollback_has_another_basis() -> None:
+    before = started()
+    after = started()
+    execute(before, FIRST)
+    execute(after, envelope(1, 1, PutRequest(b"k", b"other")))
+    assert before.basis != after.basis
+
+
+def test_another_release_has_another_basis() -> None:
+    assert started().basis == started().basis != started(release="99.0").basis
+
+
+def test_another_record_with_the_same_epoch_has_another_basis() -> None:
+    store = started()
+    store.enter(replace(RECORD, clients=()))
+    assert store.basis != started().basis
+
+
+def test_a_state_that_differs_at_a_checkpoint_has_another_basis() -> None:
+    sound = started()
+    diverged = started()
+    diverged.key_store.execute(PutRequest(b"k", b"bug"), 100)
+    sound.seal()
+    diverged.seal()
+    assert sound.basis != diverged.basis
+
+
+def test_copies_of_a_request_in_one_entry_have_different_bases() -> None:
+    store = started()
+    early = envelope(2, 1, PutRequest(b"k", b"1"))
+    refused, _, executed, repeated = execute(store, early, open_envelope(2), early, early)
+    assert refused.results != executed.results
+    assert refused.basis != executed.basis
+    assert repeated.basis == b""
+
+
+def test_the_basis_of_a_write_cannot_be_computed_without_its_signature() -> None:
+    bases = set()
+    for signed in (FIRST, replace(FIRST, sig=bytes(64))):
+        (outcome,) = started().apply(2, Batch(NOW_MS, (signed,)), digest("entry"))
+        bases.add(outcome.basis)
+    assert len(bases) == 2
+
+
+def test_a_read_in_the_middle_of_an_entry_has_no_basis() -> None:
+    store = started()
+    for _ in store.steps(2, Batch(NOW_MS, (FIRST, SECOND)), digest("entry")):
+        assert store.basis == b""
+    assert store.basis
+
+
+def test_a_read_that_fails_only_here_has_no_basis() -> None:
+    store = started()
+    store.storage.fails_at = 1
+    store.read(ALICE.public_key, [RangeRequest(b"k")])
+    assert store.basis == b""
+    execute(store)
+    assert store.basis
+
+
+def test_nothing_has_a_basis_after_an_unconfirmed_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = started()
+    with monkeypatch.context() as bug:
+        fail_to_put(bug, b"k")
+        assert execute(store, FIRST)[0].basis == b""
+    assert execute(store, SECOND)[0].basis == store.basis == b""
+
+
+def test_a_machine_changes_the_basis_only_if_it_is_not_deterministic(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bases = []
+    for fee in (0, 0, 1):
+        monkeypatch.setattr(Bank, "fee", fee)
+        store = started(with_machine(RECORD, BANK_1))
+        (command,) = execute(store, envelope(1, 1, Command(b"5")))
+        (later,) = execute(store, SECOND)
+        bases.append({command.basis, later.basis, store.basis})
+    assert bases[0] == bases[1]
+    assert bases[0].isdisjoint(bases[2])
+
+
+def test_commands_that_the_quota_refuses_in_another_order_change_the_basis(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    quota_bytes = 1024 * 1024
+    sizes = iter((1, 2 * quota_bytes, 2 * quota_bytes, 1))
+
+    def write(machine: Bank, *_: object) -> bytes:
+        machine.records.set(b"k", bytes(next(sizes)))
+        return b""
+
+    monkeypatch.setattr(Bank, "apply", write)
+    settings = replace(RECORD.settings, machine=BANK_1, quota_bytes=quota_bytes)
+    stores = [started(replace(RECORD, encoded_settings=settings.encoded())) for _ in range(2)]
+    commands = envelope(1, 1, Command(b""), Command(b""))
+    (here,) = execute(stores[0], commands)
+    (there,) = execute(stores[1], commands)
+    assert stores[0].machine.latest() == stores[1].machine.latest()
+    assert here.results != there.results
+    assert here.basis != there.basis
