@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from enum import Enum
 from typing import Final, NamedTuple
 
 from dwcp._session import operation_queue
@@ -10,6 +11,7 @@ from dwcp._watches import broadcast, watch_core
 from dwcp.crdt.replication import receipts
 from dwcp.documents import resolvers
 from dwcp.limits import Limit, channel, transfer
+from dwcp.limits.names import MeasuredLimit
 from dwcp.wire.constants import (
     ACCOUNTS_BYTES_MAX,
     AUTHOR_SESSIONS_MAX,
@@ -36,6 +38,7 @@ from dwcp_gateway.services import messages
 from dwcp_operator.kube import platform
 from dwcp_operator.kube.console import site
 from dwcp_operator.resource.access import PREFIXES_BYTES_MAX
+from dwcp_operator.resource.store import NEARLY_FULL_PERCENT, USED_UP_PERCENT
 from dwcp_replica.api import connection_limit
 from dwcp_replica.consensus.log import request_pool, shares
 from dwcp_replica.documents import quotas
@@ -47,15 +50,37 @@ from dwcp_runtime import listener, refusals
 from dwcp_runtime.wire import volume
 
 
+class Shown(Enum):
+    """How the status shows a limit that is not a `MeasuredLimit`."""
+
+    STORE_FULL = "StoreFull warns"
+    DEGRADED = "Degraded warns"
+    IF_LASTING = "if refusals last"
+    ONE_REQUEST = "no: smaller requests work"
+    ONE_PROGRAM = "no: only that program knows"
+    NO_WRITES = "no: refuses no write"
+    NO_OWNER = "no: the callers are unknown"
+
+
 class Row(NamedTuple):
-    """One limit. `name` is its label in the metric, if its refusals are counted."""
+    """One limit. `name` is its label in the metric, if its refusals are counted.
+
+    If a limit fills up over time and then refuses writes, `shown` must be a `MeasuredLimit`.
+    """
 
     what: str
     value: str
     who: str
     sees: str
     advice: str
+    shown: MeasuredLimit | Shown
     name: Limit | None = None
+
+    def cells(self) -> tuple[str, ...]:
+        """The texts for the columns in HEAD."""
+        shown = self.shown.value if isinstance(self.shown, Shown) else f"warns of `{self.shown}`"
+        name = f"`{self.name}`" if self.name else ""
+        return self.what, self.value, self.who, self.sees, self.advice, shown, name
 
 
 def _size(size_bytes: int) -> str:
@@ -71,7 +96,15 @@ _SHARE: Final = f"One owner gets at most 1/{shares.SHARES_MIN}"
 _RETRIES: Final = "The client retries. A timeout says `busy`"
 _LESS_LOAD: Final = "Reduce the load, or give the members [more CPU](sizing.md)"
 
-HEAD: Final = ("limit", "value", "who meets it", "what they see", "what to do", "in the metric")
+HEAD: Final = (
+    "limit",
+    "value",
+    "who meets it",
+    "what they see",
+    "what to do",
+    "in the status",
+    "in the metric",
+)
 ROWS: Final = (
     Row(
         "request",
@@ -80,6 +113,7 @@ ROWS: Final = (
         "writers of large values",
         "`TooLarge`, or etcd's errors",
         "Split the value",
+        Shown.ONE_REQUEST,
         "too-large",
     ),
     Row(
@@ -88,6 +122,7 @@ ROWS: Final = (
         "programs that use long paths as keys",
         "Code 3",
         "Hash a part of the key",
+        Shown.ONE_REQUEST,
         "too-large",
     ),
     Row(
@@ -96,6 +131,7 @@ ROWS: Final = (
         "bulk imports",
         "`too many operations in txn request`",
         "Split the transaction",
+        Shown.ONE_REQUEST,
         "too-large",
     ),
     Row(
@@ -104,6 +140,7 @@ ROWS: Final = (
         "bulk imports",
         "`do not fit in one request`",
         "Split the call",
+        Shown.ONE_REQUEST,
     ),
     Row(
         "one operation",
@@ -112,15 +149,34 @@ ROWS: Final = (
         "large reads, and deletes with `prev_kv`",
         "Code 8. A gateway reads a range in pages by itself",
         "Use `scan` or a limit, or leave out `prev_kv`",
+        Shown.ONE_REQUEST,
         "too-large",
     ),
     Row(
         "database",
-        f"the [quota](../concepts/store.md#size), at most {_size(volume.QUOTA_BYTES_MAX)}. "
-        "With sites, each prefix has one",
+        f"the [quota](../concepts/store.md#size), at most {_size(volume.QUOTA_BYTES_MAX)}",
         "writers, as the data grows",
-        "`database space exceeded`, `would exceed its quota`, or `share of the history`",
+        "`database space exceeded`",
         "Delete keys, raise the quota, or keep less history",
+        Shown.STORE_FULL,
+        "store-quota",
+    ),
+    Row(
+        "a prefix, with sites",
+        "its quota in the [policy](../how-to/sites.md#the-policy)",
+        "all sites that write it",
+        "`would exceed its quota`",
+        "Delete keys, or raise its quota",
+        "prefix-bytes",
+        "store-quota",
+    ),
+    Row(
+        "a site's writes, with `keepHistory`",
+        "its [allowance](../how-to/sites.md#plan-how-much-you-can-write)",
+        "sites that write much, even to the same keys",
+        "`share of the history`",
+        "Wait, shorten `keepHistory`, or raise the prefixes' quotas",
+        "allowance-bytes",
         "store-quota",
     ),
     Row(
@@ -129,6 +185,7 @@ ROWS: Final = (
         "writers, if other files fill the volume",
         _RETRIES,
         "[Free some space](../how-to/alerts.md#dwcpdiskfull)",
+        Shown.STORE_FULL,
         "disk-full",
     ),
     Row(
@@ -139,6 +196,7 @@ ROWS: Final = (
         "Code 8 for new leases",
         "Share a lease among keys. Those of killed programs expire",
         "leases",
+        "leases",
     ),
     Row(
         "idle sessions",
@@ -146,6 +204,7 @@ ROWS: Final = (
         "many programs with one key",
         "The next write first opens a new session",
         "Nothing",
+        Shown.NO_WRITES,
     ),
     Row(
         f"sessions used within {_STORE.sessions.protected_ms // 1000} s",
@@ -156,6 +215,7 @@ ROWS: Final = (
         "`too many sessions`, until older ones are idle",
         "Keep one client open, or raise the quota",
         "sessions",
+        "sessions",
     ),
     Row(
         "stored answers",
@@ -163,15 +223,24 @@ ROWS: Final = (
         "writers with large results, if a connection breaks",
         "`Indeterminate`",
         "Read before you repeat the write",
+        Shown.NO_WRITES,
     ),
     Row(
         "rights",
         f"{CLIENT_PREFIXES_MAX} prefixes to read and as many to write for each client, "
-        f"{_size(PREFIXES_BYTES_MAX)} for all. "
-        f"{_size(ACCOUNTS_BYTES_MAX)} of users and roles",
+        f"{_size(PREFIXES_BYTES_MAX)} for all",
+        "administrators who grant single keys",
+        "The manifest is refused",
+        "Grant prefixes",
+        Shown.NO_WRITES,
+    ),
+    Row(
+        "users and roles",
+        _size(ACCOUNTS_BYTES_MAX),
         "administrators who grant single keys",
         "The change is refused",
         "Grant prefixes",
+        "account-bytes",
         "too-large",
     ),
     Row(
@@ -182,6 +251,7 @@ ROWS: Final = (
         "callers who send more than the cluster can execute",
         "`Busy`, or `too many requests`. The call was not executed",
         f"Retry after a pause. {_LESS_LOAD}",
+        Shown.IF_LASTING,
         "gateway-queue",
     ),
     Row(
@@ -192,6 +262,7 @@ ROWS: Final = (
         "hundreds of writers at once",
         _RETRIES,
         _LESS_LOAD,
+        Shown.IF_LASTING,
         "write-queue",
     ),
     Row(
@@ -202,6 +273,7 @@ ROWS: Final = (
         "hundreds of readers at once",
         "Slower reads",
         _LESS_LOAD,
+        Shown.IF_LASTING,
         "read-queue",
     ),
     Row(
@@ -212,6 +284,7 @@ ROWS: Final = (
         "hundreds of programs with many watches each",
         "The watch ends with `too many watches`. A mirror polls instead",
         "Watch a common prefix, or use a gateway",
+        Shown.IF_LASTING,
         "watches",
     ),
     Row(
@@ -220,6 +293,7 @@ ROWS: Final = (
         "watchers of a huge delete with `prev_kv`",
         "That watch ends with code 8",
         "Read the keys again, and watch from there",
+        Shown.NO_WRITES,
         "too-large",
     ),
     Row(
@@ -231,6 +305,7 @@ ROWS: Final = (
         "large fleets, and programs that never close their clients",
         "A timeout says `too many connections`. The client connects once there is room",
         "Close clients, or use a gateway",
+        "connections",
         "too-many-connections",
     ),
     Row(
@@ -239,6 +314,7 @@ ROWS: Final = (
         "large values and backups on a very slow link",
         "Timeouts",
         "Transfer less at once",
+        Shown.ONE_PROGRAM,
     ),
     Row(
         "unread answers at a member",
@@ -248,6 +324,7 @@ ROWS: Final = (
         "more than four very large reads at once over a slow link",
         "The client connects again, and repeats its requests",
         "Read less at once",
+        Shown.IF_LASTING,
         "slow-reader",
     ),
     Row(
@@ -257,6 +334,7 @@ ROWS: Final = (
         "dozens of large writes at once",
         "The client connects again, and repeats its requests",
         "Write less at once",
+        Shown.IF_LASTING,
         "too-much-memory",
     ),
     Row(
@@ -266,6 +344,7 @@ ROWS: Final = (
         "hundreds of programs that start at once",
         "They wait. The address with the most connections loses its oldest",
         "Spread the starts",
+        Shown.NO_OWNER,
         "too-many-connections",
     ),
     Row(
@@ -274,6 +353,7 @@ ROWS: Final = (
         "large fleets",
         "The address with the most connections loses its oldest",
         "Add gateways",
+        Shown.IF_LASTING,
         "too-many-connections",
     ),
     Row(
@@ -283,6 +363,7 @@ ROWS: Final = (
         "many large lists at once",
         "The address that holds the most loses its largest connection",
         "List in pages, or add gateways",
+        Shown.IF_LASTING,
         "too-much-memory",
     ),
     Row(
@@ -292,6 +373,7 @@ ROWS: Final = (
         "proxies, and bulk imports",
         "Further calls are reset",
         "Open more connections",
+        Shown.IF_LASTING,
         "open-calls",
     ),
     Row(
@@ -302,6 +384,7 @@ ROWS: Final = (
         "generated requests",
         "The request is refused. For headers, the connection is closed",
         "Make it smaller",
+        Shown.ONE_REQUEST,
         "too-large",
     ),
     Row(
@@ -311,6 +394,7 @@ ROWS: Final = (
         "programs with a watch for each key",
         "The user or address with the most loses its newest: `too many watches`",
         "Watch a prefix, or add gateways",
+        Shown.IF_LASTING,
         "watches",
     ),
     Row(
@@ -320,6 +404,7 @@ ROWS: Final = (
         "hundreds of programs that start at once",
         "`too many requests`",
         "Retry, or use client certificates",
+        Shown.IF_LASTING,
         "logins",
     ),
     Row(
@@ -328,6 +413,7 @@ ROWS: Final = (
         "users other than root",
         "`only root can list more`",
         "List them as root",
+        Shown.NO_WRITES,
         "too-large",
     ),
     Row(
@@ -337,6 +423,7 @@ ROWS: Final = (
         "imports in one `with doc.edit()` block",
         "`BadEdit` or `BadValue`",
         "Split the edit",
+        Shown.ONE_REQUEST,
     ),
     Row(
         "unconfirmed edits",
@@ -344,14 +431,25 @@ ROWS: Final = (
         "programs that are offline for long",
         "Further edits raise an error",
         "Connect to the members",
+        Shown.ONE_PROGRAM,
     ),
     Row(
         "all documents",
         "their [share of the quota](../concepts/documents.md#limit-what-is-stored), at most "
-        f"{_size(quotas.SHARE_BYTES_MAX)}, and `clientEditsMib` for each client",
+        f"{_size(quotas.SHARE_BYTES_MAX)}. Sites get equal parts",
         "editors, as documents grow",
         "Edits stay local. `safe` times out, and says why",
         "Edit less often, remove content, or raise the quota",
+        "document-bytes",
+        "documents-full",
+    ),
+    Row(
+        "stored edits of one client",
+        "`spec.documents.clientEditsMib`, if it is set",
+        "programs that edit often",
+        "Edits stay local. `safe` times out, and says why",
+        "Wait until old edits are deleted, or raise the limit",
+        "edit-bytes",
         "documents-full",
     ),
     Row(
@@ -360,6 +458,7 @@ ROWS: Final = (
         "many editors that come online at once",
         "The client connects again, and repeats its edits",
         "Nothing",
+        Shown.IF_LASTING,
         "documents-busy",
     ),
     Row(
@@ -369,6 +468,8 @@ ROWS: Final = (
         "a document for each order or hour",
         "A new document stays `local`, and `safe` says why",
         "`dwcp doc delete`, or raise the quota",
+        "documents",
+        "too-large",
     ),
     Row(
         "open documents",
@@ -376,6 +477,7 @@ ROWS: Final = (
         "programs that visit every document",
         "`doc` raises `Refused`",
         "Call `Doc.close` on those that you no longer need",
+        Shown.ONE_PROGRAM,
     ),
     Row(
         "runs of programs that edit one document with one key",
@@ -383,6 +485,7 @@ ROWS: Final = (
         "a program that is offline for long",
         "`safe` says that the edit [may be lost](../design/documents.md#known-limitations)",
         "Give each device a document of its own",
+        Shown.ONE_PROGRAM,
     ),
     Row(
         "resolving a conflict",
@@ -392,6 +495,7 @@ ROWS: Final = (
         "conflicts between large values",
         "The last write shows, and the conflict counts as failed",
         "Use smaller values",
+        Shown.NO_WRITES,
     ),
     Row(
         "documents in windows of the console",
@@ -399,6 +503,7 @@ ROWS: Final = (
         "large teams",
         "`too many documents are open`",
         "Close some windows",
+        Shown.ONE_PROGRAM,
     ),
     Row(
         "sign-ins to the operator's console",
@@ -406,6 +511,7 @@ ROWS: Final = (
         "teams that share an account",
         "The oldest is signed out",
         "Sign in again",
+        Shown.NO_WRITES,
     ),
     Row(
         "epoch records in a client's Secret",
@@ -413,6 +519,7 @@ ROWS: Final = (
         "clusters after very many changes of members, keys or clients",
         "The condition Degraded says so",
         "Restore a backup into a new cluster",
+        Shown.DEGRADED,
     ),
 )
 
@@ -424,6 +531,15 @@ def introduction() -> Iterator[str]:
         "These are the limits that you can meet in normal use. Each member, and each worker\n"
         "of a gateway, has its own queues and connections. The limits of a manifest are listed\n"
         "with [its fields](dwcpcluster.md). See also [what grows](growth.md)."
+    )
+    yield (
+        "Some limits fill up over time, and the table says that the status *warns of* them. Above\n"
+        f"{NEARLY_FULL_PERCENT}%, the [condition](conditions.md) LimitReached, the console and an\n"
+        "[alert](../how-to/alerts.md#dwcplimitnear) name the limit, as in\n"
+        f"`prefix-bytes (shared/)`. From {USED_UP_PERCENT}%, the summary is `At a limit`.\n"
+        "A large write can be refused earlier. `dwcp status` and `status.limits` have the figures\n"
+        "once half is used, and the metric `dwcp_limit_used_ratio` always has the fraction.\n"
+        "Queues fill and drain within seconds, so they give no early warning."
     )
     yield (
         "Members and gateways count refusals in `dwcp_refusals_total{limit,owner}`. The last\n"

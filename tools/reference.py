@@ -181,7 +181,7 @@ def errors_page() -> Iterator[str]:
 def limits() -> Iterator[str]:
     """Yield the paragraphs of the page with the limits that users can meet."""
     yield from limits_page.introduction()
-    rows = ((*row[:-1], f"`{row.name}`" if row.name else "") for row in limits_page.ROWS)
+    rows = (row.cells() for row in limits_page.ROWS)
     yield _table(limits_page.HEAD, rows)
 
 

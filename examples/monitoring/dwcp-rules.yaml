@@ -100,12 +100,12 @@ groups:
       summary: 'DWCP at {{ $labels.instance }}: the store uses more than 75% of its quota.'
       runbook: docs/how-to/alerts.md#dwcpstorenearlyfull
   - alert: DWCPStoreFull
-    expr: quantile by (instance) (0.5, dwcp_store_full{job="dwcp",role="member"}) > 0
+    expr: quantile by (instance) (0.5, dwcp_store_full{job="dwcp",role="member"}) > 0 or count by (instance, limit, owner) (dwcp_limit_used_ratio{job="dwcp",role="member",limit=~"prefix-bytes|allowance-bytes"} >= 0.99) > on (instance) group_left () count by (instance) (dwcp_ready{job="dwcp",role="member"}) / 2
     for: 0m
     labels:
       severity: critical
     annotations:
-      summary: DWCP at {{ $labels.instance }} refuses writes because its store is full.
+      summary: DWCP at {{ $labels.instance }} refuses writes because {{ if $labels.limit }}{{ $labels.limit }} ({{ $labels.owner }}){{ else }}its store{{ end }} is full.
       runbook: docs/how-to/alerts.md#dwcpstorefull
   - alert: DWCPDiskLow
     expr: max by (instance, process) (dwcp_disk_low{job="dwcp",role="member"}) > 0 or max by (instance, process) (dwcp_disk_used_bytes{job="dwcp",role="member"} / dwcp_disk_free_bytes{job="dwcp",role="member"}) > 4
@@ -115,13 +115,21 @@ groups:
     annotations:
       summary: 'DWCP at {{ $labels.instance }}: {{ $labels.process }} is running out of disk space.'
       runbook: docs/how-to/alerts.md#dwcpdisklow
-  - alert: DWCPLimitReached
-    expr: count by (instance, limit, owner) (rate(dwcp_refusals_total{limit!="too-large",job="dwcp",role="member",site="",owner!="other"}[2m]) > 0 or (rate(dwcp_refusals_total{limit!="too-large",job="dwcp",role="member"}[2m]) > 0 and on (instance, owner) label_replace(up{job="dwcp",role="member"}, "owner", "site/$1", "site", "(.*)"))) > on (instance) group_left () count by (instance) (dwcp_ready{job="dwcp",role="member"}) / 2 or count by (instance, limit, owner) (rate(dwcp_refusals_total{limit!="too-large",job="dwcp",role="gateway"}[2m]) > 0)
+  - alert: DWCPLimitNear
+    expr: count by (instance, limit, owner) (dwcp_limit_used_ratio{job="dwcp",role="member"} > 0.75) > on (instance) group_left () count by (instance) (dwcp_ready{job="dwcp",role="member"}) / 2
     for: 5m
     labels:
       severity: warning
     annotations:
-      summary: 'DWCP at {{ $labels.instance }}: the limit {{ $labels.limit }} is being hit repeatedly by {{ $labels.owner }}.'
+      summary: 'DWCP at {{ $labels.instance }}: the limit {{ $labels.limit }} ({{ $labels.owner }}) is more than 75% full.'
+      runbook: docs/how-to/alerts.md#dwcplimitnear
+  - alert: DWCPLimitReached
+    expr: count by (instance, limit, owner) (dwcp_limit_used_ratio{job="dwcp",role="member"} >= 0.99) > on (instance) group_left () count by (instance) (dwcp_ready{job="dwcp",role="member"}) / 2 or count by (instance, limit, owner) (rate(dwcp_refusals_total{limit!="too-large",job="dwcp",role="member",site="",owner!="other"}[2m]) > 0 or (rate(dwcp_refusals_total{limit!="too-large",job="dwcp",role="member"}[2m]) > 0 and on (instance, owner) label_replace(up{job="dwcp",role="member"}, "owner", "site/$1", "site", "(.*)"))) > on (instance) group_left () count by (instance) (dwcp_ready{job="dwcp",role="member"}) / 2 or count by (instance, limit, owner) (rate(dwcp_refusals_total{limit!="too-large",job="dwcp",role="gateway"}[2m]) > 0)
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: 'DWCP at {{ $labels.instance }}: the limit {{ $labels.limit }} ({{ $labels.owner }}) is full, or keeps refusing requests.'
       runbook: docs/how-to/alerts.md#dwcplimitreached
   - alert: DWCPClockSkew
     expr: max by (instance, process) (abs(dwcp_clock_skew_seconds{job="dwcp",role="member"})) >= 5
@@ -131,14 +139,6 @@ groups:
     annotations:
       summary: 'DWCP at {{ $labels.instance }}: the clock of {{ $labels.process }} differs from those of the other members.'
       runbook: docs/how-to/alerts.md#dwcpclockskew
-  - alert: DWCPDocumentsNearlyFull
-    expr: max by (instance) (dwcp_documents_size_bytes{job="dwcp",role="member"} / dwcp_documents_share_bytes{job="dwcp",role="member"}) > 0.8
-    for: 5m
-    labels:
-      severity: warning
-    annotations:
-      summary: 'DWCP at {{ $labels.instance }}: shared documents use more than 80% of the space allowed for them.'
-      runbook: docs/how-to/alerts.md#dwcpdocumentsnearlyfull
   - alert: DWCPFileDamaged
     expr: max by (instance, process) (increase(dwcp_file_damage_total{job="dwcp",role="member"}[1h])) > 0
     for: 0m

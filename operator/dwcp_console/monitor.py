@@ -78,6 +78,7 @@ class OverviewUpdate(Struct, frozen=True, rename="camel", omit_defaults=True):
     places: dict[str, tuple[str | None, str | None]]
     sites: list[dict[str, Any]] | None = None
     policy: dict[str, Any] | None = None
+    limits: list[dict[str, Any]] | None = None
 
 
 class Monitor:
@@ -189,6 +190,7 @@ class Monitor:
             },
             sites=status.get("sites") or None,
             policy=status.get("policy"),
+            limits=status.get("limits"),
         )
 
 

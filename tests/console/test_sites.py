@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
+from dwcp import SyncClient
 from dwcp_operator.local.gateway import answers
 from support.cli.sites import NAMES, agree, local_sites, policy_of
 from support.replica.ports import free_port
@@ -35,6 +36,13 @@ def test_sites_their_distances_and_a_pending_policy_are_shown(
         expect(panel.get_by_role("status")).to_contain_text("history 7200000 ms")
         expect(page.get_by_text("A change is under way")).to_have_count(0)
         picture(page, "console-sites")
+
+        with SyncClient.from_directory(paris.root) as client:
+            for number in range(8):
+                client.put(f"shared/{number}", bytes(1_045_000))
+        expect(page.get_by_role("heading", name="At a limit")).to_be_visible()
+        expect(page.get_by_role("list", name="Conditions")).to_contain_text("(shared/)")
+        expect(page.get_by_role("region", name="Maintenance")).to_contain_text("shared/ has")
 
         perth.here("down")
         expect(drawing.locator(".node.down")).to_have_text(["perth"])

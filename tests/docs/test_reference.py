@@ -7,7 +7,8 @@ from typing import get_args
 import pytest
 
 from dwcp.limits import Limit
-from tools.limits_page import ROWS
+from dwcp.limits.names import MeasuredLimit
+from tools.limits_page import ROWS, Shown
 from tools.reference import FOLDER, PAGES, render
 
 pytestmark = pytest.mark.lint
@@ -20,3 +21,7 @@ def test_the_page_is_up_to_date(name: str) -> None:
 
 def test_the_table_of_limits_explains_every_name_in_the_metric() -> None:
     assert {row.name for row in ROWS} - {None} == set(get_args(Limit))
+
+
+def test_the_table_of_limits_explains_every_name_in_the_status() -> None:
+    assert {row.shown for row in ROWS} - set(Shown) == set(get_args(MeasuredLimit))

@@ -24,6 +24,7 @@ SKIP_UNKNOWN_FIELDS: Final = frozenset(
         "EvidenceView",
         "Hello",
         "Identity",
+        "LimitUse",
         "ModesView",
         "NetworkView",
         "PeerView",

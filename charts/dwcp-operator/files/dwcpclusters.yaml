@@ -7135,6 +7135,32 @@ spec:
                   quotaBytes:
                     description: The quota that applies now.
                     type: integer
+              limits:
+                description: This site's prefixes and allowance, and all other limits that are more than
+                  half full.
+                type: array
+                items:
+                  description: How much of a limit is in use, combined from the members' reports.
+                  type: object
+                  required:
+                  - limit
+                  - owner
+                  - used
+                  - maximum
+                  properties:
+                    limit:
+                      description: The limit's name in docs/reference/limits.md, such as prefix-bytes
+                        or leases.
+                      type: string
+                    owner:
+                      description: A key prefix, site/NAME, client/NAME, or cluster.
+                      type: string
+                    used:
+                      description: The amount in use.
+                      type: integer
+                    maximum:
+                      description: The amount that is allowed.
+                      type: integer
               upgrade:
                 description: The state of the last update.
                 type: object

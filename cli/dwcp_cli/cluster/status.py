@@ -124,6 +124,8 @@ def _print_status(tree: Mapping[str, Any]) -> None:
     ):
         if text:
             click.echo(f"{label}: {cell_text(text)}")
+    for use in tree.get("limits") or ():
+        click.echo(cell_text(_describe_limit(use)))
     rows = _condition_rows(tree["conditions"])
     click.echo(table(None, rows), nl=bool(rows))
     if tree.get("seenByClient"):
@@ -194,6 +196,15 @@ def _describe_store(store: Mapping[str, Any]) -> str:
         f"{data:.1f} MiB of data ({data / quota:.0%} of the quota of {quota:.0f} MiB), "
         f"{max(0, size - data):.1f} MiB of history"
     )
+
+
+def _describe_limit(use: Mapping[str, Any]) -> str:
+    maximum = use["maximum"]
+    left = max(0, maximum - use["used"])
+    room = f"{left:,} of {maximum:,}"
+    if use["limit"].endswith("-bytes"):
+        room = f"{left / 1024**2:.1f} of {maximum / 1024**2:.1f} MiB"
+    return f"{use['limit']} ({use['owner']}): {use['used'] / max(1, maximum):.0%} used, {room} left"
 
 
 def members_table(members: Sequence[Mapping[str, Any]]) -> str:

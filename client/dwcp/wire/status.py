@@ -207,6 +207,35 @@ class RoomView(Struct, frozen=True, rename="camel"):
     is_freeing: bool = False
 
 
+class LimitUse(Struct, frozen=True, rename="camel"):
+    """How much of a limit is in use.
+
+    - `limit`: a `MeasuredLimit`. Later versions may add other names.
+    - `owner`: a key prefix, "site/NAME", "client/NAME" or "cluster"
+    - `sites`: the sites that the limit can refuse. Empty if it can refuse everybody.
+    """
+
+    limit: str
+    used: Count
+    maximum: Count
+    owner: str = "cluster"
+    sites: tuple[str, ...] = ()
+
+    @classmethod
+    def of_site(cls, site: str, limit: str, used: int, maximum: int) -> LimitUse:
+        """The use of one site's share of a limit."""
+        return cls(limit, used, maximum, f"site/{site}", (site,))
+
+    @property
+    def ratio(self) -> float:
+        """The part that is in use. It can exceed 1, for example after a quota was lowered."""
+        return self.used / max(1, self.maximum)
+
+    def concerns(self, site: str | None) -> bool:
+        """True if the limit can refuse this site. None stands for any site."""
+        return site is None or not self.sites or site in self.sites
+
+
 class DiskView(Struct, frozen=True, rename="camel"):
     """A member's disk usage, in bytes.
 
@@ -280,6 +309,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     - `disk_stalled`: writes to the log take longer than a request timeout
     - `refusing`: the limits that are being hit repeatedly. For example, "leases (client/web)" means
       that the client "web" keeps hitting the limit on leases.
+    - `limits`: the use of each prefix and allowance, and of other limits that are over half full
     - `clock_ms`: this replica's reading of the cluster's clock
     - `leader_changes`: the number of new terms, views and epochs in this process, by reason
     - `entry_hashes`: the hashes of a few recently executed entries, by index. Also includes the
@@ -334,6 +364,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     room: RoomView | None = None
     pending_requests: int = 0
     refusing: tuple[str, ...] = ()
+    limits: tuple[LimitUse, ...] = ()
     ready: bool = False
     healthy: bool = False
     illness: str | None = None

@@ -73,7 +73,7 @@ export function health(seen: Overview, conditions: Condition[]): Omit<Banner, "n
       message: `Reads and writes go on: ${votes}. ${more}`,
     };
   }
-  if (conditions.some((one) => one.reason === "LastingRefusals")) {
+  if (conditions.some((condition) => condition.type === "LimitReached" && condition.status === "True")) {
     return { tone: "warn", title: "At a limit", message: `${votes}, but some requests are refused.` };
   }
   return { tone: "good", title: "Healthy", message: `${total > 1 ? `All ${total} members vote` : "The only member votes"}. ${more}` };
@@ -148,6 +148,16 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     tone: "warn",
     title: "The clocks disagree",
     next: "Writes and leases are not affected.",
+  },
+  "LimitReached False NearLimit": {
+    tone: "warn",
+    title: "A limit is nearly reached",
+    next: "That page says how to make room before writes are refused.",
+  },
+  "LimitReached True UsedUp": {
+    tone: "bad",
+    title: "A limit is reached",
+    next: "Writes that need more room are refused. That page says how to make room.",
   },
   "LimitReached True": {
     tone: "warn",

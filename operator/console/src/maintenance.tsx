@@ -5,7 +5,7 @@ import { useEffect } from "preact/hooks";
 import { type Loaded, useLoaded } from "./api";
 import { count, day, duration, plural, size } from "./format";
 import { Sign, type Tone } from "./parts";
-import type { Maintenance as Known, Member, Store, Update } from "./types";
+import type { Maintenance as Known, LimitUse, Member, Store, Update } from "./types";
 
 const REFRESH_MS = 10_000;
 /** As NEARLY_FULL_PERCENT of the operator. */
@@ -30,6 +30,9 @@ export function Maintenance({ update, loaded: { value: known, problem } }: { upd
         {known ? <Backup known={known} nowMs={update.atMs} /> : pending("Last backup")}
         <Versions members={update.overview.members} />
         {known ? <Certificates known={known} nowMs={update.atMs} /> : pending("Certificates")}
+        {fullest(update.limits ?? []).map((use) => (
+          <Limit key={use.limit} use={use} />
+        ))}
       </dl>
     </section>
   );
@@ -62,6 +65,34 @@ function Space({ store }: { store: Store | null }) {
         <rect width={`${100 * Math.min(1, share)}%`} height="100%" />
       </svg>
       {Math.round(100 * share)}% of the quota, {store.retainedBytes ? "including" : "plus"} {history} of history
+    </Fact>
+  );
+}
+
+const shareOf = (use: LimitUse) => use.used / Math.max(1, use.maximum);
+
+/** For each limit, the owner that uses most of it. A policy can have dozens of prefixes. */
+function fullest(uses: LimitUse[]): LimitUse[] {
+  const byLimit = new Map<string, LimitUse>();
+  for (const use of uses) {
+    const other = byLimit.get(use.limit);
+    if (!other || shareOf(use) > shareOf(other)) byLimit.set(use.limit, use);
+  }
+  return [...byLimit.values()];
+}
+
+const LIMIT_TITLES: Record<string, string> = { "prefix-bytes": "Fullest prefix", "allowance-bytes": "Allowance for writes" };
+
+function Limit({ use }: { use: LimitUse }) {
+  const amount = use.limit.endsWith("-bytes") ? size : count;
+  const title = LIMIT_TITLES[use.limit] ?? `Limit on ${use.limit}`;
+  const tone = shareOf(use) > NEARLY_FULL ? "warn" : undefined;
+  return (
+    <Fact title={title} text={`${amount(use.used)} of ${amount(use.maximum)}`} tone={tone}>
+      <svg class={`gauge ${tone ?? ""}`} aria-hidden="true">
+        <rect width={`${100 * Math.min(1, shareOf(use))}%`} height="100%" />
+      </svg>
+      {use.owner} has {amount(Math.max(0, use.maximum - use.used))} left
     </Fact>
   );
 }

@@ -107,6 +107,13 @@ export interface Policy {
   changes: string[];
 }
 
+export interface LimitUse {
+  limit: string;
+  owner: string;
+  used: number;
+  maximum: number;
+}
+
 export interface Update {
   atMs: number;
   overview: Overview;
@@ -117,6 +124,7 @@ export interface Update {
   places: Record<string, [node: string | null, zone: string | null]>;
   sites?: Site[];
   policy?: Policy;
+  limits?: LimitUse[];
 }
 
 export interface Right {

@@ -229,6 +229,7 @@ def _report(
         },
         store=status.store,
         refusing=frozenset(status.refusing),
+        limits=status.limits,
         disk=status.disk,
         round_trip_us=None if status.modes is None else status.modes.reach.rtt_us,
         clock_skew_ms=status.clock_skew_ms,

@@ -707,7 +707,13 @@ def _without_noise(status: ClusterStatus) -> ClusterStatus:
     """A status without the figures that change even in an idle cluster."""
     members = tuple(member.model_copy(update={"disk": None}) for member in status.members)
     sites = tuple(site.model_copy(update={"round_trips_us": {}}) for site in status.sites or ())
-    update = {"members": members, "mode_reason": "", "last_seen": None, "sites": sites}
+    update = {
+        "members": members,
+        "mode_reason": "",
+        "last_seen": None,
+        "sites": sites,
+        "limits": None,
+    }
     return status.model_copy(update=update)
 
 

@@ -14,7 +14,7 @@ from dwcp.wire.audit import NO_ARCHIVE
 from dwcp.wire.status import CLOCK_SKEW_S
 from dwcp_operator.monitoring.scope import KubernetesCluster, Scope
 from dwcp_operator.plan.inconsistency import InconsistencyReason
-from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
+from dwcp_operator.resource.store import NEARLY_FULL_PERCENT, USED_UP_PERCENT
 from dwcp_operator.status.impairments import ImpairmentReason
 
 GAP_ALERT_S: Final = 3600
@@ -28,7 +28,7 @@ def alert_rules(scope: Scope) -> list[Rule]:
     return [
         *_alerts(scope),
         *_store_alerts(scope),
-        _limit_alert(scope),
+        *_limit_alerts(scope),
         *_member_alerts(scope),
         *_impairment_alerts(scope),
         _backup_alert(scope),
@@ -195,12 +195,16 @@ def _store_alerts(scope: Scope) -> Iterator[Rule]:
         "warning",
         f"{scope.title}: the store uses more than {NEARLY_FULL_PERCENT}% of its quota.",
     )
+    of_policy = f'dwcp_limit_used_ratio{{{labels},limit=~"prefix-bytes|allowance-bytes"}}'
+    used_up = _at_majority(scope, f"{of_policy} >= {USED_UP_PERCENT / 100}")
     yield _alert(
         "DWCPStoreFull",
-        f"quantile{scope.by()}(0.5, dwcp_store_full{{{labels}}}) > 0",
+        f"quantile{scope.by()}(0.5, dwcp_store_full{{{labels}}}) > 0 or {used_up}",
         "0m",
         "critical",
-        f"{scope.title} refuses writes because its store is full.",
+        f"{scope.title} refuses writes because "
+        "{{ if $labels.limit }}{{ $labels.limit }} ({{ $labels.owner }})"
+        "{{ else }}its store{{ end }} is full.",
     )
     used = f"dwcp_disk_used_bytes{{{labels}}}"
     free = f"dwcp_disk_free_bytes{{{labels}}}"
@@ -214,20 +218,37 @@ def _store_alerts(scope: Scope) -> Iterator[Rule]:
     )
 
 
-def _limit_alert(scope: Scope) -> Rule:
-    """Alert when a gateway, or a majority of members, keeps refusing requests due to a limit."""
-    by_limit = scope.by("limit", "owner")
-    half = f"count{scope.by()}(dwcp_ready{{{scope.members}}}) / 2"
-    in_same_cluster = f"on ({', '.join(scope.cluster_labels)}) group_left ()"
-    return _alert(
-        "DWCPLimitReached",
-        f"count{by_limit}({_own_refusals(scope)}) > {in_same_cluster} {half}"
-        f" or count{by_limit}({_refusals(scope.gateways)})",
+def _limit_alerts(scope: Scope) -> Iterator[Rule]:
+    """Alerts about limits that fill up, or that keep refusing requests."""
+    ratio = f"dwcp_limit_used_ratio{{{scope.members}}}"
+    limit = f"{scope.title}: the limit {{{{ $labels.limit }}}} ({{{{ $labels.owner }}}})"
+    yield _alert(
+        "DWCPLimitNear",
+        _at_majority(scope, f"{ratio} > {NEARLY_FULL_PERCENT / 100}"),
         "5m",
         "warning",
-        f"{scope.title}: the limit "
-        "{{ $labels.limit }} is being hit repeatedly by {{ $labels.owner }}.",
+        f"{limit} is more than {NEARLY_FULL_PERCENT}% full.",
     )
+    causes = (
+        _at_majority(scope, f"{ratio} >= {USED_UP_PERCENT / 100}"),
+        _at_majority(scope, _own_refusals(scope)),
+        f"count{scope.by('limit', 'owner')}({_refusals(scope.gateways)})",
+    )
+    yield _alert(
+        "DWCPLimitReached",
+        " or ".join(causes),
+        "5m",
+        "warning",
+        f"{limit} is full, or keeps refusing requests.",
+    )
+
+
+def _at_majority(scope: Scope, query: str) -> str:
+    """The limits and owners that `query` finds at a majority of the members."""
+    # A median would not do: a liar could invent an owner for which it has the only series.
+    half = f"count{scope.by()}(dwcp_ready{{{scope.members}}}) / 2"
+    in_same_cluster = f"on ({', '.join(scope.cluster_labels)}) group_left ()"
+    return f"count{scope.by('limit', 'owner')}({query}) > {in_same_cluster} {half}"
 
 
 def _refusals(*matchers: str) -> str:
@@ -257,14 +278,6 @@ def _member_alerts(scope: Scope) -> Iterator[Rule]:
         "5m",
         "warning",
         f"{scope.title}: the clock of {scope.member} differs from those of the other members.",
-    )
-    yield _alert(
-        "DWCPDocumentsNearlyFull",
-        f"max{scope.by()}(dwcp_documents_size_bytes{selector}"
-        f" / dwcp_documents_share_bytes{selector}) > 0.8",
-        "5m",
-        "warning",
-        f"{scope.title}: shared documents use more than 80% of the space allowed for them.",
     )
     yield _alert(
         "DWCPFileDamaged",

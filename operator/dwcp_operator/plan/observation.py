@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from dwcp.wire.records import ModePolicy
-from dwcp.wire.status import DiskView, Divergence, HistoryQuery, LinkState, StoreView
+from dwcp.wire.status import DiskView, Divergence, HistoryQuery, LimitUse, LinkState, StoreView
 
 _AUTO = ModePolicy(detect=True)
 
@@ -282,6 +282,7 @@ class Report:
     disk_stalled: bool = False
     disk: DiskView | None = None
     refusing: frozenset[str] = frozenset()
+    limits: tuple[LimitUse, ...] = ()
     version: str = ""
     machine_version_needed: int | None = None
     round_trips_us: Mapping[str, int] = field(default_factory=dict)

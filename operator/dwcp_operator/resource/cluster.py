@@ -84,6 +84,7 @@ from dwcp_operator.resource.store import (
     AppendOnly,
     Compaction,
     DiskStatus,
+    LimitStatus,
     StoreStatus,
     quota_bytes,
     quota_problem,
@@ -599,6 +600,8 @@ class ClusterStatus(Model):
     """The cluster that the last such recovery has replaced."""
     store: StoreStatus | None = None
     """The size of the store, and its quota."""
+    limits: Annotated[tuple[LimitStatus, ...], Field(strict=False)] | None = None
+    """This site's prefixes and allowance, and all other limits that are more than half full."""
     upgrade: UpgradeStatus | None = None
     """The state of the last update."""
     membership: MembershipStatus | None = None

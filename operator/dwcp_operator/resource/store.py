@@ -24,7 +24,9 @@ from dwcp_runtime.wire.volume import (
 )
 
 NEARLY_FULL_PERCENT: Final = 75
-"""Users get a warning when the store uses more than this percentage of its quota."""
+"""Users get a warning when more than this percentage of the quota or another limit is in use."""
+USED_UP_PERCENT: Final = 99
+"""A limit counts as reached from here on. It rarely gets to 100%: the last write does not fit."""
 ONE_SCHEDULE: Final = "has both age and revisions: remove one"
 VOLUME_TOO_SMALL: Final = (
     f".storage.size is too small: use at least {VOLUME_BYTES_MIN // MIB}Mi, plus spec.logRetention"
@@ -89,6 +91,19 @@ class StoreStatus(Model):
         """True if the store would be full with this quota."""
         used_bytes = self.size_bytes if with_history else self.data_bytes
         return used_bytes * 16 > quota_bytes * 15
+
+
+class LimitStatus(Model):
+    """How much of a limit is in use, combined from the members' reports."""
+
+    limit: str
+    """The limit's name in docs/reference/limits.md, such as prefix-bytes or leases."""
+    owner: str
+    """A key prefix, site/NAME, client/NAME, or cluster."""
+    used: int
+    """The amount in use."""
+    maximum: int
+    """The amount that is allowed."""
 
 
 class DiskStatus(Model):

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Final, get_args
 
 from dwcp.wire.records import EpochRecord, Mode
-from dwcp.wire.status import CLOCK_SKEW_S, DiskView, StoreView
+from dwcp.wire.status import CLOCK_SKEW_S, DiskView, LimitUse, StoreView
 from dwcp_operator.plan.desired_state import Rollout
 from dwcp_operator.plan.observation import MemberObserved
 from dwcp_operator.plan.steps import ReportRollFailed
@@ -23,8 +23,9 @@ from dwcp_operator.resource.cluster import (
     UpgradeStatus,
 )
 from dwcp_operator.resource.pods import MachineSpec
-from dwcp_operator.resource.store import DiskStatus, StoreStatus
+from dwcp_operator.resource.store import DiskStatus, LimitStatus, StoreStatus
 from dwcp_operator.status.conditions import Reason, Situation, conditions, summary, with_history
+from dwcp_operator.status.limits import agreed_uses
 from dwcp_operator.status.phrases import mode_reason
 from dwcp_runtime.wire.log import WALL_MS_MAX
 
@@ -81,6 +82,7 @@ def cluster_status(
         cluster_id=cluster_id,
         genesis_hash=genesis.hash.hex() if genesis is not None else None,
         store=None if agreed.store is None else _store(agreed.store),
+        limits=tuple(map(_limit, agreed_uses(seen.desired, seen.observed))) or None,
         members=members,
         conditions=conditions(seen, generation, before.conditions if before else (), now),
     )
@@ -93,6 +95,10 @@ def _store(store: StoreView) -> StoreStatus:
         retained_bytes=store.retained_bytes,
         quota_bytes=store.quota_bytes,
     )
+
+
+def _limit(use: LimitUse) -> LimitStatus:
+    return LimitStatus(limit=use.limit, owner=use.owner, used=use.used, maximum=use.maximum)
 
 
 def _disk(disk: DiskView) -> DiskStatus:

@@ -47,6 +47,7 @@ from dwcp_operator.resource.cluster import ConditionType, StatusCondition
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 from dwcp_operator.status.impairments import SUMMARIES, Impairment, describe, find_impairments
+from dwcp_operator.status.limits import LimitReason, agreed_uses, judge_limits
 from dwcp_operator.status.phrases import activities, grouped, mode_reason, waiting
 from dwcp_operator.status.volumes import volume_advice
 
@@ -123,8 +124,6 @@ class Reason(StrEnum):
     NEARLY_FULL = "NearlyFull"
     NO_SPACE = "NoSpace"
     DISK_LOW = "DiskLow"
-    WITHIN_LIMITS = "WithinLimits"
-    LASTING_REFUSALS = "LastingRefusals"
     NO_CONTRADICTION = "NoContradiction"
     NOT_IMPAIRED = "NotImpaired"
     INDEPENDENT = "NoSiteHoldsTooMany"
@@ -267,7 +266,7 @@ def _refusing(seen: Situation, previous: tuple[StatusCondition, ...]) -> tuple[s
     claims = [
         limit for report in verified_reports(seen.observed).values() for limit in report.refusing
     ]
-    was_reached = any((c.type, c.status) == ("LimitReached", "True") for c in previous)
+    was_reached = any(c.reason == LimitReason.LASTING_REFUSALS for c in previous)
     faulty = faulty_max(seen.n, seen.desired.trust)
     names = agreed_values(claims, faulty if was_reached else seen.quorum - 1)
     # Show only the limits that our own site exceeds. Otherwise another site could set LimitReached
@@ -395,7 +394,7 @@ def _summary_while_available(seen: Situation, down: int) -> str:
         return "Updating"
     if len(seen.good) < seen.n:
         return _votes(seen)
-    if seen.refusing:
+    if _limit_reached(seen).status == "True":
         return "At a limit"
     return SUMMARIES[seen.impairments[0].reason] if seen.impairments else "Healthy"
 
@@ -884,10 +883,7 @@ def _store_full(seen: Situation) -> Verdict:
 
 
 def _limit_reached(seen: Situation) -> Verdict:
-    if not seen.refusing:
-        return Verdict("False", Reason.WITHIN_LIMITS, "no limit keeps refusing requests")
-    message = f"limits keep refusing requests: {', '.join(seen.refusing)}"
-    return Verdict("True", Reason.LASTING_REFUSALS, f"{message}. See docs/reference/limits.md")
+    return Verdict(*judge_limits(agreed_uses(seen.desired, seen.observed), seen.refusing))
 
 
 _SPREAD_REASONS: Final = {

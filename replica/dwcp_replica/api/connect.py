@@ -127,7 +127,7 @@ class ClientSockets:
     def __init__(self, host: Host, metrics: ReplicaMetrics, count_max: int, size_max: int) -> None:
         self._host = host
         self._metrics = metrics
-        self._limit = ConnectionLimit(count_max, host.limits)
+        self.limit = ConnectionLimit(count_max, host.limits)
         self._size_max = size_max
         self._sockets: set[FrameSocket] = set()
 
@@ -150,10 +150,10 @@ class ClientSockets:
         client = None
         try:
             client = await _authenticate(service, socket, traces=traces)
-            if not self._limit.has_room(client, service.shares):
+            if not self.limit.has_room(client, service.shares):
                 raise FrameError(TOO_MANY, WSCloseCode.TRY_AGAIN_LATER)  # noqa: TRY301
             shares = service.shares
-            with self._limit.holding(client, shares), self._limit.buffering(socket, client, shares):
+            with self.limit.holding(client, shares), self.limit.buffering(socket, client, shares):
                 await serve(socket, client)
         except FrameError as error:
             too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG

@@ -14,6 +14,7 @@ from typing import Final
 
 from dwcp.limits import Owner
 from dwcp.net.frame_rules import FrameError
+from dwcp.wire.status import LimitUse
 from dwcp_replica.consensus.log.shares import KeyOwners
 from dwcp_replica.limits import NodeLimits
 from dwcp_runtime.frame_socket import FrameSocket
@@ -40,11 +41,23 @@ class ConnectionLimit:
         """True if this client may open another connection."""
         held = self._held[shares.owner(client)]
         if shares.sites:
-            share = min(SITE_CONNECTIONS_MAX, self._count_max // shares.sites)
-            return self._count < self._count_max and held < share
+            return self._count < self._count_max and held < self._site_share(shares)
         # Without a reserve, one client that leaks connections would lock all others out.
         reserved = self._count_max // RESERVED_PART if held >= FEW_CONNECTIONS else 0
         return self._count < self._count_max - reserved
+
+    def uses(self, shares: KeyOwners) -> Iterator[LimitUse]:
+        """The connections of each site, or of all clients. The reserve doesn't count as room."""
+        if not shares.sites:
+            reserved = self._count_max // RESERVED_PART
+            yield LimitUse("connections", self._count, self._count_max - reserved)
+            return
+        for owner, held in self._held.items():
+            if owner.kind == "site":
+                yield LimitUse.of_site(owner.name, "connections", held, self._site_share(shares))
+
+    def _site_share(self, shares: KeyOwners) -> int:
+        return min(SITE_CONNECTIONS_MAX, self._count_max // shares.sites)
 
     @contextmanager
     def holding(self, client: bytes, shares: KeyOwners) -> Iterator[None]:

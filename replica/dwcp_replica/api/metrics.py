@@ -34,7 +34,7 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.registry import Collector
 
 from dwcp.limits import Limit, Owner
-from dwcp.wire.status import PeerView, StoreView
+from dwcp.wire.status import LimitUse, PeerView, StoreView
 from dwcp_replica.consensus.modes.reach import Link
 from dwcp_replica.store.trail_backlog import Backlog
 from dwcp_runtime.certificates import TlsMonitor
@@ -305,6 +305,12 @@ class ReplicaMetrics:
                 ("prefix",),
             ),
         )
+        self._limit_used = self._gauge(
+            "limit_used_ratio",
+            "Fraction of a limit that is in use. With sites, a member shows only the limits that "
+            "can refuse its own site.",
+            ("limit", "owner"),
+        )
         self._unarchived = self._gauge(
             "audit_unarchived_ratio",
             "Fraction of the audit trail's space that is used by unarchived rows. When the value "
@@ -334,6 +340,12 @@ class ReplicaMetrics:
         for prefix, (size_bytes, quota_bytes) in prefixes.items():
             size_gauge.labels(prefix).set(size_bytes)
             quota_gauge.labels(prefix).set(quota_bytes)
+
+    def show_limits(self, uses: list[LimitUse]) -> None:
+        """Set the gauge of each limit, and forget the limits that no longer apply."""
+        self._limit_used.clear()
+        for use in uses:
+            self._limit_used.labels(use.limit, use.owner).set(use.ratio)
 
     def show_store(self, store: StoreView) -> None:
         """Set the gauges of the store's size."""

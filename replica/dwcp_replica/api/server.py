@@ -76,6 +76,7 @@ class ApiServer:
         app.router.add_get("/dwcp/v1/connect", self._connect.get)
         self._documents = DocumentsHandler(host, metrics)
         self._documents.routes(app)
+        self.connection_limits = (self._connect.sockets.limit, self._documents.sockets.limit)
         app.router.add_route("*", "/v3/{path:.*}", problems.etcd_path)
         metrics_app = web.Application()
         metrics_app.router.add_get("/metrics", observe.metrics)

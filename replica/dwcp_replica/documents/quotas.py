@@ -18,7 +18,7 @@ How much of the share may be used depends on the operation:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -28,6 +28,7 @@ from dwcp.crdt.document import OPERATION_BYTES
 from dwcp.crdt.document_state import without_undone_discards
 from dwcp.crdt.meter import OverBudget, decode_metered
 from dwcp.wire.documents.operations import Add, DeleteElements, Discard, Edit, Make, Remove
+from dwcp.wire.status import LimitUse
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_runtime.wire.volume import MIB, documents_file_bytes
 
@@ -40,6 +41,8 @@ The removal builds on these operations, so refusing them would block the removal
 """
 FROM_MEMBERS: Final = 1.25
 REMOVALS: Final = 1.5
+CLIENTS_REPORTED_MAX: Final = 8
+"""Only the clients with the most edits are reported, because a status has a size limit."""
 FULL: Final = (
     "the documents' share of the quota is full: wait for the members to compact old edits. "
     "If it stays full, edit less often, remove content, or raise spec.quota"
@@ -58,8 +61,8 @@ def share_bytes(quota_bytes: int, cluster_version: int) -> int:
 class Quotas:
     """Tracks the total size of all documents, and the size of each client's uncompacted operations.
 
-    Only the thread that merges documents may update the totals. Any thread may call `within` and
-    `usage`. Some methods ignore a parameter, which exists only for the subclass `SiteQuotas`.
+    Only the thread that merges documents may update the totals. Any thread may call `within`,
+    `usage` and `uses`. Some methods ignore a parameter that only the subclass `SiteQuotas` needs.
     """
 
     refusal = FULL
@@ -112,6 +115,14 @@ class Quotas:
     def usage(self, member: bytes) -> tuple[int, int]:  # noqa: ARG002
         """The used bytes and the allowed bytes of the share."""
         return self.used_bytes, self.share_bytes
+
+    def uses(self) -> Iterator[LimitUse]:
+        """The use of the share, and of the fullest quotas of clients."""
+        yield LimitUse("document-bytes", self.used_bytes, self.share_bytes)
+        if self.bytes_max:
+            # Copy the counter, because the thread that merges documents may change it.
+            for client, used_bytes in self._clients.copy().most_common(CLIENTS_REPORTED_MAX):
+                yield LimitUse("edit-bytes", used_bytes, self.bytes_max, f"client/{client}")
 
     def fullness(self, document: str) -> float:  # noqa: ARG002
         """The fraction of the share that is in use."""

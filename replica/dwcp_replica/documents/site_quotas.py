@@ -20,7 +20,7 @@ The limit therefore depends on who sends us the edit:
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, zip_longest
 from typing import Final
@@ -29,6 +29,7 @@ from dwcp.crdt import Document, DocumentStore, Operation, document_of
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.document import DOCUMENT_BYTES, OPERATION_BYTES
 from dwcp.crdt.image import bytes_by_payer, content_bytes
+from dwcp.wire.status import LimitUse
 from dwcp_replica.documents.quotas import REMOVALS, Quotas, edits_of
 from dwcp_replica.store.kv.keystore import KeyStore
 
@@ -105,6 +106,13 @@ class SiteQuotas(Quotas):
     def usage(self, member: bytes) -> tuple[int, int]:
         """The used bytes and the allowed bytes of this member's site."""
         return self.by_site[self._payer(member)], self.site_bytes
+
+    def uses(self) -> Iterator[LimitUse]:
+        """The use of each site's share."""
+        assert self._owners.policy is not None, "a cluster never loses its policy"
+        for site in self._owners.policy.sites:
+            used_bytes = self.by_site[site.name]
+            yield LimitUse.of_site(site.name, "document-bytes", used_bytes, self.site_bytes)
 
     def fullness(self, document: str) -> float:
         """Among the sites that pay for this document, return the highest usage/share ratio."""

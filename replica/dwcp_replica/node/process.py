@@ -26,6 +26,8 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from typing import Final
 
+from msgspec import structs
+
 from dwcp import tracing
 from dwcp.wire.chain import EntryHeader
 from dwcp.wire.epoch_chain import CertifiedRecord
@@ -49,7 +51,7 @@ from dwcp_replica.durable.faults import (
     RemovedMember,
 )
 from dwcp_replica.durable.retained_log import RetainedLog
-from dwcp_replica.node import process_status, restore_backup
+from dwcp_replica.node import limit_uses, process_status, restore_backup
 from dwcp_replica.node.clients.admission import Admission
 from dwcp_replica.node.config import (
     EXIT_FAULT,
@@ -492,7 +494,11 @@ class ReplicaProcess:
         status = process_status.status(
             self.config, self.started_at, self.phase, self.readiness(), self.record, self.running
         )
-        if query is None or self.running is None:
+        if self.running is None:
+            return status
+        uses = limit_uses.for_status(self.running, self._api.connection_limits)
+        status = structs.replace(status, limits=uses)
+        if query is None:
             return status
         return process_status.with_hashes(status, self.running, query)
 
@@ -517,3 +523,7 @@ class ReplicaProcess:
         if self._directory is not None:
             self.metrics.directory_refusals.set(self._directory.refusals())
         process_status.refresh(self.metrics, self.readiness(), self.running)
+        uses = []
+        if self.running is not None:
+            uses = limit_uses.for_metrics(self.running, self._api.connection_limits)
+        self.metrics.show_limits(uses)

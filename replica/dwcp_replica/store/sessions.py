@@ -96,11 +96,13 @@ from dwcp.wire.operations import CloseSession, Dropped, Failure, OpenSession, wr
 from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
+from dwcp.wire.status import LimitUse
 from dwcp_replica.store.failures import TOO_MANY_SESSIONS
 from dwcp_replica.store.records import ReadableRecords
 from dwcp_replica.store.refusals import Refusal, RefusalReason
 
 _ALL: Final = b"all"
+_SITE: Final = b"site"
 
 _SESSION: Final = b"\x01"
 _REPLY: Final = b"\x02"
@@ -221,7 +223,7 @@ class Sessions:
         self._clients = max(1, len(record.clients))
         self.site_of = {}
         if (sites := sites_of(record)) is not None:
-            keys = {site.name: b"site" + site.key for site in sites.policy.sites}
+            keys = {site.name: _SITE + site.key for site in sites.policy.sites}
             self.site_of = {client: keys[name] for client, name in sites.owners()}
             self._sites = len(keys)
 
@@ -303,12 +305,31 @@ class Sessions:
         """True if `collect` has work to do."""
         return bool(self._all) and stamp_ms - _oldest(self._all).active_ms > self._limits.idle_ms
 
+    def uses(self, record: EpochRecord, now_ms: int) -> Iterator[LimitUse]:
+        """Count the protected sessions. The others can be evicted to make room."""
+        protected: Counter[bytes] = Counter()
+        for session in reversed(self._all.values()):
+            if session.active_ms < now_ms - self._limits.protected_ms:
+                break
+            protected[session.site] += 1
+        shared, _ = self._budget()
+        sites = sites_of(record)
+        if sites is None:
+            yield LimitUse("sessions", protected.total(), shared)
+            return
+        for site in sites.policy.sites:
+            yield LimitUse.of_site(site.name, "sessions", protected[_SITE + site.key], shared)
+
+    def _budget(self) -> tuple[int, int]:
+        """The numbers of shared and of reserved sessions, for one site or the whole cluster."""
+        sessions_max = self._half_budget_bytes // self._limits.session_bytes
+        reserved = sessions_max // SESSIONS_RESERVED_PART // self._sites
+        return (SESSIONS_RESERVED_PART - 1) * reserved, reserved
+
     def _has_room(self, client: bytes) -> bool:
         """True if another session fits into the shared budget or into this client's reserve."""
         count = self._count
-        sessions_max = self._half_budget_bytes // self._limits.session_bytes
-        reserved = sessions_max // SESSIONS_RESERVED_PART // self._sites
-        shared = (SESSIONS_RESERVED_PART - 1) * reserved
+        shared, reserved = self._budget()
         if site := self.site_of.get(client):
             has_reserve = count[site + client] * SITE_CLIENTS_MAX < reserved
             return count[site] < (shared + reserved if has_reserve else shared)

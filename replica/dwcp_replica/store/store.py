@@ -75,6 +75,7 @@ from dwcp.wire.query import Read
 from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.reports import HandOverRequest
+from dwcp.wire.status import LimitUse
 from dwcp_replica.store import failures
 from dwcp_replica.store.basis import Basis
 from dwcp_replica.store.clock import StoreClock
@@ -244,6 +245,12 @@ class Store:
     def basis(self) -> bytes:
         """The basis of the read that has just returned, or empty if it has none (basis.py)."""
         return b"" if self.in_entry or self.failed.state.pending else self._basis.of_read()
+
+    def uses(self, now_ms: int) -> Iterator[LimitUse]:
+        """How much of each limit is in use at this time of the cluster's clock."""
+        if not self.is_fetching_state:
+            yield from self._keys.uses(self.record, now_ms)
+            yield from self._sessions.uses(self.record, now_ms)
 
     def on_error(self, handler: Callable[[Exception], None]) -> None:
         """Call `handler` with each unexpected exception, after its step was undone."""

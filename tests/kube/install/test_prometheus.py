@@ -42,10 +42,7 @@ RAISED_BY = {
         "dwcp_store_quota_bytes": "100 100 100 100",
     },
     "DWCPStoreFull": {"dwcp_store_full": "1 1 1 0"},
-    "DWCPDocumentsNearlyFull": {
-        "dwcp_documents_size_bytes": "81 0 0 0",
-        "dwcp_documents_share_bytes": "100 100 100 100",
-    },
+    "DWCPLimitNear": {"dwcp_limit_used_ratio": "0.76 0.76 0.76 0", "dwcp_ready": "1 1 1 1"},
     "DWCPLimitReached": {"dwcp_refusals_total": "+1 +1 +1 0", "dwcp_ready": "1 1 1 1"},
     "DWCPFileDamaged": {"dwcp_file_damage_total": "0 +1 0 0"},
     "DWCPInternalError": {"dwcp_internal_errors_total": "+1 +1 +1 +1"},
@@ -99,6 +96,33 @@ def test_an_alert_is_raised_by_its_cause(alert: str, tmp_path: Path) -> None:
     promtool("check", "rules", tmp_path / "rules.yaml")
     promtool("test", "rules", tmp_path / "test.yaml")
     assert rule["annotations"]["summary"]
+
+
+@pytest.mark.parametrize(
+    ("limit", "reporters", "alerts"),
+    [
+        ("prefix-bytes", 3, ["LimitNear", "LimitReached", "StoreFull"]),
+        ("leases", 3, ["LimitNear", "LimitReached"]),
+        ("prefix-bytes", 1, []),
+    ],
+)
+def test_a_full_limit_raises_alerts_if_most_members_report_it(
+    limit: str, reporters: int, alerts: list[str], tmp_path: Path
+) -> None:
+    series = [f"dwcp_ready{{{LABELS % member}}}" for member in range(4)]
+    which = f'limit="{limit}",owner="a"'
+    series += [f"dwcp_limit_used_ratio{{{LABELS % member},{which}}}" for member in range(reporters)]
+    query = 'count by (alertname) (ALERTS{owner="a",alertstate="firing"})'
+    firing = [{"labels": f'{{alertname="DWCP{name}"}}', "value": 1} for name in alerts]
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": "1x9"} for name in series],
+        "promql_expr_test": [{"expr": query, "eval_time": "8m", "exp_samples": firing}],
+    }
+    whole = {"rule_files": ["rules.yaml"], "tests": [test]}
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))
+    promtool("test", "rules", tmp_path / "test.yaml")
 
 
 def test_missing_votes_raise_no_alert_if_the_operator_expects_them(tmp_path: Path) -> None:

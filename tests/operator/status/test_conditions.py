@@ -46,6 +46,7 @@ from dwcp_operator.resource.cluster import ClusterStatus, ConditionType, StatusC
 from dwcp_operator.status.cluster_status import cluster_status
 from dwcp_operator.status.conditions import Reason, conditions, situation, spread_level, summary
 from dwcp_operator.status.impairments import ImpairmentReason
+from dwcp_operator.status.limits import LimitReason
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
@@ -538,7 +539,14 @@ def test_progress_shows_as_long_as_its_step_is_planned(step: PlanStep, reason: s
 @pytest.mark.lint
 def test_the_reference_explains_every_reason() -> None:
     page = (Path(__file__).parents[3] / "docs" / "reference" / "conditions.md").read_text()
-    reasons = (*Reason, *WaitReason, *CauseReason, *InconsistencyReason, *ImpairmentReason)
+    reasons = (
+        *Reason,
+        *WaitReason,
+        *CauseReason,
+        *InconsistencyReason,
+        *ImpairmentReason,
+        *LimitReason,
+    )
     assert [reason for reason in reasons if f"`{reason}`" not in page] == []
 
 

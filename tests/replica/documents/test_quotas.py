@@ -27,6 +27,10 @@ def test_deleted_edits_no_longer_count_towards_the_quota() -> None:
     notes.collect(notes.heads)
     quotas.renew(notes)
     assert quotas.used(author) == sum(len(one.body) for one in plans.operations())
+    quotas.bytes_max = quotas.used(author)
+    quotas.share_bytes = 2 * quotas.used_bytes
+    ratios = {use.limit: use.ratio for use in quotas.uses()}
+    assert ratios == {"document-bytes": 0.5, "edit-bytes": 1}
 
 
 def test_only_the_operations_that_fit_the_quota_are_accepted() -> None:

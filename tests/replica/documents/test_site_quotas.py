@@ -131,6 +131,7 @@ async def test_neither_new_keys_nor_compaction_nor_a_restart_free_a_share(
 async def test_a_full_site_frees_its_share_by_removing_content(member: MemberDocuments) -> None:
     mine = unchecked(GENESIS)
     assert send(member, CLIENTS, edits(mine, key("ohio"), 14, epoch=1)) == 13
+    assert [use.owner for use in member.quotas.uses() if use.ratio > 0.9] == ["site/ohio"]
     with mine.edit(key("ohio"), 1) as edit:
         edit.remove("body")
     assert send(member, CLIENTS, tuple(mine.operations())) == 15

@@ -11,6 +11,7 @@ from typing import Final
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
 from dwcp.wire.constants import ACCOUNTS_BYTES_MAX
 from dwcp.wire.operations import Failure
+from dwcp.wire.status import LimitUse
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import ACCOUNTS, decoder, encode
 from dwcp_replica.store.undo import UndoRecords
@@ -45,6 +46,10 @@ class AccountTable:
         self._records.set(ACCOUNTS, encode(head))
         self._records.set(_DATA, request.data)
         return head
+
+    def use(self) -> LimitUse:
+        """The size of the accounts, and its limit."""
+        return LimitUse("account-bytes", len(self._records.get(_DATA) or b""), ACCOUNTS_BYTES_MAX)
 
     def _head(self) -> AccountsResponse:
         data = self._records.get(ACCOUNTS)

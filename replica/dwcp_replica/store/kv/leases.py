@@ -44,7 +44,7 @@ from itertools import islice
 
 from msgspec import structs
 
-from dwcp.wire.audit import TrailChange
+from dwcp.wire.audit import SITE_OWNER, TrailChange
 from dwcp.wire.constants import (
     CREDITS_PER_RENEWAL,
     CREDITS_PER_VOTE,
@@ -72,6 +72,7 @@ from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.reports import LeaseVote, LeaseVoted
 from dwcp.wire.sites import sites_of
+from dwcp.wire.status import LimitUse
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.layout import (
@@ -142,6 +143,14 @@ class Leases:
     def set_time(self, stamp_ms: int) -> None:
         """Set the time according to the log. Call this at the start of each log entry."""
         self.stamp_ms = stamp_ms
+
+    def use(self, site: str | None) -> LimitUse:
+        """How many leases a site or the whole cluster has. The clients' reserves don't count."""
+        if site is not None and self._per_site is not None:
+            owned = self._owned(SITE_OWNER + site.encode())
+            return LimitUse.of_site(site, "leases", owned, self._per_site)
+        reserved = self._leases_max // LEASES_RESERVED_PART
+        return LimitUse("leases", self._keys.head.leases, self._leases_max - reserved)
 
     # --- operations of clients ----------------------------------------------------------------
 

@@ -15,18 +15,22 @@ The store reads no clock. It uses the *agreed time*, which comes from the timest
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec import structs
 
+from dwcp.wire.audit import SITE_OWNER
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
 from dwcp.wire.operations import DocumentRequest
 from dwcp.wire.records import EpochRecord, Settings
 from dwcp.wire.sites import Sites, sites_of
+from dwcp.wire.status import LimitUse
 from dwcp_replica.store.kv.access import AccessTable
 from dwcp_replica.store.kv.accounts import AccountTable
 from dwcp_replica.store.kv.archives import ArchiveTable
 from dwcp_replica.store.kv.compaction import Compactor
 from dwcp_replica.store.kv.disks import DiskTable
-from dwcp_replica.store.kv.frontiers import FrontierTable
+from dwcp_replica.store.kv.frontiers import FrontierTable, documents_max
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.leases import Leases
 from dwcp_replica.store.kv.limits import KeyLimits
@@ -129,6 +133,22 @@ class Tables:
     def revision(self) -> int:
         """The newest revision."""
         return self.keys.head.revision
+
+    def uses(self, record: EpochRecord, now_ms: int) -> Iterator[LimitUse]:
+        """How much of each limit is in use. `quota.view` describes the store's own quota."""
+        yield self.accounts.use()
+        documents = self.frontiers.registry().counts
+        count_max = documents_max(self.quota.quota_bytes)
+        sites = sites_of(record)
+        if sites is None or self.quota.sites is None:
+            yield self.leases.use(None)
+            yield LimitUse("documents", documents.get(b"", 0), count_max)
+            return
+        yield from self.quota.sites.uses(now_ms)
+        for site in sites.policy.sites:
+            yield self.leases.use(site.name)
+            count = documents.get(SITE_OWNER + site.name.encode(), 0)
+            yield LimitUse.of_site(site.name, "documents", count, count_max // len(sites.lists))
 
     def begin_entry(self, stamp_ms: int) -> None:
         """Prepare for a log entry: set the agreed time, and update the per-prefix quotas."""

@@ -19,15 +19,19 @@ share. Deleting costs no tokens, because it only turns current data into history
 
 What happens to a write that exceeds the rate depends on the window. With a window of 5 seconds, the
 bucket refills quickly, so the write is *deferred*: the client sends it again later. With a longer
-window, the client might have to wait too long, so the write is refused.
+window, the client might have to wait too long, so the write is refused. Users know the bucket as
+their site's *allowance*.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 from dwcp.wire.constants import SITE_BURST_PART, SITE_WINDOW_MS, SITES_SIXTEENTHS, SIXTEENTHS
 from dwcp.wire.operations import Deferred, Failure
 from dwcp.wire.rights import MACHINE_KEY
 from dwcp.wire.sites import Sites
+from dwcp.wire.status import LimitUse
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.sites.prefix_usage import Usage
@@ -64,6 +68,18 @@ class SiteQuota:
         return {
             prefix.decode(): (self._size_bytes(prefix), self._quotas[prefix]) for prefix in known
         }
+
+    def uses(self, now_ms: int) -> Iterator[LimitUse]:
+        """The use of each prefix that has writers, and of each site's allowance."""
+        for rule, room_bytes in zip(self._policy.prefixes, self.room_of_prefixes(), strict=True):
+            if rule.write:
+                used_bytes = rule.quota_bytes - room_bytes
+                yield LimitUse(
+                    "prefix-bytes", used_bytes, rule.quota_bytes, rule.prefix, rule.write
+                )
+        for site, room_bytes in zip(self._policy.sites, self.room_of_sites(now_ms), strict=False):
+            used_bytes = self._burst_bytes - room_bytes
+            yield LimitUse.of_site(site.name, "allowance-bytes", used_bytes, self._burst_bytes)
 
     def room_of_prefixes(self) -> tuple[int, ...]:
         """The free bytes of each prefix, in the policy's order."""

@@ -97,6 +97,7 @@ def test_a_site_has_one_share_of_the_connections() -> None:
         for key in HOSTILE:
             held.enter_context(limit.holding(key, shares))
         assert not limit.has_room(HOSTILE[0], shares)
+        assert [(use.limit, use.ratio) for use in limit.uses(shares)] == [("connections", 1)]
         assert limit.has_room(HONEST, shares)
     assert limit.has_room(HOSTILE[0], shares)
 
