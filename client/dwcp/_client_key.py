@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from pathlib import Path
 from typing import Any, Final
 
 from dwcp import errors
@@ -56,6 +57,11 @@ class ClientKey:
             return ""
         _, name = listed
         return name
+
+    @property
+    def directory(self) -> Path | None:
+        """The directory with the client's files, if it has one."""
+        return self._source.directory if self._source else None
 
     @property
     def is_rotated(self) -> bool:

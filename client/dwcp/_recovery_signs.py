@@ -7,18 +7,28 @@ signs of a recovery:
 - The client's directory has another genesis. We trust the directory, so the client stops.
 - A server with an unknown key answers at a member's address. Anybody on the network could cause
   that, so the client only gives advice, and keeps trying.
+
+A client that has missed the replacement of all members is cut off in the same way. No writes are
+lost then, so it continues as soon as its directory has the new epoch records.
 """
 
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Final
+
+import msgspec
 
 from dwcp import errors
-from dwcp.directory import OUTDATED_FILES_ADVICE, new_genesis_in
+from dwcp.directory import OUTDATED_FILES_ADVICE, known_records, new_genesis_in
 from dwcp.net.connection import Connection, Incoming
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import EpochRecord
+
+READ_EVERY_S: Final = 2.0
 
 _log = logging.getLogger("dwcp")
 
@@ -30,6 +40,20 @@ class RecoverySigns:
         self._genesis = genesis
         self._directory = directory
         self._has_warned = False
+        self._read_due_s = 0.0
+
+    def records_if_cut_off(
+        self, connections: Sequence[Connection[Incoming]]
+    ) -> tuple[CertifiedRecord, ...]:
+        """Read the directory's records again if no member can be reached."""
+        is_due = time.monotonic() >= self._read_due_s
+        if self._directory is None or not is_due or not is_cut_off(connections):
+            return ()
+        self._read_due_s = time.monotonic() + READ_EVERY_S
+        try:
+            return known_records(self._directory, self._genesis)
+        except (OSError, msgspec.DecodeError):
+            return ()
 
     def check(self, connections: Sequence[Connection[Incoming]]) -> errors.BadCluster | None:
         """Return the reason to stop the client, if there is one."""
@@ -45,7 +69,11 @@ class RecoverySigns:
         )
 
 
+def is_cut_off(connections: Sequence[Connection[Incoming]]) -> bool:
+    """True if the client has tried all members, and none is connected."""
+    return all(connection.has_failed for connection in connections)
+
+
 def meets_only_strangers(connections: Sequence[Connection[Incoming]]) -> bool:
     """True if no member is connected, and another server answers at a member's address."""
-    is_cut_off = all(connection.has_failed for connection in connections)
-    return is_cut_off and any(connection.is_stranger for connection in connections)
+    return is_cut_off(connections) and any(connection.is_stranger for connection in connections)

@@ -161,7 +161,7 @@ class Client(Calls):
             data_dir: The directory that `dwcp up` created, or a mounted client Secret. It contains
                 `genesis.msgpack` and the client's private key. It may also contain `ca.crt` (the CA
                 for the members' certificates) and `epochs.msgpack` (the later epoch records). The
-                client never writes to this directory.
+                client saves new members in an exported directory, if it may write there.
             deadline_ms: How long each call waits for its answer by default, in milliseconds.
             limits: The sizes of the client's queues, and its retry times. None uses the defaults.
             documents_dir: A folder that stores documents, for offline work. It is created if

@@ -2,6 +2,7 @@
 
     genesis.msgpack   the *genesis*: the cluster's first signed list of members and clients
     epochs.msgpack    later versions of that list, if any; each version is an *epoch record*
+    learned.msgpack   newer records that the client has saved, if any (learned_records.py)
     client.key        the client's private key
     ca.crt            the authority for the members' TLS certificates, if there is one
 
@@ -25,7 +26,7 @@ from msgspec import Struct
 from dwcp import errors
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
 from dwcp.net.tls import ReloadingAuthority, Trust, pinned
-from dwcp.wire.epoch_chain import CertifiedRecord, read_records
+from dwcp.wire.epoch_chain import CertifiedRecord, read_records, successor_fault
 from dwcp.wire.records import (
     EpochRecord,
     OtherFormatError,
@@ -39,10 +40,12 @@ CLIENT_KEY_FILE: Final = "client.key"
 GENESIS_FILE: Final = "genesis.msgpack"
 AUTHORITY_FILE: Final = "ca.crt"
 EPOCHS_FILE: Final = "epochs.msgpack"
+LEARNED_FILE: Final = "learned.msgpack"
+REPLACED_MEMBERS_ADVICE: Final = "If all these members were replaced, export this client again"
 OUTDATED_FILES_ADVICE: Final = (
-    "Servers with unknown keys answer at the members' addresses. If the cluster was recovered or "
-    "restored, export this client again or use its new Secret, and restart this program: see "
-    "docs/how-to/recover.md#programs-after-a-recovery"
+    "Servers with unknown keys answer at the members' addresses. If all members were replaced, or "
+    "the cluster was recovered or restored, export this client again or use its new Secret, and "
+    "restart this program: see docs/how-to/recover.md#programs-after-a-recovery"
 )
 
 
@@ -113,7 +116,7 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
         genesis = decode_genesis((directory / GENESIS_FILE).read_bytes())
         key = Ed25519Signer.load(directory / key_file)
         authority = _authority(directory / AUTHORITY_FILE)
-        records = stored_records(directory)
+        records = known_records(directory, genesis.record)
     except (FileNotFoundError, NotADirectoryError):
         raise errors.BadCluster(no_cluster(directory)) from None
     except (msgspec.DecodeError, KeyFileError, OSError) as error:
@@ -158,6 +161,18 @@ def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
         raise errors.BadCluster("the client's Secret is damaged: restore it") from None
 
 
+def is_export(directory: Path) -> bool:
+    """False for a cluster's own directory, which the supervisor keeps up to date."""
+    return not os.access(directory / "cluster.json", os.F_OK)
+
+
+def advice_if_cut_off(advice: str, directory: Path | None) -> str:
+    """Extend `advice` for a client that reaches none of the members that it knows."""
+    if directory is not None and is_export(directory):
+        return f"{advice}. {REPLACED_MEMBERS_ADVICE}"
+    return advice
+
+
 def status_advice(directory: Path) -> str:
     """Return advice on how to check the cluster.
 
@@ -176,6 +191,33 @@ def stored_records(directory: Path) -> tuple[CertifiedRecord, ...]:
     """
     file = directory / EPOCHS_FILE
     return read_records(file.read_bytes()) if file.exists() else ()
+
+
+def learned_records(
+    directory: Path, genesis: EpochRecord, newest: EpochRecord
+) -> tuple[CertifiedRecord, ...]:
+    """The records that a client has saved, as far as they are valid successors of `newest`."""
+    try:
+        saved = read_records((directory / LEARNED_FILE).read_bytes())
+    except (OSError, msgspec.DecodeError):
+        return ()
+    verifier = Ed25519Verifier()
+    valid = []
+    for certified in saved:
+        if successor_fault(genesis, newest, certified, verifier) is None:
+            valid.append(certified)
+            newest = certified.record
+    return tuple(valid)
+
+
+def known_records(directory: Path, genesis: EpochRecord) -> tuple[CertifiedRecord, ...]:
+    """The stored records and then the learned ones, for finding the members.
+
+    Raises msgspec.DecodeError, OSError.
+    """
+    stored = stored_records(directory)
+    newest = stored[-1].record if stored else genesis
+    return stored + learned_records(directory, genesis, newest)
 
 
 def _authority(path: Path) -> ssl.SSLContext | None:

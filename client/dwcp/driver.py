@@ -38,7 +38,7 @@ from dwcp import errors, rights, tracing
 from dwcp._client_key import ClientKey
 from dwcp._lazy_documents import LazyDocuments
 from dwcp._lifecycle import Lifecycle
-from dwcp._recovery_signs import RecoverySigns, meets_only_strangers
+from dwcp._recovery_signs import RecoverySigns, is_cut_off, meets_only_strangers
 from dwcp._session.deadlines import Deadlines
 from dwcp._session.epoch_follower import Confirmations, EpochFollower
 from dwcp._session.history_guard import HistoryGuard
@@ -57,8 +57,9 @@ from dwcp._session.outcomes import (
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.session import SessionCore
 from dwcp._session.step_scheduler import StepScheduler
-from dwcp.directory import OUTDATED_FILES_ADVICE, KeySource
+from dwcp.directory import OUTDATED_FILES_ADVICE, KeySource, advice_if_cut_off
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.learned_records import save_new_members
 from dwcp.limits import Owner
 from dwcp.net import place
 from dwcp.net.connection import Connection, Incoming
@@ -185,7 +186,7 @@ class Driver:
         self._confirmations = Confirmations(checker)
         self._probe = HistoryProbe(checker, self._history)
         self._usable = frozenset[int]()
-        signs = RecoverySigns(genesis, key_source.directory if key_source else None)
+        signs = RecoverySigns(genesis, self.key.directory)
         connect = partial(self._connection, signs)
         self._connections = MemberConnections(checker, connect, self._lifecycle.start_task)
         self._core.sources.is_sending = self._connections.is_receiving
@@ -475,6 +476,8 @@ class Driver:
             return f"This client is waiting: {self.key.problem()}"
         if meets_only_strangers(self._connections.running()):
             return OUTDATED_FILES_ADVICE
+        if is_cut_off(self._connections.running()):
+            return advice_if_cut_off(self.status_advice, self.key.directory)
         return self.status_advice
 
     @property
@@ -580,10 +583,17 @@ class Driver:
             for release in list(self.releases):  # somebody else may have our locks already
                 release()
 
-    def _fail_if_recovered(self, signs: RecoverySigns) -> None:
-        if self._lifecycle.failure is None and (reason := signs.check(self._connections.running())):
+    def _check_directory(self, signs: RecoverySigns) -> None:
+        """After a connection has failed, look for a recovery or for newer records."""
+        if self._lifecycle.failure is not None:
+            return
+        if reason := signs.check(self._connections.running()):
             self._lifecycle.fail("dwcp-genesis", reason)
             self.close_documents()
+            return
+        records = signs.records_if_cut_off(self._connections.running())
+        if self._lifecycle.is_running and records and records[-1].record.epoch > self.record.epoch:
+            self._learn(records)
 
     def _fail_revoked(self, refusal: errors.Refused) -> None:
         """Fail all waiting calls, because this client was revoked."""
@@ -715,18 +725,19 @@ class Driver:
             on_change=self._on_change,
             on_message=self._on_message,
             on_refusal=self._follower.check_now,
-            on_failure=partial(self._fail_if_recovered, signs),
+            on_failure=partial(self._check_directory, signs),
         )
 
     def _learn(self, records: tuple[CertifiedRecord, ...]) -> None:
         """Add the valid epoch records to the chain, and connect to any new members."""
-        before = self._core.checker.epoch
+        before = self.record
         fault = self._core.learn(records, self._now_ms())
         if fault is not None:
             _log.warning("epoch records were refused: %s", fault)
         self._connections.follow_members()
-        if self._core.checker.epoch > before:
+        if self._core.checker.epoch > before.epoch:
             self.watches.epoch_changed()
+            save_new_members(self.key.directory, self.chain, before.members)
         self._follow_key()
         self._documents.update_members()
         self._use_members()

@@ -20,7 +20,7 @@ from weakref import WeakSet
 
 import msgspec
 
-from dwcp.directory import new_genesis_in, status_advice, stored_records
+from dwcp.directory import known_records, new_genesis_in, status_advice
 from dwcp.driver import Driver
 from dwcp.identity import Ed25519Signer
 from dwcp.net.place import Place, here
@@ -131,7 +131,7 @@ class Drivers:
         if self.directory and new_genesis_in(self.directory, chain.genesis):
             return tuple(chain.certified)
         with suppress(OSError, msgspec.DecodeError):  # a worker may lack permission to read
-            stored = stored_records(self.directory) if self.directory else ()
+            stored = known_records(self.directory, chain.genesis) if self.directory else ()
             if stored and stored[-1].record.epoch > chain.current.epoch:
                 return stored
         return tuple(chain.certified)

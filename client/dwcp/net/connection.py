@@ -41,7 +41,7 @@ UNKNOWN_CLIENT: Final = "hello-unknown-client"
 REFUSALS: Final = (UNKNOWN_CLIENT, "revoked")
 """The close reasons that a replica sends to an unknown or revoked client."""
 _NOT_TRIED: Final = "not tried yet"
-_OTHER_CERTIFICATE: Final = "its TLS certificate differs from the one in its record"
+_OTHER_CERTIFICATE: Final = "another server answers at its address, or ca.crt is missing"
 _OTHER_KEY: Final = "its public key differs from the one in its record (another-member)"
 
 _random: Final = random.SystemRandom()

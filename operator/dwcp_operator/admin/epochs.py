@@ -15,7 +15,8 @@ from typing import Final, NoReturn
 
 import aiohttp
 
-from dwcp.directory import OUTDATED_FILES_ADVICE
+from dwcp.directory import OUTDATED_FILES_ADVICE, advice_if_cut_off, learned_records
+from dwcp.learned_records import save_new_members
 from dwcp.net.http import http_session
 from dwcp.net.member_client import clients_of, follow_chain
 from dwcp.net.tls import Trust, pinned
@@ -50,7 +51,7 @@ async def newest_chain(
             if certified.record.configuration != previous.configuration
         )
     async with http_session() as http:
-        return await fetch_chain(http, genesis, known, trust, warn)
+        return await fetch_chain(http, genesis, known, trust, warn, data_dir=data_dir)
 
 
 def refuse_strangers() -> NoReturn:
@@ -64,12 +65,21 @@ async def fetch_chain(
     known: Sequence[CertifiedRecord] = (),
     trust: Trust = pinned,
     warn: Warn = _log.warning,
+    *,
+    data_dir: Path | None = None,
 ) -> RecordChain:
-    """Fetch and verify the epoch records up to the newest one. Raises NoAnswerError."""
+    """Fetch and verify the epoch records up to the newest one. Raises NoAnswerError.
+
+    If `data_dir` is an exported client's directory, its learned records are used and updated.
+    """
     chain = RecordChain(genesis, SHARED_VERIFIER)
     if (fault := chain.extend(known)) is not None:
         warn(f"the stored epoch records are not valid: {fault}")
+    if data_dir is not None:
+        chain.extend(learned_records(data_dir, genesis, chain.current))
+    before = chain.current.members
     connect = partial(clients_of, http, trust=trust)
     if not await follow_chain(chain, connect, lambda _, message: warn(message), refuse_strangers):
-        raise NoAnswerError("no member answers: check `dwcp status`")
+        raise NoAnswerError(advice_if_cut_off("no member answers: check `dwcp status`", data_dir))
+    save_new_members(data_dir, chain, before)
     return chain

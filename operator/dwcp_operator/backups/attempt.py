@@ -34,7 +34,7 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from dwcp.directory import trust_in
+from dwcp.directory import advice_if_cut_off, trust_in
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import http_session
@@ -434,12 +434,18 @@ class Attempt:
         async with http_session() as http:
             try:
                 records = await fetch_chain(
-                    http, self._genesis, self._known, self._trust, self._warn
+                    http,
+                    self._genesis,
+                    self._known,
+                    self._trust,
+                    self._warn,
+                    data_dir=self._data_dir,
                 )
             except StrangersError as error:
                 raise BadCluster(str(error)) from None
             except NoAnswerError:
-                raise BadCluster(f"the cluster cannot be reached. {_USE_VOLUMES}") from None
+                problem = f"the cluster cannot be reached. {_USE_VOLUMES}"
+                raise BadCluster(advice_if_cut_off(problem, self._data_dir)) from None
         self._record = records.current
         self._trusted = TrustedHistory.of(records)
         return records

@@ -26,8 +26,9 @@ import msgspec
 
 from dwcp import errors
 from dwcp.client import client_of
-from dwcp.directory import new_genesis_in, read_directory, verified_genesis
+from dwcp.directory import REPLACED_MEMBERS_ADVICE, new_genesis_in, read_directory, verified_genesis
 from dwcp.identity import Ed25519Verifier
+from dwcp.learned_records import save_new_members
 from dwcp.net.deltas import RecentAnswers
 from dwcp.net.http import open_session
 from dwcp.net.member_client import ask_all, ask_statuses, clients_of, follow_chain
@@ -147,7 +148,9 @@ class ClientView:
 
     async def _follow(self) -> None:
         connect = partial(clients_of, self._http, trust=self._trust)
+        before = self._chain.current.members
         await follow_chain(self._chain, connect, on_strangers=refuse_strangers)
+        save_new_members(self._directory, self._chain, before)
         self._has_followed = True
 
     def _probes(self) -> list[Probe]:
@@ -271,6 +274,8 @@ def _doubts(
         why["QuorumAtRisk"] = f"{votes}, and {need} are needed: {maybe}"
         if not seen.has_quorum:
             why["Available"] = why["QuorumAtRisk"]
+            if len(silent) == seen.n:
+                why["Available"] += f". {REPLACED_MEMBERS_ADVICE}"
     if request is not None and not request.was_sent:
         why["Available"] = f"{votes}, but this client cannot send a request: {request.problem}"
     if seen.agreed.epoch is None:

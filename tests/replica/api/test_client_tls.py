@@ -103,7 +103,7 @@ async def test_clients_and_the_admin_trust_the_users_certificate_authority(tmp_p
         (tmp_path / "ca.crt").unlink()
         async with Client.from_directory(tmp_path) as client:
             await until(lambda: driver_of(client).refused.get("certificate"), what="refused")
-            with pytest.raises(errors.TimedOut, match="TLS certificate differs from the one"):
+            with pytest.raises(errors.TimedOut, match=r"ca\.crt is missing"):
                 await client.put("k", "v", timeout_ms=200)
 
 
