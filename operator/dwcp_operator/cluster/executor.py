@@ -40,6 +40,7 @@ from dwcp_operator.plan.steps import PlanStep
 from dwcp_operator.platform import Platform
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventReason
+from dwcp_operator.status.phrases import activities
 from dwcp_runtime.wire import admin_orders as changes
 
 FAILURES: Final = (ActionError, MemberError, OSError)
@@ -84,10 +85,9 @@ class Executor:
             await self._try(what, action)
         for step in seen.steps:
             if isinstance(step, steps.PlanAction):
-                name = type(step).__name__
-                member = getattr(step, "member", "")
-                if await self._try(f"{name} {member}".rstrip(), self._do(step, seen, target)):
-                    self._metrics.steps.labels(name).inc()
+                is_done = await self._try(activities([step]), self._do(step, seen, target))
+                if is_done:
+                    self._metrics.steps.labels(type(step).__name__).inc()
         if may_change_keys:
             await self._try("clients", self._serve_clients(votes=votes))
 
@@ -100,8 +100,9 @@ class Executor:
 
     async def store_history(self, every_s: float) -> None:
         """Save how far the members' log has advanced, if a save is due (see history.py)."""
-        self.failures.pop("verified position", None)
-        await self._try("verified position", self._observer.history.store(every_s))
+        what = "saving the members' log position"
+        self.failures.pop(what, None)
+        await self._try(what, self._observer.history.store(every_s))
 
     async def _serve_clients(self, *, votes: bool) -> None:
         self.files_changed = await self.clients.round(votes=votes)

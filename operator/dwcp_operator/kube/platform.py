@@ -321,7 +321,7 @@ class KubePlatform:
         yield from sites.actions(self._writer, snapshot)
         yield from takeover.labels(self._writer, snapshot)
         for action in self._optional.actions(snapshot):
-            yield "objects for other programs", action
+            yield "objects for Prometheus or cert-manager", action
         pending = seen.desired.pending_clients
         for action in self._gateways.actions(
             snapshot, published=seen.begun, pending_clients=pending
