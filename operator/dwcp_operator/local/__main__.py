@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import logging
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -33,6 +34,13 @@ def _log(line: str) -> None:
         sys.stdout.flush()
 
 
+class _LibraryWarnings(logging.Handler):
+    """Gives the warnings of the client and other libraries a timestamp too."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        _log(f"Warning: {self.format(record)}")
+
+
 def main() -> int:
     """Run the supervisor with the lock that it has inherited, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m dwcp_operator.local")
@@ -40,6 +48,7 @@ def main() -> int:
     parser.add_argument("--lock-fd", type=int, required=True)
     options = parser.parse_args()
     collect_rarely(5_000)
+    logging.root.addHandler(_LibraryWarnings())
     lock = SupervisorLock.inherit(options.lock_fd)
     try:
         layout = Layout(options.data)

@@ -221,6 +221,7 @@ class LocalGateway:
         self._emit(f"the gateway stopped (exit code {code}) and is started again")
         if code not in (0, None):
             self.problem = f"the gateway is down (exit code {code}): see {self._layout.log(NAME)}"
+            self._emit(f"Warning: {self.problem}")
         if code != 0:
             for line in last_lines(self._layout.log(NAME), 3):
                 self._emit(f"gateway said: {line[:400]}")

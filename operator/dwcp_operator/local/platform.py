@@ -209,15 +209,15 @@ class LocalPlatform:
 
     async def report(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
         """Log the event."""
-        del reason, kind
-        self._emit(note)
+        del reason
+        self._emit(f"Warning: {note}" if kind == "Warning" else note)
 
     async def report_unusable(self, reason: EventReason, problem: str) -> None:
         """Log the problem if it is new."""
         del reason
         self._is_file_current = False  # the status is not updated while the problem lasts
         if problem != self.problem:
-            self._emit(problem)
+            self._emit(f"Warning: {problem}")
         self.problem = problem
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:

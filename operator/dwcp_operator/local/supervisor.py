@@ -107,7 +107,9 @@ class Supervisor:
         if self._failed_rounds == 0:  # one traceback is enough for a series of failures
             for line in traceback.format_exc().splitlines():
                 self._emit(line)
-        self._emit(f"a round failed and is repeated; the members keep running: {error!r:.300}")
+        self._emit(
+            f"Warning: a round failed and is repeated; the members keep running: {error!r:.300}"
+        )
         self._show_problem(f"{error!r:.300}")
         await self._pause(AFTER_ERROR.wait_s(self._failed_rounds))
         self._failed_rounds += 1

@@ -159,6 +159,13 @@ def _members(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Tra
     for member in after.members:
         if member.ready and not was_ready.get(member.name, False):
             yield Transition(EventReason.MEMBER_READY, f"{member.name} votes")
+    # A warning follows only if this lasts. Without this event, a short outage would leave nothing
+    # in the log but its end.
+    stopped = [
+        member.name for member in after.members if was_ready.get(member.name) and not member.ready
+    ]
+    if stopped:
+        yield Transition(EventReason.MEMBER_NOT_READY, f"no longer seen to vote: {listed(stopped)}")
 
 
 _REASONS: dict[str, EventReason] = {
@@ -174,6 +181,8 @@ def _condition(old: StatusCondition | None, new: StatusCondition) -> Transition 
         return None if known else Transition(_REASONS[new.reason], new.message)
     if new.reason == "Hibernated":
         return None  # hibernation is intended, and the Progressing condition already reports it
+    if new.type == "Available" and new.status == "False" and old and old.status != "False":
+        return Transition(EventReason.UNAVAILABLE, f"{new.reason}: requests may have to wait")
     if (new.type, new.status) not in _CONDITIONS or (old is not None and old.status == new.status):
         return None
     reason, kind = _CONDITIONS[new.type, new.status]
@@ -190,6 +199,7 @@ SUSPICION_S: Final = 30.0
 
 This is longer than PATIENCE_S, because peers keep suspecting a member for a while after a restart.
 """
+_OUTAGE: Final = (EventReason.UNAVAILABLE, "")
 _EXPECTED: Final = (Reason.BOOTSTRAPPING, Reason.STARTING_MEMBERS, Reason.HIBERNATED)
 
 
@@ -213,11 +223,16 @@ class Warnings:
     - during a planned start or update: never
     - if a member's process has stopped unexpectedly: at once
     - otherwise: after PATIENCE_S
+
+    Outages add up until the cluster has been available for PATIENCE_S. Otherwise a cluster that
+    recovers for a moment every few seconds would never cause a warning.
     """
 
     def __init__(self) -> None:
         self._since: dict[tuple[EventReason, str], float] = {}
         self._reported: set[tuple[EventReason, str]] = set()
+        self._outage_s = 0.0
+        self._outage_ended_s = 0.0
 
     def due(self, status: ClusterStatus, monotonic_s: float) -> list[Transition]:
         """The warnings to post now.
@@ -225,6 +240,11 @@ class Warnings:
         Call this in every round of the reconcile loop. `status` must include all conditions.
         """
         problems = {(problem.reason, problem.identity): problem for problem in _problems(status)}
+        if _OUTAGE in self._since:
+            self._outage_s = monotonic_s - self._since[_OUTAGE]
+            self._outage_ended_s = monotonic_s
+        elif monotonic_s - self._outage_ended_s < PATIENCE_S:
+            self._since[_OUTAGE] = monotonic_s - self._outage_s
         self._since = {key: self._since.get(key, monotonic_s) for key in problems}
         self._reported &= problems.keys()
         due = []

@@ -122,6 +122,15 @@ def test_a_member_that_stays_in_another_term_ends_readiness() -> None:
     assert story.see() == "Current"
 
 
+@pytest.mark.parametrize(("available_s", "warns"), [(1, True), (10, False)])
+def test_short_outages_add_up_if_they_are_close_together(available_s: int, warns: bool) -> None:
+    story = running()
+    for _ in range(3):
+        story.see(SILENT, SILENT, for_s=4)
+        story.see(for_s=available_s)
+    assert ("Unavailable" in story.warnings) is warns
+
+
 def test_a_start_that_takes_too_long_warns_and_stalls() -> None:
     story = Story()
     story.see(*[SILENT] * 4, begun=False)
@@ -206,9 +215,9 @@ def test_a_new_generation_is_ready_only_when_it_is_applied() -> None:
 
 
 def test_messages_that_differ_only_in_their_member_are_grouped() -> None:
-    refused = [f'StartMember c-{i}: pods "c-{i}" is forbidden' for i in (10, 1, 2)]
+    refused = [f'starting c-{i}: pods "c-{i}" is forbidden' for i in (10, 1, 2)]
     assert grouped("c", [*refused, "c-1 is mute", "Service: taken", "Service: taken"]) == (
-        'StartMember c-1: pods "c-1" is forbidden (the same for c-2 and c-10); '
+        'starting c-1: pods "c-1" is forbidden (the same for c-2 and c-10); '
         "c-1 is mute; Service: taken"
     )
 
