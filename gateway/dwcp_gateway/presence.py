@@ -32,6 +32,7 @@ from dwcp.wire.hello import GATEWAY_NOTICE_S, GATEWAYS_LISTED_MAX, GatewayNote, 
 from dwcp.wire.quorum import agreed_highest, agreed_values, liars
 from dwcp.wire.signing import digest
 from dwcp_gateway.auth.user_file import UserFile
+from dwcp_runtime.outage_log import OutageLog
 
 NO_LEADER: Final = "etcdserver: no leader"
 TRY_ANOTHER: Final = "there is no connection available"
@@ -85,6 +86,7 @@ class Presence:
         # A gateway with a loopback address can replace only gateways on the same host. So the host
         # name becomes part of the group's ID.
         host = socket.gethostname() if _LOCAL_URL.search(self.address) else None
+        outage = OutageLog("cluster-lost", "cluster-regained", patience=3)
         while True:
             # The group's ID also includes the users and their password hashes. Suppose that an
             # attacker steals a gateway's signing key and starts a fake gateway. Without the hashes,
@@ -99,6 +101,12 @@ class Presence:
                 self._notices = {}
                 self.introduce()
             await self.tick()
+            if self.is_lost:
+                down = [name for name, is_up in driver.connected.items() if not is_up]
+                detail = f"too few members report a leader. {driver.advice}"
+                outage.failed(detail=detail, not_connected=down)
+            elif self._notices:
+                outage.passed()
 
     async def tick(self) -> None:
         """Wait a second. Mark the cluster as lost after PATIENCE_TICKS without a leader."""

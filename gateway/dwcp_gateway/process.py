@@ -7,6 +7,7 @@ gateway runs in one process, or in several worker processes that share a port to
 from __future__ import annotations
 
 import asyncio
+import logging
 import multiprocessing
 import multiprocessing.connection
 import signal
@@ -37,6 +38,7 @@ from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.garbage_collection import collect_rarely
 from dwcp_runtime.http_server import HttpServer
+from dwcp_runtime.json_log import ensure_logging
 from dwcp_runtime.os_errors import explain
 from dwcp_runtime.readiness import KubeletProbes
 
@@ -45,6 +47,8 @@ EXIT_ADDRESS: Final = 4
 EXIT_USERS: Final = 5
 CHECK_GENESIS_S: Final = 1.0
 ALL_ADDRESSES: Final = ("", "0.0.0.0", "::")  # noqa: S104
+
+_log = logging.getLogger(__name__)
 
 Mount = Callable[[Backends], Mapping[str, web.Application]]
 """Creates extra web applications, such as the console, and returns them by path prefix."""
@@ -73,6 +77,7 @@ def run(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> int:
 
     `on_ready` is called with the gateway's URL when the port is open, and again after a recovery.
     """
+    ensure_logging()
     if options.workers == 1:
         return _run_worker(options, mount, on_ready)
     try:
@@ -203,7 +208,7 @@ async def _serve_cluster(
         collect_rarely()
         while not stop.is_set():
             if _was_recovered(options, backends.own.driver.genesis):
-                print("The cluster was recovered: connecting again", file=sys.stderr, flush=True)
+                _log.warning("the cluster was recovered: connecting again")
                 return port
             with suppress(TimeoutError):
                 await asyncio.wait_for(stop.wait(), CHECK_GENESIS_S)

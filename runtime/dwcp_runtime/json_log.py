@@ -1,4 +1,4 @@
-"""The log format of replicas and the operator: one JSON line for each event, on stderr."""
+"""The log format of replicas, gateways and the operator: one JSON line per event, on stderr."""
 
 from __future__ import annotations
 
@@ -68,3 +68,9 @@ def configure_logging(log_format: LogFormat = "json", **labels: str) -> None:
     handler.setFormatter(JsonFormatter(**labels) if log_format == "json" else TextFormatter())
     logging.basicConfig(level=logging.INFO, handlers=[handler], force=True)
     logging.captureWarnings(capture=True)
+
+
+def ensure_logging() -> None:
+    """Log JSON lines, unless the program that runs this server has set up a log."""
+    if not logging.root.handlers:
+        configure_logging()

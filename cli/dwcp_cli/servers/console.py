@@ -12,6 +12,7 @@ import click
 
 from dwcp_cli.common.options import EXISTING_FILE, TLS_OPTIONS
 from dwcp_cli.servers.gateway import tls_files
+from dwcp_runtime.json_log import ensure_logging
 
 
 @click.command()
@@ -57,6 +58,7 @@ def console(
     def on_ready(chosen: int) -> None:
         click.echo(f"The console listens on port {chosen}.")
 
+    ensure_logging()
     try:
         asyncio.run(serve(open_site(api_server, api_authority), port, tls, on_ready))
     except OSError as error:

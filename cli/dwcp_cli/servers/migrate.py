@@ -38,6 +38,7 @@ from dwcp_cli.common.output import RESULT, say, show, table
 from dwcp_cli.common.progress import progress
 from dwcp_cli.servers.gateway import HostPort, tls_files
 from dwcp_gateway.migrate.endpoints import Endpoint, Sides
+from dwcp_runtime.json_log import ensure_logging
 
 EXIT_ADDRESS: Final = 4
 PROGRESS_S: Final = 1.0
@@ -152,6 +153,7 @@ def proxy(
     def on_ready(running: Proxy) -> None:
         click.echo(f"etcd's API on {running.presence.address}; {running.roles.leader.name} leads")
 
+    ensure_logging()
     _run(serve(sides, listen, advertise, files, control, on_ready), sides)
 
 

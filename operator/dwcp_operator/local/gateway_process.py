@@ -13,9 +13,10 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import logging
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -48,8 +49,20 @@ UNSUPERVISED: Final = {
     "message": "the supervisor has stopped, or hangs",
 }
 
+_log = logging.getLogger("dwcp_gateway")
 
-def run(options: process.Options, *, actions: bool) -> int:
+
+def _print_addresses(url: str) -> None:
+    print(f"etcd's API, gRPC and JSON, on {url}\nConsole: {url}{PREFIX}/", flush=True)
+
+
+def _log_address(url: str) -> None:
+    _log.info("listening", extra={"url": url})
+
+
+def run(
+    options: process.Options, *, actions: bool, on_ready: Callable[[str], None] = _print_addresses
+) -> int:
     """Serve until SIGTERM or SIGINT, and return the exit code.
 
     If `actions` is true, administrators can use the console to change and back up the cluster.
@@ -63,11 +76,7 @@ def run(options: process.Options, *, actions: bool) -> int:
         site = GatewayHost(backends, status, _Actions(data_dir) if actions else None, maintenance)
         return {PREFIX: Console(site).application()}
 
-    return process.run(options, mount, _print_addresses)
-
-
-def _print_addresses(url: str) -> None:
-    print(f"etcd's API, gRPC and JSON, on {url}\nConsole: {url}{PREFIX}/", flush=True)
+    return process.run(options, mount, on_ready)
 
 
 class _Actions:
@@ -144,10 +153,9 @@ def main() -> int:
     options = process.Options(
         arguments.data, listen, progress_notify_ms=notify_ms, key_file=arguments.key_file
     )
-    report = partial(print, flush=True)
     # Exit if the user deletes the cluster's directory.
-    with DirectoryWatch(arguments.data / "supervisor.lock", report, process.EXIT_NO_CLUSTER):
-        return run(options, actions=True)
+    with DirectoryWatch(arguments.data / "supervisor.lock", _log.error, process.EXIT_NO_CLUSTER):
+        return run(options, actions=True, on_ready=_log_address)
 
 
 if __name__ == "__main__":

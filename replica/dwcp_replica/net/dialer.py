@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
 from collections.abc import Collection, Coroutine, Iterable, Sequence
@@ -40,6 +41,8 @@ REDIAL: Final = Backoff(50, 2000)
 STALL_CHECK_S: Final = 0.5
 FRESH_S: Final = 5.0
 """A connection counts as recent for this long. See `PeerLink.peer_is_up`."""
+UNREACHED_S: Final = 30.0
+"""A peer that starts, restarts or leaves is unreachable for a while. We warn only after this."""
 
 _log = logging.getLogger(__name__)
 
@@ -91,6 +94,7 @@ class PeerLink:
         self._counters = counters
         self.channel = Channel(self._low_priority_frame, counters.frames_dropped)
         self._last_reason = ""
+        self._warn_at_s = time.monotonic() + UNREACHED_S
         self._redial = asyncio.Event()
         self._connected_s = 0.0
         self._socket: FrameSocket | None = None
@@ -175,10 +179,15 @@ class PeerLink:
 
     def _report(self, reason: str, *, was_connected: bool) -> None:
         fields = {"peer": self._peer.name, "reason": reason}
-        if was_connected:
+        # A peer that refuses our hello has let us connect, but only for a moment.
+        if was_connected and reason != "refused":
+            self._warn_at_s = time.monotonic() + UNREACHED_S
             _log.info("peer-lost", extra=fields)
-        elif reason != self._last_reason:
+        elif time.monotonic() >= self._warn_at_s and reason != "redialed":
+            self._warn_at_s = math.inf
             _log.warning("peer-not-reached", extra=fields)
+        elif reason != self._last_reason:
+            _log.info("peer-not-reached", extra=fields)
         self._last_reason = reason
 
     async def _connect_once(self) -> str:

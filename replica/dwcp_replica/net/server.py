@@ -44,6 +44,8 @@ _NOT_FOR_THE_ENGINE: Final = frozenset(get_args(GossipMessage | LinkMessage | St
 
 Deliver = Callable[[int, PeerFrame, int], Awaitable[None] | None]
 """A callback that receives a peer's number, a message, and the message's size in bytes."""
+_ROUTINE_REFUSALS: Final = ("hello-member", "hello-missing")
+"""A new replica dials before it is announced, and a peer that redials abandons its handshake."""
 
 _log = logging.getLogger(__name__)
 
@@ -151,7 +153,8 @@ class PeerServer:
         now_s = time.monotonic()
         if now_s - self._reported_s.get(reason, -REPORT_EVERY_S) >= REPORT_EVERY_S:
             self._reported_s[reason] = now_s
-            _log.warning("peer-refused", extra={"reason": reason, "from": remote})
+            level = logging.INFO if reason in _ROUTINE_REFUSALS else logging.WARNING
+            _log.log(level, "peer-refused", extra={"reason": reason, "from": remote})
 
     async def _authenticate(self, socket: FrameSocket) -> int:
         nonce = secrets.token_bytes(NONCE_BYTES)

@@ -14,6 +14,7 @@ complete.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from dataclasses import dataclass
 from typing import Final
@@ -21,6 +22,8 @@ from typing import Final
 from dwcp.wire.status import LinkState, Suspicion
 from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.node.engine.runner import Engine
+from dwcp_replica.node.mesh import Mesh
+from dwcp_runtime.outage_log import OutageLog
 from dwcp_runtime.waiting import monotonic_ms
 from dwcp_runtime.wire.peer import Status
 
@@ -28,6 +31,7 @@ PATIENCE_TIMEOUTS: Final = 3
 """A member is unhealthy after making no progress for this multiple of the request timeout."""
 SILENT_MS_MAX: Final = 5000
 """Silence beyond this limit is suspicious, because even idle members send their status."""
+CHECK_S: Final = 1.0
 
 
 class HealthMonitor:
@@ -54,6 +58,25 @@ class HealthMonitor:
             if engine.record.epoch != self._epoch:
                 self._epoch = engine.record.epoch
                 self._epoch_since_ms = monotonic_ms()
+
+    async def log_outages(self, mesh: Mesh) -> None:
+        """Log when this member loses the quorum or cannot commit. Runs until cancelled."""
+        quorum = OutageLog("quorum-lost", "quorum-regained", patience=3)
+        commits = OutageLog("unhealthy", "healthy-again", patience=3)
+        while True:
+            await asyncio.sleep(CHECK_S)
+            if self._engine.status.me is None or self.is_starting:
+                continue
+            limit_ms = _silent_ms_max(self._engine.record.settings.request_timeout_ms)
+            if self._engine.core.quorum_silent_ms > limit_ms:
+                detail = "this member hears too few voting members, and cannot commit"
+                quorum.failed(detail=detail, silent=_silent_members(mesh, limit_ms))
+            elif self._engine.hears_quorum:
+                quorum.passed()
+                if problem := self.illness():
+                    commits.failed(detail=problem)
+                else:
+                    commits.passed()
 
     @property
     def is_starting(self) -> bool:
@@ -122,6 +145,18 @@ class Contact:
 
 def _silent_ms_max(request_timeout_ms: int) -> int:
     return max(SILENT_MS_MAX, 2 * request_timeout_ms)
+
+
+def _silent_members(mesh: Mesh, limit_ms: int) -> list[str]:
+    names = set()
+    heard = set()
+    # A member that has rotated its key has several numbers.
+    for number in filter(mesh.roster.is_member, mesh.roster.others()):
+        names.add(mesh.roster.name(number))
+        silence_ms = mesh.server.silence_ms(number)
+        if silence_ms is not None and silence_ms <= limit_ms:
+            heard.add(mesh.roster.name(number))
+    return sorted(names - heard)
 
 
 def link_state(silence_ms: int, request_timeout_ms: int, *, is_connected: bool) -> LinkState:

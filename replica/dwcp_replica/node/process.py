@@ -366,7 +366,7 @@ class ReplicaProcess:
         self._directory.retire(epoch)
         self._removed = True
         self.refusal = f"removed: epoch {epoch} does not include this member, so its key is erased"
-        _log.warning("removed", extra={"number": epoch})
+        _log.info("removed", extra={"number": epoch})
         await self._stop.wait()
 
     # --- api.host.Host --------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -262,6 +263,7 @@ class RunningReplica:
             ("leases", self._vote_on_leases),
             *self.modes.parts(),
             ("health", self.health.watch),
+            ("health", partial(self.health.log_outages, self.mesh)),
         ]
         return [self.supervisor.start(group, *part) for part in parts]
 

@@ -154,6 +154,25 @@ async def test_a_peer_whose_name_has_no_address_is_reported(pair: Pair) -> None:
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize(("patience_s", "expected"), [(600, []), (0, ["peer-not-reached"])])
+async def test_a_replica_that_is_not_announced_warns_only_if_that_lasts(
+    pair: Pair,
+    patience_s: int,
+    expected: list[str],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dwcp_replica.net.dialer.UNREACHED_S", patience_s)
+    caplog.set_level("WARNING")
+    joining = pair.local(1, Ed25519Signer.generate())
+    async with pair.listener(), Dialing(joining) as dialer:
+        await until(lambda: dialer.seen.failed["refused"] >= 3, what="three refusals")
+    reasons = ("refused", "hello-member")
+    warnings = [record.msg for record in caplog.records if vars(record).get("reason") in reasons]
+    assert warnings == expected
+
+
+@pytest.mark.thorough
 async def test_another_key_is_refused_by_the_server(pair: Pair) -> None:
     stranger = pair.local(1, Ed25519Signer.generate())
     async with pair.listener() as listener, Dialing(stranger) as dialer:
