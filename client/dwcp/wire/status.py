@@ -388,12 +388,12 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     started_at: str = ""
 
 
-def counted_evidence(status: StatusView, newest_epoch: int) -> list[EvidenceSummary]:
+def counted_evidence(status: StatusView, newest_epoch: int) -> tuple[EvidenceSummary, ...]:
     """The evidence in a status that may count towards the f+1 reports that convict a member."""
-    # A member that lags may believe witnesses whose keys have since been retired and stolen.
+    # A member that lags may believe a proof whose keys have since been retired and stolen.
     # Together with f liars, it could get an honest member replaced.
     is_current = (status.epoch or 0) >= newest_epoch
-    return [shown for shown in status.evidence if is_current or shown.kind != FORGED_ANSWER]
+    return status.evidence if is_current else ()
 
 
 def plain(text: str, length_max: int = 300) -> str:

@@ -379,7 +379,7 @@ def _loss_percent(running: RunningReplica) -> dict[str, int]:
 def _peers(running: RunningReplica) -> tuple[PeerView, ...]:
     status = running.engine.status
     roster = running.mesh.roster
-    # Suspicions count in any epoch, which a forged answer must not (`counted_evidence`).
+    # Suspicions also count if their reporter lags, and may then rest on retired witnesses.
     proven = {proof.member for proof in status.evidence if proof.kind != FORGED_ANSWER}
     age_ms = running.health.epoch_age_ms
     peers = []

@@ -120,9 +120,10 @@ async def test_a_signed_status_is_read() -> None:
 
 
 @pytest.mark.parametrize(("epoch", "count"), [(0, 0), (1, 1)])
-async def test_a_forged_answer_counts_only_in_the_newest_epoch(epoch: int, count: int) -> None:
+@pytest.mark.parametrize("kind", ["equivocation", "forged-answer"])
+async def test_evidence_counts_only_in_the_newest_epoch(kind: str, epoch: int, count: int) -> None:
     newest = msgspec.structs.replace(GENESIS, epoch=1)
-    shown = {"member": "demo-2", "kind": "forged-answer", "view": 0, "index": 5}
+    shown = {"member": "demo-2", "kind": kind, "view": 0, "index": 5}
     handler = status_handler(encoded(epoch=epoch, evidence=[shown]))
     verified = await ask(handler, lambda probe: probe.report(GENESIS, "now", newest))
     assert len(verified.evidence) == count

@@ -173,7 +173,7 @@ def _carry_over(old: Core, new: Core) -> None:
     # far ahead. Once an epoch has ended, we no longer assume that at most f of its members lie.
     new.clock.start(min(old.clock.ms, old.log.stamp_ms + INHERITED_MS))
     new.execution.inherit(old.execution)
-    new.evidence.inherit(old.evidence, lambda member: _number_in(new, old, member))
+    new.evidence.inherit(old.evidence, lambda member: _liar_in(new, old, member))
     new.evidence.inherit_forgers(old.evidence, new.record)
     for logged in old.log.after(min(new.record.start_index, old.log.last)):
         new.pool.dropped(logged.requests)
@@ -205,6 +205,15 @@ def _expect_leader(old: Core, new: Core) -> None:
         last_ms = min(old.peers.heard_ms.get(leader, 0), old.now_ms)
     until_ms = max(old.now_ms + old.timers.silent_wait_ms, last_ms + 3 * heartbeat_ms // 2)
     new.peers.miss_leader(new.view.primary, until_ms + old.timers.delay_ms)
+
+
+def _liar_in(new: Core, old: Core, liar: int) -> int | None:
+    """A convicted member's number in `new`, or None if the proof no longer counts against it."""
+    # If we have lagged, the key that lied may have been stolen after its member had retired it.
+    # So a proof follows a member to a new key only if a quorum has barred that member.
+    number = _number_in(new, old, liar)
+    has_same_key = new.record.member_with(old.record.members[liar].identity) is not None
+    return number if has_same_key or number in new.record.barred else None
 
 
 def _number_in(new: Core, old: Core, member: int) -> int | None:

@@ -45,8 +45,8 @@ class Convictions:
     def inherit(self, old: Convictions, renumber: Callable[[int], int | None]) -> None:
         """Take over the proofs of the previous epoch.
 
-        `renumber` converts a member's old number into its new number. It returns None if the member
-        has been removed.
+        `renumber` converts a member's old number into its new number. It returns None if the proof
+        no longer counts, for example because the member has been removed.
         """
         for proofs in (old.convicted, old.earlier):
             for member, proof in sorted(proofs.items()):

@@ -107,6 +107,21 @@ def test_a_convicted_member_stays_barred_with_a_new_key() -> None:
     assert [one.member for one in talk.replicas[1].status().evidence] == [0]
 
 
+def test_a_member_that_lags_drops_a_proof_against_a_retired_key() -> None:
+    talk = served()
+    framing = equivocation(talk)
+    talk.isolate(3)
+    talk.rekey(0)
+    talk.order(SAME)
+    talk.wait(1000)
+    talk.receive(3, 2, framing)
+    assert [found.member for found in talk.replicas[3].status().evidence] == [0]
+    talk.cut.clear()
+    talk.wait(1000)
+    status = talk.replicas[3].status()
+    assert (status.epoch, status.evidence) == (1, ())
+
+
 def test_a_replica_is_mute_in_an_epoch_whose_key_it_erased() -> None:
     talk = served()
     gone = talk.signers[1].public_key
