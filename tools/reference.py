@@ -123,7 +123,11 @@ def metrics_page() -> Iterator[str]:
     for title, port, registry in (
         ("Replica", "On the client port.", replica.registry),
         ("Gateway", "On the port of etcd's API, and on `--probes`.", gateway.registry),
-        ("Operator", "On port 8080.", OperatorMetrics()._registry),
+        (
+            "Operator",
+            "On port 8080. On a host, the supervisor [serves them](../how-to/monitoring.md).",
+            OperatorMetrics()._registry,
+        ),
     ):
         yield from (f"## {title}", port)
         yield _table(("metric", "type", "labels", "description"), sorted(_metrics(registry)))

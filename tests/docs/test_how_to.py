@@ -21,6 +21,7 @@ from support.collector import collecting
 from support.gateway.json_api import b64
 from support.pages import COMMAND_S_MAX, DOCS, Page, steps, stop
 from support.peers.s3 import s3_server
+from support.prometheus import promtool
 from support.replica.authority import Authority
 from support.replica.ports import free_port
 from support.wait import until_sync
@@ -55,6 +56,20 @@ def test_the_console_guide_works(here: Path) -> None:
         page.serve("dwcp up", ready="/console/")
         assert "<html" in page.sh("curl -sf http://127.0.0.1:2379/console/")
         assert json.loads(page.sh("dwcp report -o json"))["bytes"]
+
+
+def test_the_monitoring_guide_works(here: Path) -> None:
+    """tests/monitoring runs Prometheus with these files."""
+    with Page("how-to/monitoring.md", here) as page:
+        page.own["127.0.0.1:9379"] = f"127.0.0.1:{free_port()}"
+        up(page)
+        page.run("dwcp up --metrics", "curl")
+        page.sh("cmp dwcp-rules.yaml examples/monitoring/dwcp-rules.yaml")
+        page.save("several.yaml", "scrape_configs")
+        promtool("check", "config", here / "prometheus.yaml", here / "several.yaml")
+        page.sh("dwcp down")
+        page.sh("dwcp recover --yes")
+        assert "dwcp_ready" in page.sh("curl -sf http://127.0.0.1:9379/metrics/quickstart-0")
 
 
 def test_the_coordination_guide_works(here: Path) -> None:

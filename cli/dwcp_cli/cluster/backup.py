@@ -197,6 +197,7 @@ def create(
 ) -> None:
     """Take a backup of a cluster, and check it."""
     from dwcp_operator.backups.attempt import Attempt, BackupPolicy
+    from dwcp_operator.backups.local_deadline import note_interval
     from dwcp_operator.backups.volumes import Volumes
 
     if volumes is None and until is not None:
@@ -237,6 +238,7 @@ def create(
         return 0
 
     if every_s is not None:
+        note_interval(data_dir, every_s)
         repeat(lambda: _take_scheduled(take_backup, data_dir), every_s)
     sys.exit(take_backup())
 

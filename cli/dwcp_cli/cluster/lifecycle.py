@@ -14,6 +14,7 @@ Functions import the operator's code only when they need it, because it is slow 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -34,6 +35,7 @@ from dwcp_cli.common.exit_codes import (
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
 from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show
+from dwcp_runtime.addresses import split_address
 
 if TYPE_CHECKING:
     from dwcp_operator.local.layout import Layout, SupervisorLock, Update
@@ -48,6 +50,16 @@ def _port_or_off(text: str) -> int | None:
     if not (text.isascii() and text.isdigit() and 0 < int(text) < 65536):
         raise click.BadParameter(f"{text!r} is not a port: write a number such as 2379, or off")
     return int(text)
+
+
+def _address_or_off(text: str) -> str:
+    if text == "off":
+        return text
+    with suppress(ValueError):
+        _, port = split_address(text)
+        if port:
+            return text
+    raise click.BadParameter(f"{text!r} is not an address: write one like 127.0.0.1:9379, or off")
 
 
 # --- up --------------------------------------------------------------------------------------
@@ -85,6 +97,14 @@ def _port_or_off(text: str) -> int | None:
     help="The port on localhost for etcd's clients and the console. You can change it "
     "while the cluster runs. The port is remembered across restarts.",
 )
+@click.option(
+    "--metrics",
+    "metrics_address",
+    type=_address_or_off,
+    metavar="HOST:PORT|off",
+    help="Where Prometheus gets all metrics, in plain HTTP without a login. Off at first. You can "
+    "change it while the cluster runs. The address is remembered across restarts.",
+)
 @RESULT
 def up(
     file: Path | None,
@@ -95,6 +115,7 @@ def up(
     dry_run: bool,
     timeout_s: float,
     gateway_port: int | None,
+    metrics_address: str | None,
 ) -> None:
     """Start a local cluster, or apply a changed manifest to it.
 
@@ -110,6 +131,8 @@ def up(
     """
     from dwcp_operator.local.control import check_machine
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
+    from dwcp_operator.local.layout import Layout
+    from dwcp_operator.local.metrics_server import check_address, request_address
     from dwcp_operator.local.optional_cel import check_cel
     from dwcp_operator.local.up import choose_gateway_port, implied_manifest
 
@@ -119,6 +142,8 @@ def up(
     wanted = read_manifest(file, data_dir)
     with exit_on(EXIT_REFUSED, LocalError):
         check_machine(data_dir, wanted)
+        if metrics_address is not None:
+            check_address(Layout(data_dir), metrics_address)
         if warning := check_cel(data_dir, wanted):
             click.echo(f"Warning: {warning}", err=True)
     if dry_run:
@@ -129,17 +154,20 @@ def up(
         layout, lock = _prepare(None if file is None else wanted, data_dir)
     except AlreadyRunningError as running:
         is_port_named = port_source is click.core.ParameterSource.COMMANDLINE
-        if file is not None:
-            if is_port_named and gateway_port is None:
-                _move_gateway(data_dir, None)
-            _apply(file, wanted, data_dir, timeout_s, gateway_port if is_port_named else None)
-        elif is_port_named:
-            _move_gateway(data_dir, gateway_port)
-            state = f"on port {gateway_port}" if gateway_port else "off"
-            show({"gatewayPort": gateway_port}, f"The gateway is {state}.")
-        else:
+        if file is None and not is_port_named and metrics_address is None:
             fail(EXIT_REFUSED, running)
+        _change_running(
+            file,
+            wanted,
+            data_dir,
+            timeout_s,
+            gateway_port,
+            metrics_address,
+            is_port_named=is_port_named,
+        )
         return
+    if metrics_address is not None:
+        request_address(layout, metrics_address)
     is_default_port = port_source is click.core.ParameterSource.DEFAULT
     gateway_port = choose_gateway_port(layout, gateway_port, is_default=is_default_port)
     # A new site cannot start before it has a policy.
@@ -209,6 +237,37 @@ def _prepare(wanted: DWCPCluster | None, data_dir: Path) -> tuple[Layout, Superv
         raise
     except (LocalError, NoFreePortsError) as error:
         fail(EXIT_REFUSED, error)
+
+
+def _change_running(
+    file: Path | None,
+    wanted: DWCPCluster,
+    data_dir: Path,
+    timeout_s: float,
+    gateway_port: int | None,
+    metrics_address: str | None,
+    *,
+    is_port_named: bool,
+) -> None:
+    """Give the running supervisor the manifest and the addresses that the user has named."""
+    from dwcp_operator.local.errors import LocalError
+    from dwcp_operator.local.layout import Layout
+    from dwcp_operator.local.metrics_server import OFF, move_server
+
+    if metrics_address is not None:
+        with exit_on(EXIT_REFUSED, LocalError):
+            move_server(Layout(data_dir.absolute()), metrics_address, timeout_s)
+    if file is not None:
+        if is_port_named and gateway_port is None:
+            _move_gateway(data_dir, None)
+        _apply(file, wanted, data_dir, timeout_s, gateway_port if is_port_named else None)
+    elif is_port_named:
+        _move_gateway(data_dir, gateway_port)
+        state = f"on port {gateway_port}" if gateway_port else "off"
+        show({"gatewayPort": gateway_port}, f"The gateway is {state}.")
+    else:
+        state = "off" if metrics_address == OFF else f"served on {metrics_address}"
+        show({"metricsAddress": metrics_address}, f"Metrics are {state}.")
 
 
 def _apply(

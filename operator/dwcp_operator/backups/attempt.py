@@ -165,7 +165,7 @@ class Attempt:
             if policy.deletes:
                 self._prune(policy, on_removed)
         if volumes is None:
-            self._note_for_console(row)
+            self._note_success(row)
         row["seconds"] = round(time.monotonic() - self._began_s, 3)
         if "warning" in row:
             self._warnings.insert(0, str(row["warning"]))
@@ -173,8 +173,8 @@ class Attempt:
             row["warning"] = "; ".join(self._warnings)[:1500]
         return row
 
-    def _note_for_console(self, row: dict[str, object]) -> None:
-        """Write a file that tells a local cluster's web console about this backup.
+    def _note_success(self, row: dict[str, object]) -> None:
+        """Write a file that tells a local cluster's supervisor and web console about this backup.
 
         On Kubernetes, the console reads the DWCPBackup's status instead.
         """

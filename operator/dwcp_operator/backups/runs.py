@@ -14,6 +14,7 @@ from typing import Final, NoReturn
 
 from dwcp_runtime.os_errors import explain
 
+GRACE_S_MAX: Final = 12 * 3600
 RETRY_S_MAX: Final = 60
 ERROR_LENGTH_MAX: Final = 3000
 """The result becomes a Pod's termination message, which Kubernetes limits to 4,096 bytes."""
@@ -24,6 +25,11 @@ def repeat(run: Callable[[], bool], every_s: float) -> NoReturn:
     while True:
         has_succeeded = run()
         time.sleep(every_s if has_succeeded else min(every_s, RETRY_S_MAX))
+
+
+def grace_s(interval_s: float) -> float:
+    """How late a run may be before it is overdue, if runs are `interval_s` apart."""
+    return min(interval_s / 2, GRACE_S_MAX)
 
 
 def save_result(file: Path | None, result: dict[str, object]) -> None:

@@ -55,7 +55,7 @@ class OperatorMetrics:
         backup_labels = ["backup_namespace", "backup_cluster", "backup"]
         self.backup_deadline = self._gauge(
             "backup_deadline_timestamp_seconds",
-            "When the last good backup of a scheduled DWCPBackup becomes too old",
+            "When the last backup of a scheduled DWCPBackup or a local cluster becomes too old",
             backup_labels,
         )
         self.audit_gap = self._gauge(

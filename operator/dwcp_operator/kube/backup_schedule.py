@@ -16,10 +16,10 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from cronsim import CronSim, CronSimError
 
 from dwcp.limits import Backoff
+from dwcp_operator.backups.runs import grace_s
 
 RETRY: Final = Backoff(10_000, 600_000)
 CLOCK_SKEW_S_MAX: Final = 30
-GRACE_S_MAX: Final = 12 * 3600
 _MACROS: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
@@ -76,7 +76,7 @@ class Schedule:
         """
         due_s = self.next_s(succeeded_s)
         pause_s = self.next_s(due_s) - due_s
-        return due_s + min(pause_s / 2, GRACE_S_MAX)
+        return due_s + grace_s(pause_s)
 
 
 def _for_cronsim(text: str) -> str:

@@ -281,10 +281,10 @@ def port_in_use(layout: Layout, port: int) -> str:
     )
 
 
-def answers(port: int) -> bool:
-    """True when something listens on this loopback port."""
+def answers(port: int, host: str = ports.LOOPBACK) -> bool:
+    """True when something listens on this port."""
     try:
-        with socket.create_connection((ports.LOOPBACK, port), timeout=1):
+        with socket.create_connection((host, port), timeout=1):
             return True
     except OSError:
         return False

@@ -149,6 +149,8 @@ class Layout:
         """Process id and start time of the gateway."""
         self.gateway_port = root / "gateway-port"
         """The port that the user wants for the gateway (the server for etcd's API), or `off`."""
+        self.metrics_address = root / "metrics-address"
+        """Where the supervisor serves metrics: HOST:PORT, or `off`."""
         self.lock = root / "supervisor.lock"
         """The file that the supervisor keeps locked while it runs."""
         self.status = root / "status.json"

@@ -26,6 +26,7 @@ from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
 from dwcp_operator.local.gateway import LocalGateway
 from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
+from dwcp_operator.local.metrics_server import MetricsServer
 from dwcp_operator.local.platform import LocalPlatform
 from dwcp_operator.local.processes import file_of, rotate
 from dwcp_operator.local.status_file import forget_health
@@ -67,6 +68,8 @@ class Supervisor:
         self._ours = file_of(psutil.Process(), layout)
         self._watch = DirectoryWatch(layout.lock, emit, exit_code=1)
         self._gateway = LocalGateway(layout, emit)
+        self._metrics = OperatorMetrics()
+        self._metrics_server = MetricsServer(layout, self._metrics, emit)
         self._processes = MemberProcesses(layout, emit)
         # The previous run's status may say "ready". Reset that before `LocalPlatform` loads it.
         forget_health(layout, open_layout(layout.root).file)
@@ -100,6 +103,7 @@ class Supervisor:
                     await self._after_failure(error)
             await self._stop_members()
         finally:
+            await self._metrics_server.close()
             self._layout.supervisor_file.unlink(missing_ok=True)
 
     async def _after_failure(self, error: Exception) -> None:
@@ -124,10 +128,11 @@ class Supervisor:
 
     async def _reconcile(self, http: aiohttp.ClientSession) -> None:
         reconciler = Reconciler(
-            self._platform, http, OperatorMetrics(), progress_s=WRITE_S, check_s=CHECK_S
+            self._platform, http, self._metrics, progress_s=WRITE_S, check_s=CHECK_S
         )
         try:
             while not self._stop.is_set():
+                await self._metrics_server.follow_request()
                 if self._platform.has_changed():
                     reconciler.touch()
                 delay_s = await reconciler.round()

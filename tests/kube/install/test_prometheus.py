@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import json
-import shutil
-import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode, urlsplit
-from urllib.request import urlopen
+from urllib.parse import urlsplit
 
 import pytest
 import yaml
@@ -20,8 +17,7 @@ from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_runtime.expiry import Validity
 from support.cli.local import MANIFEST, Local, local_cluster
 from support.kube.subjects import subject
-from support.replica.ports import free_port
-from support.sandbox.host import packages
+from support.prometheus import Prometheus, prometheus, promtool
 from support.sandbox.shell import wait_until
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(300)]
@@ -57,21 +53,10 @@ def cluster(tmp_path: Path) -> Iterator[Local]:
         yield local
 
 
-@pytest.fixture(scope="module", autouse=True)
-def prometheus() -> None:
-    if shutil.which("promtool") is None:
-        packages.install(["prometheus"])
-
-
 def rules() -> dict[str, Any]:
     spec = monitoring.prometheus_rule(subject())["spec"]
     assert isinstance(spec, dict)
     return spec
-
-
-def promtool(*words: str | Path) -> None:
-    done = subprocess.run(["promtool", *words], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("alert", RAISED_BY)
@@ -331,8 +316,8 @@ def test_the_certificate_alerts_come_in_time(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def server(cluster: Local, tmp_path: Path) -> Iterator[str]:
-    """Run a Prometheus that scrapes a local cluster, and yield its address."""
+def server(cluster: Local, tmp_path: Path) -> Iterator[Prometheus]:
+    """Run a Prometheus that scrapes a local cluster."""
     cluster.ok("up", "-f", str(MANIFEST), "--detach")
     targets = [
         {
@@ -353,33 +338,19 @@ def server(cluster: Local, tmp_path: Path) -> Iterator[str]:
         ],
     }
     (tmp_path / "prometheus.yaml").write_text(yaml.safe_dump(config))
-    listen = f"127.0.0.1:{free_port()}"
-    command = ["prometheus", f"--config.file={tmp_path / 'prometheus.yaml'}"]
-    command += [f"--storage.tsdb.path={tmp_path / 'tsdb'}", f"--web.listen-address={listen}"]
-    with (tmp_path / "prometheus.log").open("wb") as log:
-        process = subprocess.Popen(command, stdout=log, stderr=log)
-        yield f"http://{listen}"
-        process.terminate()
-        process.wait(20)
+    with prometheus(tmp_path / "prometheus.yaml", tmp_path) as running:
+        yield running
 
 
-def test_every_panel_shows_data(server: str, cluster: Local) -> None:
+def test_every_panel_shows_data(server: Prometheus, cluster: Local) -> None:
     (text,) = monitoring.dashboard(subject())["data"].values()
     queries = {panel["title"]: panel["targets"][0]["expr"] for panel in json.loads(text)["panels"]}
 
     def missing() -> str:
         cluster.ok("put", "panel", "data")
-        return ", ".join(title for title, query in queries.items() if not has_data(server, query))
+        return ", ".join(title for title, query in queries.items() if not server.series(query))
 
     wait_until(missing, timeout_s=90)
-
-
-def has_data(server: str, query: str) -> bool:
-    try:
-        with urlopen(f"{server}/api/v1/query?{urlencode({'query': query})}", timeout=5) as answer:
-            return bool(json.load(answer)["data"]["result"])
-    except OSError:
-        return False
 
 
 @pytest.mark.parametrize(
