@@ -36,6 +36,7 @@ from dwcp.wire.status import (
 )
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import EvidenceFound
+from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.consensus.modes.decide import Mode
 from dwcp_replica.consensus.modes.reach import Reach
 from dwcp_replica.consensus.rules.evidence import position_of
@@ -43,7 +44,6 @@ from dwcp_replica.net.roster import Roster
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.node.health import Contact, link_state, suspicion
 from dwcp_replica.node.running_replica import RunningReplica
-from dwcp_replica.store.store import Store
 from dwcp_replica.store.trail_backlog import Backlog
 
 VERSION: Final = version("dwcp")
@@ -132,21 +132,26 @@ def illness_of(why_not_voting: str | None, running: RunningReplica | None) -> st
     return "it does not run" if running is None else running.health.illness()
 
 
-def _backlogs(store: Store) -> dict[str, Backlog]:
+def _backlogs(running: RunningReplica) -> dict[str, Backlog]:
     """Return how far each archive lags behind, keyed by the archive's id.
 
     The *audit trail* records who changed what, and drops its oldest rows when it is full. An
     *archive* copies the rows before they are dropped.
     """
-    if store.is_fetching_state:
+    store = running.store
+    if store.is_fetching_state or running.me is None:
         return {}
+    identity = running.record.members[running.me].identity
+    site = shares_of(running.record).members.get(identity)
     trail = store.trail.backlogs()
     # Under the id `NO_ARCHIVE`, report the lag that an archive would have if it were created now.
     # Such an archive would start at the trail's oldest remaining row, so no rows count as lost.
     of_new_archive = Backlog(trail.after(TrailPosition()).ratio, has_lost_rows=False)
     backlogs = {NO_ARCHIVE: of_new_archive}
     for archive in store.key_store.archives.all():
-        backlogs[archive.id.hex()] = trail.after(archive.position)
+        # Another site could raise our alerts at will, by neglecting its own archive.
+        if site is None or store.key_store.access.belongs_to_site(archive.holder, site.name):
+            backlogs[archive.id.hex()] = trail.after(archive.position)
     return backlogs
 
 
@@ -181,7 +186,7 @@ def refresh(
     site_quota = running.store.key_store.quota.sites
     if site_quota is not None:
         metrics.show_prefixes(site_quota.view())
-    metrics.show_archives(_backlogs(running.store))
+    metrics.show_archives(_backlogs(running))
     metrics.pre_prepare_log_size.set(status.last - status.stable)
     metrics.prepare_log_size.set(status.prepare_log_size)
     metrics.commit_log_size.set(status.commit_log_size)

@@ -22,6 +22,7 @@ from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import Connector
 from dwcp.net.tls import pinned
+from dwcp.wire.audit import ARCHIVE_ID_BYTES, ArchivePrepared, ArchivePrepareRequest
 from dwcp.wire.constants import VALID_MS
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.envelope import Rejected
@@ -42,7 +43,7 @@ from dwcp_runtime.wire.backup import Permit
 from support.audit import audited
 from support.client.members import signer
 from support.net.raw import transport_of
-from support.replica.harness import RawClient, Tasks
+from support.replica.harness import Place, RawClient, Tasks
 from support.replica.site_keys import NAMES, clients_of, list_of, policy_of
 from support.wait import until
 
@@ -105,6 +106,26 @@ async def test_reads_skip_the_log_and_other_sites_get_no_replays_or_metrics(
             other.get(f"{place.url}/metrics") as response,
         ):
             assert response.status == 403
+
+
+@pytest.mark.thorough
+async def test_an_archive_shows_only_in_the_metrics_of_its_own_site(tmp_path: Path) -> None:
+    archive_id = b"a" * ARCHIVE_ID_BYTES
+    async with named(Tasks(tmp_path)) as cluster:
+        raw = await grow(cluster)
+        records = tuple(raw.records.certified)
+        async with Client.connect(raw.records.genesis, raw.signer, records=records) as client:
+            await driver_of(client).ask(ArchivePrepareRequest(archive_id), ArchivePrepared)
+            await client.put("k", "v")
+
+        async def has_executed(place: Place) -> bool:
+            return await cluster.http.metric(place, "dwcp_store_revision") == 2
+
+        for place in cluster.places[:3]:
+            await until(partial(has_executed, place), what="the put")
+            _, metrics, _ = await cluster.http.call("GET", f"{place.url}/metrics")
+            is_shown = archive_id.hex() in metrics.decode()
+            assert is_shown == (place.name == "test-paris-0")
 
 
 async def test_any_site_may_ask_a_witness_but_gets_no_data(tmp_path: Path) -> None:

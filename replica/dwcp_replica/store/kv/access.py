@@ -269,6 +269,10 @@ class AccessTable:
         self._meter.charge(len(written) * len(caller.rights.write) // GRANTS_PER_UNIT)
         return are_within(written, caller.rights.write)
 
+    def belongs_to_site(self, owner: bytes, site: str) -> bool:
+        """True if the owner of a lease or of an archive is this site."""
+        return self._site_of(owner) == SITE_OWNER + site.encode()
+
     def _site_of(self, owner: bytes) -> bytes:
         """Return the site of a lease's owner.
 
