@@ -196,7 +196,7 @@ groups:
       summary: 'DWCP at {{ $labels.instance }}: no backup has succeeded for too long.'
       runbook: docs/how-to/alerts.md#dwcpbackuptooold
   - alert: DWCPAuditArchiveBehind
-    expr: quantile by (instance, archive) (0.5, dwcp_audit_unarchived_ratio{job="dwcp",role="member",archive!="none"}) > 0.5
+    expr: count by (instance, archive) (dwcp_audit_unarchived_ratio{job="dwcp",role="member",archive!="none"} > 0.5) > on (instance) group_left () count by (instance) (dwcp_ready{job="dwcp",role="member"}) / 2
     for: 1m
     labels:
       severity: warning
@@ -204,7 +204,7 @@ groups:
       summary: DWCP at {{ $labels.instance }} will drop audit rows unless the archive {{ $labels.archive }} is updated soon.
       runbook: docs/how-to/alerts.md#dwcpauditarchivebehind
   - alert: DWCPAuditRowsLost
-    expr: quantile by (instance, archive) (0.5, dwcp_audit_rows_lost{job="dwcp",role="member",archive!="none"}) > 0
+    expr: count by (instance, archive) (dwcp_audit_rows_lost{job="dwcp",role="member",archive!="none"} > 0) > on (instance) group_left () count by (instance) (dwcp_ready{job="dwcp",role="member"}) / 2
     for: 0m
     labels:
       severity: critical

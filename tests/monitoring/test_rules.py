@@ -44,6 +44,7 @@ HEALTHY: Series = {
     **member("store_quota_bytes", 100),
     **member("audit_unarchived_ratio", 1, 'archive="none"'),
 }
+SECOND_MEMBER: Series = {("dwcp_ready", 'role="member",process="demo-1"'): 1}
 CASES: list[tuple[str | None, Series]] = [
     ("NoQuorum", supervisor("votes", 2)),
     ("QuorumAtRisk", supervisor("votes", 3)),
@@ -73,16 +74,14 @@ CASES: list[tuple[str | None, Series]] = [
     (None, member("refusals_total", RISING, 'site="paris",owner="site/ohio"')),
     (None, member("refusals_total", RISING, 'owner="other"')),
     ("ClockSkew", member("clock_skew_seconds", 300)),
-    (
-        "DocumentsNearlyFull",
-        member("documents_size_bytes", 9) | member("documents_share_bytes", 10),
-    ),
+    ("LimitNear", member("limit_used_ratio", 0.8, 'limit="prefix-bytes",owner="shared/"')),
     ("FileDamaged", member("file_damage_total", RISING)),
     ("InternalError", member("internal_errors_total", RISING)),
     ("BackupTooOld", supervisor("backup_deadline_timestamp_seconds", 60)),
     (None, member("operator_backup_deadline_timestamp_seconds", 60)),
     ("AuditArchiveBehind", member("audit_unarchived_ratio", 0.6, 'archive="a"')),
     ("AuditRowsLost", member("audit_rows_lost", 1, 'archive="a"')),
+    (None, member("audit_rows_lost", 1, 'archive="invented"') | SECOND_MEMBER),
     ("CertificateExpiring", gateway("certificate_renew_by_timestamp_seconds", 60)),
     ("CertificateExpired", gateway("certificate_expiry_timestamp_seconds", 60)),
     (

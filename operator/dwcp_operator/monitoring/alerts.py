@@ -243,12 +243,12 @@ def _limit_alerts(scope: Scope) -> Iterator[Rule]:
     )
 
 
-def _at_majority(scope: Scope, query: str) -> str:
-    """The limits and owners that `query` finds at a majority of the members."""
-    # A median would not do: a liar could invent an owner for which it has the only series.
+def _at_majority(scope: Scope, query: str, labels: tuple[str, ...] = ("limit", "owner")) -> str:
+    """The values of these labels that `query` finds at a majority of the members."""
+    # A median would not do: a liar could invent a label's value for which it has the only series.
     half = f"count{scope.by()}(dwcp_ready{{{scope.members}}}) / 2"
     in_same_cluster = f"on ({', '.join(scope.cluster_labels)}) group_left ()"
-    return f"count{scope.by('limit', 'owner')}({query}) > {in_same_cluster} {half}"
+    return f"count{scope.by(*labels)}({query}) > {in_same_cluster} {half}"
 
 
 def _refusals(*matchers: str) -> str:
@@ -329,13 +329,15 @@ def _audit_alerts(scope: Scope) -> Iterator[Rule]:
     before they are dropped. On Kubernetes, only the archives of scheduled DWCPBackups have alerts.
     On hosts, all archives do, because a supervisor does not know who writes them.
     """
-    labels = scope.members
     if scope.kubernetes is None:
-        labels += f',archive!="{NO_ARCHIVE}"'
-    behind = f"quantile{scope.by('archive')}(0.5, dwcp_audit_unarchived_ratio{{{labels}}}) > 0.5"
-    lost = f"quantile{scope.by('archive')}(0.5, dwcp_audit_rows_lost{{{labels}}}) > 0"
-    archive = "{{ $labels.archive }}"
-    if scope.kubernetes is not None:
+        existing = f'{{{scope.members},archive!="{NO_ARCHIVE}"}}'
+        behind = _at_majority(scope, f"dwcp_audit_unarchived_ratio{existing} > 0.5", ("archive",))
+        lost = _at_majority(scope, f"dwcp_audit_rows_lost{existing} > 0", ("archive",))
+        archive = "{{ $labels.archive }}"
+    else:
+        members = f"{{{scope.members}}}"
+        behind = f"quantile by (archive) (0.5, dwcp_audit_unarchived_ratio{members}) > 0.5"
+        lost = f"quantile by (archive) (0.5, dwcp_audit_rows_lost{members}) > 0"
         schedules = _archive_schedules(scope.kubernetes)
         behind = f"{schedules} and on (archive) {behind}"
         # The members reset `dwcp_audit_rows_lost` at the DWCPBackup's next run, perhaps before
