@@ -517,7 +517,7 @@ class Client(Calls):
 
     @property
     def liars(self) -> Mapping[str, str]:
-        """Maps the name of each member that was caught lying to a description of the lie."""
+        """Maps each member that contradicted the others to what it did, and whether it's proven."""
         return self._driver.liars
 
     @property

@@ -44,6 +44,7 @@ from dwcp._session.epoch_follower import Confirmations, EpochFollower
 from dwcp._session.history_guard import HistoryGuard
 from dwcp._session.history_probe import HistoryProbe
 from dwcp._session.in_flight import Output
+from dwcp._session.lie_reporter import LieReporter
 from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits, checked_value
 from dwcp._session.outcomes import (
     Broken,
@@ -190,11 +191,11 @@ class Driver:
         connect = partial(self._connection, signs)
         self._connections = MemberConnections(checker, connect, self._lifecycle.start_task)
         self._core.sources.is_sending = self._connections.is_receiving
+        self._lies = LieReporter(checker, self.tell_members, partial(self.execute, timeout_ms=None))
         self.watches = Subscriptions(
-            checker, self._core.sources, self._send_pull, self._history, self._on_lie
+            checker, self._core.sources, self._send_pull, self._history, self._lies.report
         )
         self._documents = LazyDocuments(self._hooks, document_file, via)
-        self._reported_liars: set[str] = set()
         self._waiters: dict[int, Waiter] = {}
         self._deadlines = Deadlines(self._on_timeout)
         self._loop: asyncio.AbstractEventLoop
@@ -231,6 +232,7 @@ class Driver:
             self._lifecycle.start_task(place.until_cancelled(self._stop), "dwcp-loop")
             self._lifecycle.start_task(self._follower.run(), "dwcp-epochs")
             self._lifecycle.start_task(self._probe.run(), "dwcp-history")
+            self._lifecycle.start_task(self._lies.run(), "dwcp-doubts")
             self._follow_key()
             self._connections.follow_members()
             self._documents.send_saved()
@@ -453,11 +455,8 @@ class Driver:
 
     @property
     def liars(self) -> Mapping[str, str]:
-        """Maps the name of each member that was caught lying to a description of the lie."""
-        peers = self._core.checker.peers
-        lies = {member: f"{lie} (a watch)" for member, lie in self.watches.core.lies.items()}
-        lies |= {member: lie.describe() for member, lie in self._core.lies.items()}
-        return {peers[member].name: lie for member, lie in sorted(lies.items())}
+        """See Client.liars."""
+        return dict(sorted(self._lies.descriptions.items()))
 
     @property
     def public_key(self) -> bytes:
@@ -677,14 +676,9 @@ class Driver:
         for ticket, outcome in out.outcomes:
             self._finish(ticket, outcome)
         for lie in out.lies:
-            self._on_lie(lie.member, lie.describe())
-
-    def _on_lie(self, member: int, description: str) -> None:
-        name = self._core.checker.peers[member].name
-        # One line per member, so that a liar cannot flood the log.
-        if name not in self._reported_liars:
-            self._reported_liars.add(name)
-            _log.warning("member %s lied: it %s", name, description)
+            self._lies.report(lie.member, lie.describe(), lie.proof)
+        if out.doubts:
+            self._lies.add_doubts(out.doubts)
 
     def _send_pull(self, member: int, pull: Pull) -> None:
         self._probe.check_after_outage()

@@ -74,7 +74,7 @@ class GatewayMetrics(Collector):
         self.registry.register(self)
         self.tls = TlsMonitor(self.registry)
         gauge = partial(Gauge, namespace="dwcp_gateway", registry=self.registry)
-        self.liars = gauge("liars", "Members proven to have lied to the gateway.")
+        self.liars = gauge("liars", "Members whose answers contradicted the others, proven or not.")
         self.connected = gauge("replicas_connected", "Members connected to the gateway.")
         self.refused = gauge("replies_refused", "Dropped messages from members.", ("reason",))
         self.reads = gauge("reads", "Attempts to read without consensus, by outcome.", ("ended",))

@@ -157,7 +157,8 @@ async def test_a_liar_changes_nothing_and_is_named(
     await until(lambda: client.liars, what="the liar is named")
     assert list(client.liars) == ["test-0"]
     assert "signed" in client.liars["test-0"]
-    assert "member test-0 lied" in caplog.text
+    assert "member test-0 signed" in caplog.text
+    assert "lied" not in caplog.text, "these members name no basis, so nothing is proven"
 
 
 @pytest.mark.thorough

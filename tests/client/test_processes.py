@@ -108,11 +108,10 @@ async def test_a_liar_is_outvoted_and_named(tmp_path: Path) -> None:
             assert (kv.value, kv.version) == (b"4", 5)
             await until(lambda: client.liars, what="the liar is named")
             assert list(client.liars) == [processes.places[2].name]
-        warned = "warning: member test-2 lied"
+        warned = "warning: member test-2 signed"
         for _ in range(100):
             code, out, problems = await dwcp(directory, "get", "a")
             assert (code, out) == (0, b"a\n4\n")
-            # A reply to a read proves nothing if it claims a later revision. One to a write does.
             code, out, problems = await dwcp(directory, "put", "a", "4")
             assert (code, out) == (0, b"OK\n")
             if warned in problems:

@@ -101,6 +101,7 @@ async def test_one_liar_changes_nothing_that_is_delivered(
         if lie is not compacted:  # a member may really have compacted what others still have
             await until(lambda: client.liars, what="the liar is named")
             assert set(client.liars) == {"test-1"}
+            await until(lambda: loopback.nodes[0].accused == {"test-1"}, what="the accusation")
 
 
 @pytest.mark.thorough

@@ -209,7 +209,7 @@ def test_clusters_with_crash_trust_answer_every_operation(n: int) -> None:
 
 def test_a_client_names_the_member_that_answers_wrongly() -> None:
     _, simulation = run_with_liars("wrong-replies", 4, 6)
-    named = set().union(*(client.session.lies for client in simulation.clients))
+    named = set().union(*(client.session.checker.suspects for client in simulation.clients))
     assert named == {3}
 
 

@@ -8,9 +8,10 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from dwcp._session.lie_reporter import PROVEN, UNPROVEN
 from dwcp_torture.logs import ACCUSATIONS
 
-ACCUSATION = re.compile("|".join((*ACCUSATIONS, r"member \S+ lied: ")))
+ACCUSATION = re.compile("|".join((*ACCUSATIONS, PROVEN, UNPROVEN)))
 """What a member, or a client in any program, logs about a liar."""
 TEXT_MAX = 4000
 TRACEBACK_LINES_MAX = 40

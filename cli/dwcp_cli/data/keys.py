@@ -271,7 +271,7 @@ def write(
 def with_client(
     source: Source, timeout_s: float, run: Callable[[Client], Coroutine[Any, Any, _T]]
 ) -> _T:
-    """Run one operation, and warn about members that lied. Turn errors into exit codes."""
+    """Run one operation, and warn about false answers. Turn errors into exit codes."""
 
     async def session(files: ClientFiles) -> _T:
         client = client_of(files, deadline_ms=max(1, int(timeout_s * 1000)), short_lived=True)
@@ -283,7 +283,7 @@ def with_client(
                 raise errors.Refused(error.code, f"{error}{details}", reason=error.reason) from None
             finally:
                 for name, lie in client.liars.items():
-                    click.echo(f"warning: member {name} lied: it {lie}", err=True)
+                    click.echo(f"warning: member {name} {lie}", err=True)
 
     try:
         if isinstance(source, Path):

@@ -17,6 +17,7 @@ from dwcp._session.history_guard import Position
 from dwcp._session.large_reply import LargeReply
 from dwcp._session.operation_queue import Group
 from dwcp._session.outcomes import Declined, TicketOutcome, TicketProgress, Unknown
+from dwcp._session.read_lies import Doubt
 from dwcp._session.reply_checker import Answer, Collector, Lie, Rejection
 from dwcp.limits import transfer_ms
 from dwcp.results import Answered
@@ -64,6 +65,7 @@ class Output(Struct):
     releases: list[tuple[int, ReleaseReply]] = field(default_factory=list)
     outcomes: list[tuple[int, TicketOutcome]] = field(default_factory=list)
     lies: list[Lie] = field(default_factory=list)
+    doubts: dict[int, Doubt] = field(default_factory=dict)
 
 
 class InFlight(Struct):

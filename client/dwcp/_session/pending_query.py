@@ -30,7 +30,7 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
-from dwcp.wire.query import Query, QueryReply
+from dwcp.wire.query import Query, QueryReply, decode_query_body
 
 ReadKind = Literal["fast", "serializable", "page"]
 Content = tuple[int, bytes]
@@ -91,6 +91,8 @@ class PendingQuery(Struct, kw_only=True):
     index: int = 0
     """A log index that at least one honest signer of the accepted replies had reached."""
     download: Download | None = None
+    reported: set[tuple[int, bool]] = field(default_factory=set)
+    """The lies that were found so far, as (member, is proven)."""
     fetch: Query | None = None
     """A second query that fetches the accepted results, if the source has not sent them."""
 
@@ -135,6 +137,19 @@ class PendingQuery(Struct, kw_only=True):
         """Keep the results of a reply that came from `with_hash`."""
         if reply.results and reply.hash not in self.copies:
             self.copies[reply.hash] = Copy(reply.results, member, now_ms)
+
+    def drop_results_above(self, size_bytes: int) -> None:
+        """Keep only the hashes of large results."""
+        large = {hashed for hashed, copy in self.copies.items() if len(copy.results) > size_bytes}
+        if not large:
+            return
+
+        def shrunk(vote: QueryReply) -> QueryReply:
+            return vote.without_results() if vote.hash in large else vote
+
+        self.copies = {hashed: copy for hashed, copy in self.copies.items() if hashed not in large}
+        self.votes = {member: list(map(shrunk, own)) for member, own in self.votes.items()}
+        self.accepted = tuple(map(shrunk, self.accepted))
 
     def accepted_copy(self) -> Copy | None:
         """Return the results that match the accepted hash, or None if they have not arrived."""
@@ -187,7 +202,7 @@ class PendingQuery(Struct, kw_only=True):
     def contradict(self, first: QueryReply, second: QueryReply) -> bool:
         """True if two replies give different results for the same state, so that one is a lie.
 
-        Only successful reads of keys can prove a lie. Other results may differ between honest
+        Only successful reads of keys are compared. Other results may differ between honest
         members at the same revision. For example, a read may fail or be postponed on just one
         member, perhaps because that member has already compacted its history. Leases and accounts
         can also change while the revision stays the same.
@@ -198,12 +213,12 @@ class PendingQuery(Struct, kw_only=True):
         second = self.with_results(second)
         results = (*(results_of(first.results) or ()), *(results_of(second.results) or ()))
         # If the query has several reads, a hash without results may hide a failed read, and so
-        # proves no lie. If the query has only one read, a hash means success. If the read had
+        # shows no lie. If the query has only one read, a hash means success. If the read had
         # failed, the member would have sent the error instead of a hash.
-        lacks_results = first.is_hash_only or second.is_hash_only
-        has_several_reads = max(self.order) > 0
-        if lacks_results and (has_several_reads or not results):
-            return False
+        if first.is_hash_only or second.is_hash_only:
+            reads = decode_query_body(self.query.body).operations
+            if len(reads) > 1 or type(reads[0]) not in (RangeRequest, TxnRequest, PageRequest):
+                return False
         return set(map(type, results)) <= {RangeResponse, TxnResponse, PageResponse}
 
 

@@ -66,6 +66,7 @@ from dwcp._session.operation_queue import Group, OperationQueue
 from dwcp._session.outcomes import TicketOutcome, TicketProgress
 from dwcp._session.pages import PageSize, fixed_page
 from dwcp._session.pending_query import Copy, PendingQuery, ReadKind, at_revision
+from dwcp._session.read_lies import KEPT_BYTES_MAX, Doubt, find_lies, lies_in_fetched
 from dwcp._session.reply_checker import (
     NOTHING,
     Finding,
@@ -109,8 +110,7 @@ ASK_ALL_EVERY: Final = 16
 WIDEN_SHARE: Final = 4
 """After `Limits.read_ms / WIDEN_SHARE`, an unanswered query also goes to the remaining members."""
 SETTLED_MAX: Final = 64
-SETTLED_BYTES_MAX: Final = 64 * 1024
-"""Answers up to this size are kept for a while, so that a lie in a late reply is detected."""
+"""This many answered queries are kept, so that a lie in a late reply is detected."""
 COPIES_BYTES_MAX: Final = 8 * 1024 * 1024
 """The limit for the total size of duplicated results in one query.
 
@@ -128,6 +128,7 @@ class ReadOutput(Struct):
     answers: list[tuple[int, TicketOutcome]] = field(default_factory=list)
     ordered: list[Group] = field(default_factory=list)
     lies: list[Lie] = field(default_factory=list)
+    doubts: dict[int, Doubt] = field(default_factory=dict)
 
 
 class Reads:
@@ -283,7 +284,11 @@ class Reads:
             message = asked.with_hash(message)
         if member in asked.senders:
             self._take_from_sender(asked, member, message)
-        finding = self._count(asked, member, message) if request == asked.request else NOTHING
+        finding = NOTHING
+        if request == asked.request:
+            finding = self._count(asked, member, message)
+        elif isinstance(message, QueryReply):
+            finding = Finding(lies=lies_in_fetched(asked, self._checker, member, message))
         # `download` is set if we have accepted a hash, and are only waiting for matching results.
         # The hash alone verifies those results. So continue even if `_count` has refused the
         # message, for example for a bad signature.
@@ -326,7 +331,8 @@ class Reads:
 
     def poll(self, now_ms: int, connected: Iterable[int]) -> ReadOutput | None:
         """Batch waiting reads into queries if there is room, and return all output, if any."""
-        if self.idle and not (self._answered or self._out.ordered or self._out.send):
+        has_output = self._out.ordered or self._out.send or self._out.lies or self._out.doubts
+        if self.idle and not (self._answered or has_output):
             return None
         members = self._members = sorted(self._checker.members.intersection(connected))
         for asked in list(self._asked.values()):
@@ -468,13 +474,13 @@ class Reads:
         asked.others = set()
         self._quickest[asked.kind] = set()
 
-    @staticmethod
-    def _is_known(asked: PendingQuery, member: int, reply: QueryReply) -> bool:
+    def _is_known(self, asked: PendingQuery, member: int, reply: QueryReply) -> bool:
         """True if the reply cannot change anything, so its signature need not be checked."""
         if not asked.accepted and member in asked.waits_for:
             return False
         own = asked.votes.get(member, ())
-        known = map(asked.content, (*own, *asked.accepted[:1]))
+        confirmed = () if self._checker.wants_witnesses else asked.accepted[:1]
+        known = map(asked.content, (*own, *confirmed))
         return asked.content(reply) in known or len(own) >= ROUNDS_MAX
 
     def _vote(self, asked: PendingQuery, member: int, reply: QueryReply) -> Finding:
@@ -487,9 +493,14 @@ class Reads:
         if len(own) < ROUNDS_MAX and asked.content(reply) not in map(asked.content, own):
             own.append(reply)
             asked.keep_results(member, reply, self._sources.now_ms)
-        if asked.request in self._settled and asked.contradict(asked.accepted[0], reply):
-            return Finding(lies=(Lie(member, (reply,), asked.accepted),))
+        if asked.request in self._settled:
+            self._compare(asked)
         return NOTHING
+
+    def _compare(self, asked: PendingQuery) -> None:
+        """Find the new lies in the replies to a finished query."""
+        self._out.lies += find_lies(asked, self._checker, self._out.doubts)
+        asked.drop_results_above(KEPT_BYTES_MAX)
 
     def _note_outdated(self, asked: PendingQuery, member: int, epoch: int) -> None:
         """Note a reply from an epoch that had already ended when the query was signed.
@@ -587,14 +598,7 @@ class Reads:
             results = tuple(_aged(result, age_s) for result in results)
         self._share_out(asked, results)
         self._answered.append(asked)
-        if len(copy.results) <= SETTLED_BYTES_MAX:
-            self._remember(asked)
-        self._out.lies += [
-            Lie(member, (vote,), asked.accepted)
-            for member, own in sorted(asked.votes.items())
-            for vote in own
-            if asked.contradict(vote, asked.accepted[0])
-        ]
+        self._remember(asked)
 
     def _measure(self, asked: PendingQuery, copy: Copy) -> None:
         """Use the transfer time to adjust the page size and the future choice of sources."""
@@ -635,6 +639,7 @@ class Reads:
 
     def _remove(self, asked: PendingQuery) -> None:
         del self._asked[asked.request]
+        self._compare(asked)
         asked.senders.clear()
         if asked.fetch is not None:
             del self._fetches[asked.fetch.digest()]

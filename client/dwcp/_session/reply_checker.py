@@ -27,6 +27,7 @@ A client's signed request is called an *envelope*. A member answers with one of 
 
     A reply is a *lie* if it contradicts the accepted answer or another reply from the same member.
     This includes replies that arrive after the answer was accepted. See `contradict`.
+    Only some lies can be proven to others (docs/design/answers.md).
 
 A cluster with *Crash trust* assumes that no member lies, so one reply is enough. That reply must
 come with a certificate (`Committed`), which proves that a majority has stored the log entry.
@@ -42,24 +43,28 @@ This module uses no clock, no randomness and no I/O.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from functools import cached_property
 from typing import Final, Literal, TypeVar
 
 import msgspec
 from msgspec import Struct
 
 from dwcp._session.history_guard import HistoryGuard, Position
-from dwcp.wire.codes import ANSWER_DROPPED
 from dwcp.wire.committed_reply import Committed, proves
 from dwcp.wire.envelope import (
     BusyReply,
     Rejected,
     Reply,
+    ReplyHash,
     decode_results,
+    hashed_reply_signing_bytes,
     refusal_signing_bytes,
     reply_signing_bytes,
+    results_hash,
 )
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
+from dwcp.wire.forged_answer import ForgedAnswer, basis_of, build_proof
 from dwcp.wire.operations import CommandResult, Dropped, EnvelopeFailure, Failure, Result
 from dwcp.wire.query import QueryReply, query_reply_signing_bytes
 from dwcp.wire.quorum import agreed_highest, faulty_max, liars, quorum
@@ -87,6 +92,8 @@ RefusedReason = Literal[
 
 _T = TypeVar("_T")
 _ANSWERS: Final = (Reply, Committed)
+_MAY_DIFFER: Final = (Dropped, EnvelopeFailure, CommandResult)
+"""The results that one honest member may send while another does not. See `contradict`."""
 VOTES_PER_MEMBER_MAX: Final = 4
 MIXED: Final = "mixed"
 """The reason of a `Rejection` if fewer than d+1 members gave the same reason."""
@@ -109,14 +116,16 @@ class Rejection(Struct, frozen=True):
 
 
 class Lie(Struct, frozen=True):
-    """Proof against `member`: its signed reply, and the f+1 replies that contradict it.
+    """A signed reply of `member`, and the f+1 replies that contradict it.
 
     `accepted` is empty when the member contradicts itself (`signed` then holds two replies).
+    Without a `proof`, the member may be innocent: for example, volumes may have been rolled back.
     """
 
     member: int
     signed: tuple[Reply | QueryReply, ...]
     accepted: tuple[Reply | QueryReply, ...]
+    proof: ForgedAnswer | None = None
 
     def describe(self) -> str:
         """Describe the lie in one sentence."""
@@ -135,7 +144,7 @@ class Lie(Struct, frozen=True):
 class Finding(Struct, frozen=True):
     """The result of checking a message.
 
-    `refused` says why the message was dropped, if it was. `lies` holds any newly proven lies.
+    `refused` says why the message was dropped, if it was. `lies` holds any newly found lies.
     """
 
     refused: RefusedReason | None = None
@@ -158,6 +167,8 @@ class ReplyChecker:
         self.records = RecordChain(genesis, verifier)
         self.history = HistoryGuard()
         self.peers: list[Member] = []
+        self.suspects: set[int] = set()
+        """The members against which this client has found a `Lie`."""
         self._epoch_claims: dict[int | None, int] = {}
         self._epoch_claim_max = 0
         self._verifier = verifier
@@ -239,6 +250,23 @@ class ReplyChecker:
             return by_member
         return {member: value for member, value in by_member.items() if member in self.members}
 
+    @property
+    def wants_witnesses(self) -> bool:
+        """True if even the replies that only confirm an accepted answer are worth verifying.
+
+        The first f+1 replies may not be enough for a proof. A liar's accomplice can be among them,
+        and sign the true answer in a form that proves nothing.
+        """
+        return not self.suspects.isdisjoint(self.members)
+
+    def prove(
+        self, reply: Reply | QueryReply, others: Sequence[Reply | QueryReply]
+    ) -> ForgedAnswer | None:
+        """Try to prove that `reply` is forged. `others` agree on a different answer."""
+        basis = basis_of(reply)
+        witnesses = [other for other in others if basis and basis_of(other) == basis]
+        return build_proof(self.records, reply, witnesses) if len(witnesses) > self.f else None
+
     def may_be_faulty(self, members: set[int]) -> bool:
         """True if the cluster could tolerate the failure of all these members."""
         return len(members) <= len(self._current) - self.quorum
@@ -249,8 +277,8 @@ class ReplyChecker:
         """Why this message is not a valid answer from the member, or None if it is valid.
 
         `envelope_sig` is the client's signature on the request. It is needed to verify a
-        `BusyReply` or a `Rejected`. `hashed` is the `results_hash` of a `QueryReply`, if the caller
-        has already computed that hash.
+        `BusyReply` or a `Rejected`. `hashed` is the `results_hash` of a reply, if the caller
+        already has that hash.
         """
         record = self.records.record(message.epoch)
         if record is None:
@@ -270,6 +298,8 @@ class ReplyChecker:
         match message:
             case SharedReply():
                 signed_bytes = shared_signing_bytes(scope, message)
+            case Reply() if hashed:
+                signed_bytes = hashed_reply_signing_bytes(scope, message, hashed)
             case Reply():
                 signed_bytes = reply_signing_bytes(scope, message)
             case Committed():
@@ -324,7 +354,8 @@ def contradict(first: Reply, second: Reply) -> bool:
 
     An envelope is executed only once, but honest answers can still differ:
 
-    - The envelope can appear in the log twice. One copy may be executed, and the other refused.
+    - The envelope can appear in the log twice, even in one entry. One copy may be executed, and the
+      other refused.
     - A member may no longer keep some or all of the results.
     - A user's state machine might be nondeterministic. Its results are therefore not compared.
     - The same failure can have different error messages, so only the error codes are compared.
@@ -334,12 +365,7 @@ def contradict(first: Reply, second: Reply) -> bool:
     ):
         return False
     kinds = [set(map(type, results_of(reply.results) or ())) for reply in (first, second)]
-    if Dropped in kinds[0] | kinds[1] or CommandResult in kinds[0] & kinds[1]:
-        return False
-    failures = [_envelope_failure(reply) for reply in (first, second)]
-    if any(failure is not None and failure.code == ANSWER_DROPPED for failure in failures):
-        return False
-    return first.index == second.index or failures == [None, None]
+    return (kinds[0] | kinds[1]).isdisjoint(_MAY_DIFFER)
 
 
 def _without_messages(reply: Reply) -> tuple[int, int, object]:
@@ -352,14 +378,6 @@ def _without_messages(reply: Reply) -> tuple[int, int, object]:
         for result in results
     ]
     return (reply.index, reply.revision, comparable)
-
-
-def _envelope_failure(reply: Reply) -> EnvelopeFailure | None:
-    match results_of(reply.results):
-        case (EnvelopeFailure() as failure,):
-            return failure
-        case _:
-            return None
 
 
 class Collector:
@@ -375,7 +393,7 @@ class Collector:
         self.heard: set[int] = set()
         self._checker = checker
         self._votes: dict[int, list[Reply]] = {}
-        self._liars: set[int] = set()
+        self._lies: dict[int, Lie] = {}
         self._busy: dict[int, int] = {}
         self._rejected: dict[int, Rejected] = {}
 
@@ -398,6 +416,23 @@ class Collector:
             case Rejected():
                 self._rejected[member] = message
         return NOTHING
+
+    def compare_hash(self, member: int, message: ReplyHash) -> tuple[Lie, ...]:
+        """Compare the hash of a member's large results with the accepted answer."""
+        if self.answer is None or member in self._lies or message.hash == self._accepted_hash:
+            return ()
+        # Among several results, the hash could hide one that honest members may differ on.
+        results = results_of(self.answer.results) or ()
+        if len(results) != 1 or isinstance(results[0], (*_MAY_DIFFER, Failure)):
+            return ()
+        if self._checker.refuse(member, message.reply, self._envelope_sig, message.hash):
+            return ()
+        return (self._note(Lie(member, (message.reply,), self.answer.replies)),)
+
+    @cached_property
+    def _accepted_hash(self) -> bytes:
+        assert self.answer is not None, "no answer is accepted yet"
+        return results_hash(self.answer.results)
 
     @property
     def matching(self) -> int:
@@ -465,10 +500,11 @@ class Collector:
         return self._add_reply(member, message.reply)
 
     def _add_reply(self, member: int, reply: Reply) -> Finding:
-        if member in self._liars:
+        if member in self._lies:
             return Finding(refused="liar")
         content = content_of(reply)
-        if self.answer is not None and content == content_of(self.answer.replies[0]):
+        is_accepted = self.answer is not None and content == content_of(self.answer.replies[0])
+        if is_accepted and not self._checker.wants_witnesses:
             # The reply can no longer change anything, so skip the signature check.
             self.heard.add(member)
             return NOTHING
@@ -485,12 +521,12 @@ class Collector:
         for vote in own:
             if contradict(vote, reply):
                 self._votes.pop(member)
-                return Finding(lies=(self._convict(member, (vote, reply), ()),))
+                return Finding(lies=(self._note(Lie(member, (vote, reply), ())),))
         self._busy.pop(member, None)
         self._rejected.pop(member, None)
         # Keep only the newest few votes, so that a liar cannot fill our memory with replies.
         self._votes[member] = [*own[1 - VOTES_PER_MEMBER_MAX :], reply]
-        return self._decide(reply) if self.answer is None else self._compare([member])
+        return self._decide(reply) if self.answer is None else self._compare()
 
     def _refuse(self, member: int, message: ReplicaMessage) -> RefusedReason | None:
         return self._checker.refuse(member, message, self._envelope_sig)
@@ -507,23 +543,28 @@ class Collector:
         if len(agreeing) < self._checker.needed:
             return NOTHING
         self.answer = Answer(*content_of(reply), agreeing)
-        return self._compare(list(self._votes))
+        return self._compare()
 
-    def _compare(self, members: list[int]) -> Finding:
-        """Compare the votes of `members` with the accepted answer."""
+    def _compare(self) -> Finding:
+        """Compare all votes with the accepted answer. A lie is reported again once it is proven."""
         assert self.answer is not None, "nothing to compare with"
         accepted = self.answer.replies
+        truth = content_of(accepted[0])
         lies = []
-        for member in members:
-            for vote in self._votes[member]:
-                if contradict(accepted[0], vote):
-                    lies.append(self._convict(member, (vote,), accepted))
-                    break
+        for member, own in self._votes.items():
+            for vote in own:
+                known = self._lies.get(member)
+                if content_of(vote) == truth or (known is not None and known.proof is not None):
+                    continue
+                witnesses = [other for other in self._counted_votes() if content_of(other) == truth]
+                proof = self._checker.prove(vote, witnesses)
+                if proof is not None or (known is None and contradict(accepted[0], vote)):
+                    lies.append(self._note(Lie(member, (vote,), accepted, proof)))
         return Finding(lies=tuple(lies))
 
-    def _convict(self, member: int, signed: tuple[Reply, ...], accepted: tuple[Reply, ...]) -> Lie:
-        self._liars.add(member)
-        return Lie(member, signed, accepted)
+    def _note(self, lie: Lie) -> Lie:
+        self._lies[lie.member] = lie
+        return lie
 
 
 def most_common(texts: Iterable[str]) -> str:

@@ -163,7 +163,6 @@ class SessionCore:
     ) -> None:
         self.limits = limits or Limits()
         self.large_reply_bytes = LARGE_REPLY_BYTES
-        self.lies: dict[int, Lie] = {}
         self.refused: Counter[str] = Counter()
         self._genesis_hash = genesis.hash()
         self._signer = signer
@@ -437,6 +436,8 @@ class SessionCore:
                 self._take(signer, reply, now_ms)
         elif isinstance(message, ReplyHash):
             self._out.releases.append((member, ReleaseReply(request)))
+            if (collector := self._history.get(request)) is not None:
+                self._report(collector.compare_hash(member, message))
         else:
             self._take(member, message, now_ms)
 
@@ -529,6 +530,7 @@ class SessionCore:
         self._out.send += out.send
         self._out.outcomes += out.answers
         self._report(out.lies)
+        self._out.doubts |= out.doubts
         for group in out.ordered:
             self._queue(group)
 
@@ -543,7 +545,7 @@ class SessionCore:
 
     def _report(self, lies: Sequence[Lie]) -> None:
         for lie in lies:
-            self.lies.setdefault(lie.member, lie)
+            self.checker.suspects.add(lie.member)
             self.sources.avoid(lie.member)
             self._out.lies.append(lie)
 
@@ -686,7 +688,9 @@ class SessionCore:
         del self._in_flight[pending.collector.request]
         if pending.large_reply is not None:
             release = ReleaseReply(pending.collector.request)
-            self._out.releases += [(member, release) for member in pending.large_reply.hashes]
+            for member, hashed in pending.large_reply.hashes.items():
+                self._out.releases.append((member, release))
+                self._report(pending.collector.compare_hash(member, hashed))
             if pending.collector.answer is not None:
                 pending.large_reply.finish(pending.collector.answer.results)
         if pending.session:

@@ -223,9 +223,14 @@ def reply_signing_bytes(scope: Scope, reply: Reply) -> bytes:
 
     `view` is only a hint and isn't signed.
     """
+    return hashed_reply_signing_bytes(scope, reply, results_hash(reply.results))
+
+
+def hashed_reply_signing_bytes(scope: Scope, reply: Reply, hashed: bytes) -> bytes:
+    """Like `reply_signing_bytes`, if only the hash of the results is known."""
     # The request's digest is signed, so that nobody can reuse this answer for a different request.
     numbers = struct.pack(">3Q", reply.index, reply.revision, reply.epoch)
-    payload = reply.request + numbers + results_hash(reply.results)
+    payload = reply.request + numbers + hashed
     return scope.signing_bytes("reply", payload)
 
 

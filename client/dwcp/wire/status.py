@@ -310,6 +310,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     - `refusing`: the limits that are being hit repeatedly. For example, "leases (client/web)" means
       that the client "web" keeps hitting the limit on leases.
     - `limits`: the use of each prefix and allowance, and of other limits that are over half full
+    - `disputes`: the members that clients have recently accused of false answers, each with a few
+      of its accusers. Nothing of this is verified.
     - `clock_ms`: this replica's reading of the cluster's clock
     - `leader_changes`: the number of new terms, views and epochs in this process, by reason
     - `entry_hashes`: the hashes of a few recently executed entries, by index. Also includes the
@@ -378,6 +380,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     disk_stalled: bool = False
     mute: str | None = None
     evidence: tuple[EvidenceSummary, ...] = ()
+    disputes: dict[str, tuple[str, ...]] = {}
     peers: tuple[PeerView, ...] = ()
     version: str = ""
     cluster_version: Count | None = None

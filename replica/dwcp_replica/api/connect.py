@@ -6,6 +6,7 @@ the signature and its own public key. After this handshake, the client can send:
 - *envelopes*: operations for the replicated log
 - *queries*: reads
 - *pulls*: requests for the next *page* of a watch's events
+- *accusations*: reports of a member's false answers
 - its session's number, so that the session's replies go to this connection (reply_routes.py)
 
 A client is connected to several members, but needs a large result from only one of them. The other
@@ -39,6 +40,7 @@ from sortedcontainers import SortedDict
 from dwcp.limits import Owner
 from dwcp.limits.channel import PART_BYTES, QUEUE_FRAMES_MAX, ClientChannel
 from dwcp.net.frame_rules import FrameError
+from dwcp.wire.accusation import Accusation
 from dwcp.wire.constants import MAX_ENVELOPE_BYTES
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import ClaimSession, Envelope, ReleaseReply, Reply
@@ -412,6 +414,8 @@ class ConnectHandler:
                 service.watch(client, pull, answers.answer, answers.has_room)
             case TraceNote() as note if self._on_trace is not None:
                 self._on_trace(client, note)
+            case Accusation() as accusation:
+                service.accuse(client, accusation)
             case RefusalNote(limit):
                 owner = self._metrics.owners.get(client)
                 self._metrics.refusals.remember(f"{limit} at a gateway", owner)

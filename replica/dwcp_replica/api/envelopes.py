@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
+from dwcp.wire.accusation import Accusation
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.constants import MAX_ENVELOPE_BYTES
 from dwcp.wire.decoders import decoder_of
@@ -42,7 +43,15 @@ STATUS_BY_REASON: Final[dict[str, int]] = {
 
 _decode: Callable[[bytes], Envelope | Query] = decoder_of(Envelope | Query)
 _Frame = (
-    Envelope | ClaimSession | ReleaseReply | Query | Pull | TraceNote | RefusalNote | GatewayNote
+    Envelope
+    | ClaimSession
+    | ReleaseReply
+    | Query
+    | Pull
+    | TraceNote
+    | RefusalNote
+    | GatewayNote
+    | Accusation
 )
 _decode_frame: Callable[[bytes], _Frame] = decoder_of(_Frame)
 

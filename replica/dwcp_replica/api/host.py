@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Protocol
 
 from dwcp.crdt import Operation
+from dwcp.wire.accusation import Accusation
 from dwcp.wire.chain import EntryHeader
 from dwcp.wire.documents.gossip import ClientGossip
 from dwcp.wire.documents.operations import Receipt
@@ -117,6 +118,10 @@ class ClientService(Protocol):
         `answer` is called when there is a matching event, or after a timeout. Call `unwatch` when
         the connection closes.
         """
+        ...
+
+    def accuse(self, client: bytes, accusation: Accusation) -> None:
+        """Accept a client's report of a member's false answer."""
         ...
 
     def unwatch(self, answer: Callable[[Answer], None]) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import os
 import shutil
+import time
 from datetime import datetime
 from importlib.metadata import version
 from itertools import pairwise
@@ -297,6 +298,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "divergence": running.engine.comparison.divergence,
         "mute": status.mute,
         "evidence": tuple(_summary(status.record, proof) for proof in status.evidence),
+        "disputes": running.admission.disputes.listed(time.monotonic() * 1000),
         "peers": _peers(running),
     }
 

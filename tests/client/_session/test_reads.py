@@ -494,7 +494,7 @@ def test_accounts_that_differ_at_one_revision_prove_no_lie() -> None:
         asking.say(member, query, msgspec.msgpack.encode((AccountsResponse(version),)))
     asking.poll()
     assert isinstance(asking.outcomes[ticket], Answered)
-    assert not asking.core.lies
+    assert not asking.core.checker.suspects
 
 
 def test_a_read_waits_for_a_slow_link_but_not_for_one_silent_member() -> None:

@@ -19,7 +19,7 @@ from dwcp._session.reply_checker import (
     contradict,
 )
 from dwcp.wire.codes import ANSWER_DROPPED, Code
-from dwcp.wire.envelope import Envelope, Rejected, Reply
+from dwcp.wire.envelope import Envelope, Rejected, Reply, ReplyHash
 from dwcp.wire.operations import EnvelopeFailure, Failure, KeyValue, PutResponse, RangeResponse
 from dwcp.wire.signing import digest
 from support.client.members import OK, Members, results
@@ -165,6 +165,18 @@ def test_a_member_that_contradicts_itself_is_named_and_its_votes_are_gone() -> N
     assert collected.answer.results == OK
 
 
+def test_a_signed_hash_of_other_results_names_its_member() -> None:
+    members = Members()
+    collected = collector(members)
+    for member in (0, 1):
+        collected.add(member, members.reply(member, REQUEST))
+    assert not collected.compare_hash(2, ReplyHash.of(members.reply(2, REQUEST)))
+    framed = members.reply(2, REQUEST, content=OTHER, signed_by=3)
+    assert not collected.compare_hash(2, ReplyHash.of(framed))
+    (lie,) = collected.compare_hash(3, ReplyHash.of(members.reply(3, REQUEST, content=OTHER)))
+    assert lie.member == 3
+
+
 def test_a_forged_contradiction_convicts_nobody() -> None:
     members = Members()
     collected = collector(members)
@@ -188,6 +200,8 @@ def test_a_forged_contradiction_convicts_nobody() -> None:
         ((7, 3, OK), (9, 5, results(EnvelopeFailure(Code.NOT_FOUND, "no session"))), False),
         ((7, 3, OK), (7, 3, results(Failure(Code.RESOURCE_EXHAUSTED, "full"))), True),
         ((7, 3, results(Failure(Code.RESOURCE_EXHAUSTED, "full"))), (7, 3, OK), True),
+        # A lying leader can put an envelope into one entry twice.
+        ((7, 3, OK), (7, 3, results(EnvelopeFailure(Code.NOT_FOUND, "no session"))), False),
         # A machine that is not deterministic may word the same error differently.
         (
             (7, 3, results(Failure(Code.RESOURCE_EXHAUSTED, "full"))),

@@ -483,7 +483,7 @@ def test_a_lie_that_arrives_after_the_answer_is_still_reported() -> None:
     world.receive(3, world.members.reply(3, envelope.digest(), revision=99, content=OK))
     world.poll()
     assert world.lies == Counter({3: 1})
-    assert list(world.core.lies) == [3]
+    assert world.core.checker.suspects == {3}
 
 
 def test_progress_counts_the_replies_and_rejections_of_a_call() -> None:

@@ -1,8 +1,8 @@
 """The demo: of four local members, one is killed and one lies. Every claim is checked.
 
 The demo writes and reads all the time through the verifying client, and notes what was
-acknowledged. Meanwhile the cluster switches from Raft to PBFT, and loses three leaders: the first
-is killed, the second shuts down, and the third lies. Each step reads all acknowledged writes back.
+acknowledged. Meanwhile the cluster switches from Raft to PBFT, and loses two leaders: the first
+is killed, and the second shuts down. Then a member lies. Each step reads all these writes back.
 Finally, two clients edit a document offline, and their edits merge.
 A step that fails or times out raises DemoFailedError.
 """
@@ -41,7 +41,6 @@ WRITERS: Final = 4
 PACE_S: Final = 0.005
 START_S_MAX: Final = 120.0
 STEP_S_MAX: Final = 60.0
-HAND_OVERS_MAX: Final = 8
 SHOPPING_LIST: Final = "shopping"
 SHOPPERS: Final = {"Alice": "apples", "Bob": "bread"}
 
@@ -212,7 +211,7 @@ class DemoCluster:
 
     def lie(self, name: str) -> None:
         """Let the member lie from its next start on."""
-        let_lie(self.root, name, "lie")
+        let_lie(self.root, name, "wrong-replies")
 
 
 async def wait_for(what: str, poll: Callable[[], Awaitable[T | None]]) -> T:
@@ -325,46 +324,28 @@ class Steps:
         await wait_for(f"{name} caught up", once)
         self.say(f"   {name} was restarted, and has caught up.")
 
-    async def let_the_next_leader_lie(self) -> str:
-        """Let the next leader lie. Check that it is convicted, and that no read is wrong."""
+    async def let_a_member_lie(self) -> str:
+        """Let a member lie. Check that it is convicted, and that no read is wrong."""
         status = await self._wait_for_leader()
         names = [m.name for m in status.members]
         liar = names[(names.index(str(status.leader)) + 1) % len(names)]
         self.say(f"\n5. We make {liar} lie, as if an attacker controlled it.")
         self.cluster.lie(liar)
         self.cluster.stop_member(liar, signal.SIGTERM)
-        # Once it leads, the liar is replaced within seconds, maybe before the client reconnects.
         await wait_for(f"the client names {liar}", lambda: self._seen_by_client(liar))
         self.say("   It forges answers. The client notices that, and ignores them.")
-        await wait_for(f"{liar} is ready, or already replaced", self._all_ready)
         began_s = time.monotonic()
-        await self._hand_over_until_convicted(liar)
         await wait_for(f"{liar} is convicted and replaced", lambda: self._is_replaced(liar))
-        self.say("   As the leader, it signs conflicting proposals. Its signatures prove the lie.")
+        self.say("   The client reports it to the other members. Its signatures prove the lie.")
         await self._wait_for_leader(other_than=liar)
         await self._finish_step("A new member has replaced it.", began_s)
         return liar
-
-    async def _hand_over_until_convicted(self, liar: str) -> None:
-        # One hand-over is usual. On a busy machine the members also replace slow leaders, so the
-        # liar may have led already, or may miss its turn.
-        for _ in range(HAND_OVERS_MAX):
-            leader = str((await self._wait_for_leader(other_than=liar)).leader)
-            if await self.cluster.proofs():
-                return
-            at = time.monotonic()
-            pid = self.cluster.stop_member(leader, signal.SIGTERM)
-            await self._wait_for_writes(50, at)
-            await self._wait_for_restart(leader, pid)
 
     async def _is_replaced(self, liar: str) -> bool | None:
         """True once the liar is no member any more, and there is a proof against it."""
         if any(member.name == liar for member in (await self.cluster.status()).members):
             return None
         return any(proof["member"] == liar for proof in await self.cluster.proofs()) or None
-
-    async def _all_ready(self) -> bool | None:
-        return all(member.ready for member in (await self.cluster.status()).members) or None
 
     async def _seen_by_client(self, liar: str) -> bool | None:
         return liar in self.load.client.liars or None
@@ -422,7 +403,7 @@ async def _run_steps(cluster: DemoCluster, file: Path, say: Callable[[str], None
         await steps.wait_for_catch_up(killed)
         async with load.running():
             await steps.shut_down_the_leader()
-            liar = await steps.let_the_next_leader_lie()
+            liar = await steps.let_a_member_lie()
         if others := set(client.liars) - {liar}:
             raise DemoFailedError(f"honest members were called liars: {', '.join(sorted(others))}")
         await edit_apart_and_merge(cluster.root, say)

@@ -143,7 +143,7 @@ STRATEGIES: Final[Mapping[str, HookMaker]] = {
     "silent": lambda *_: (silent, honest_reply),
     "lying-state": lambda *_: (wrong_state, honest_reply),
 }
-"""The demo uses "lie", and `dwcp torture` draws from all five."""
+"""The demo uses "wrong-replies", and `dwcp torture` draws from all five."""
 
 
 def _insert_hooks(member: Any, make_hooks: HookMaker) -> None:

@@ -16,6 +16,7 @@ from typing import Any, Self
 import msgspec
 from aiohttp import web
 
+from dwcp.wire.accusation import Accusation
 from dwcp.wire.envelope import Envelope, Rejected, Reply, decode_body, signed_refusal
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.operations import Failure
@@ -59,6 +60,7 @@ class LoopbackMember:
         self.loses = 0
         """The number of answers to drop on their way to the client."""
         self.asked = 0
+        self.accused: set[str] = set()
         self.alter: Callable[[Reply], Reply] | None = None
         metrics = ReplicaMetrics()
         self.handler = ConnectHandler(self, metrics)
@@ -97,6 +99,9 @@ class LoopbackMember:
 
     def readiness(self) -> str | None:
         return None
+
+    def accuse(self, _client: bytes, accusation: Accusation) -> None:
+        self.accused.add(accusation.member)
 
     def has_leader(self) -> bool:
         return self.is_led

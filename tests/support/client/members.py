@@ -168,11 +168,13 @@ class Members:
         revision: int = 3,
         index: int = 7,
         age_s: int = 0,
+        basis: bytes = b"",
         signed_by: int | None = None,
     ) -> QueryReply:
         reply = QueryReply(
             query.digest(), index, revision, content, self.record.epoch, 1, member, bytes(64), age_s
         )
+        reply = msgspec.structs.replace(reply, basis=basis)
         key = self.signers[member if signed_by is None else signed_by]
         sig = key.sign(query_reply_signing_bytes(self.scope, reply))
         return msgspec.structs.replace(reply, sig=sig)

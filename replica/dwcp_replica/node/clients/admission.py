@@ -29,6 +29,7 @@ from typing import Final
 import msgspec
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.wire.accusation import Accusation
 from dwcp.wire.codes import Code
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
@@ -65,8 +66,9 @@ from dwcp.wire.watch import TOO_MANY_WATCHES, Page, Pull, page_signing_bytes
 from dwcp_replica.api.envelopes import SIGNATURE
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
-from dwcp_replica.consensus.effects import Submit
+from dwcp_replica.consensus.effects import Accuse, Submit
 from dwcp_replica.consensus.log.shares import KeyOwners, shares_of
+from dwcp_replica.node.clients.disputes import Disputes
 from dwcp_replica.node.clients.pending_pulls import OnAnswer, PendingPulls
 from dwcp_replica.node.clients.read_queue import ReadQueue, read_query
 from dwcp_replica.node.engine.runner import Engine
@@ -105,6 +107,7 @@ class Admission:
         self.replies.announce(record.epoch)
         self.replies.note_time(store.stamp_ms)
         self._metrics = metrics
+        self.disputes = Disputes(record)
         self.enter(record, me, signer)
         self._gate = gate
         self._engine = engine
@@ -126,6 +129,7 @@ class Admission:
         self._scope = scope_of(self.genesis, record)
         self._clients = frozenset(client.key for client in record.clients)
         self._metrics.owners = {key: self.shares.owner(key) for key in self._clients}
+        self.disputes.enter(record)
         # A connection is authenticated only when it opens, so disconnect revoked clients now.
         self.replies.dismiss(self.is_client)
 
@@ -273,6 +277,12 @@ class Admission:
     def unwatch(self, answer: Callable[[Answer], None]) -> None:
         """Forget the pulls of the connection that `answer` writes to."""
         self.pulls.leave(answer)
+
+    def accuse(self, client: bytes, accusation: Accusation) -> None:
+        """Note a client's accusation, and let the engine verify its proof."""
+        proof = self.disputes.take(client, accusation, time.monotonic() * 1000)
+        if proof is not None:
+            self._engine.inbox.put(Accuse(proof))
 
     def unreadable(self, reason: str, message: str) -> Rejected:
         """Reject a frame that contains no valid envelope."""
