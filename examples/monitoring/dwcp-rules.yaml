@@ -51,6 +51,14 @@ groups:
     annotations:
       summary: 'DWCP at {{ $labels.instance }}: a member has lied, and the others can prove it.'
       runbook: docs/how-to/alerts.md#dwcpbyzantineevidence
+  - alert: DWCPAnswersDisputed
+    expr: max by (instance, member, accusers) (dwcp_operator_disputed{job="dwcp",role=""}) > 0
+    for: 0m
+    labels:
+      severity: warning
+    annotations:
+      summary: 'DWCP at {{ $labels.instance }}: {{ $labels.member }} gave false answers, according to {{ $labels.accusers }}. This is not proven.'
+      runbook: docs/how-to/alerts.md#dwcpanswersdisputed
   - alert: DWCPStateDiverged
     expr: max by (instance, process) (dwcp_state_diverged{job="dwcp",role="member"}) > 0
     for: 0m

@@ -54,6 +54,7 @@ PROBLEMS: Final = (
     ("Impaired", "True"),
     ("LimitReached", "True"),
     ("ByzantineFault", "True"),
+    ("ByzantineFault", "Unknown"),
 )
 """The view shows a condition's message if the condition's (type, status) is listed here."""
 

@@ -73,6 +73,9 @@ export function health(seen: Overview, conditions: Condition[]): Omit<Banner, "n
       message: `Reads and writes go on: ${votes}. ${more}`,
     };
   }
+  if (conditions.some((condition) => condition.reason === "AnswersDisputed")) {
+    return { tone: "warn", title: "Answers disputed", message: `${votes}, but a client reports false answers.` };
+  }
   if (conditions.some((condition) => condition.type === "LimitReached" && condition.status === "True")) {
     return { tone: "warn", title: "At a limit", message: `${votes}, but some requests are refused.` };
   }
@@ -226,6 +229,11 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     tone: "bad",
     title: "A member has lied",
     next: "The member is replaced automatically. Find out who had access to its machine. The proof is under Evidence.",
+  },
+  "ByzantineFault Unknown AnswersDisputed": {
+    tone: "warn",
+    title: "A client accuses a member",
+    next: "Read that client’s log. If you trust the client, replace the member. Otherwise revoke the client.",
   },
   "ByzantineFault Unknown": {
     tone: "info",

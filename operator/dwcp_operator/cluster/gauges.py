@@ -46,6 +46,7 @@ class ClusterGauges:
         proven_votes = seen.quorum if is_available(stored) else 0
         self._metrics.votes.labels(*self._labels).set(max(stored.ready_replicas, proven_votes))
         self._metrics.replace_impairments(self._labels, seen.impairments)
+        self._metrics.replace_disputes(self._labels, seen.agreed.disputed)
         self._metrics.spread.labels(*self._labels).set(spread_level(seen))
         for reason in InconsistencyReason:
             applies = seen.inconsistency is not None and seen.inconsistency.reason is reason
@@ -73,4 +74,5 @@ class ClusterGauges:
             for reason in InconsistencyReason:
                 self._metrics.inconsistent.remove(*self._labels, reason)
             self._metrics.replace_impairments(self._labels, ())
+            self._metrics.replace_disputes(self._labels, {})
             self._labels = None

@@ -99,7 +99,12 @@ class OperatorMetrics:
             "1 for each link, disk or clock listed in a cluster's `Impaired` condition",
             [*labels, "reason", "members"],
         )
-        self._impairments: dict[tuple[str, str], set[tuple[str, str]]] = {}
+        self._disputed = self._gauge(
+            "disputed",
+            "1 for each member that clients accuse of false answers without proof",
+            [*labels, "member", "accusers"],
+        )
+        self._findings: dict[tuple[Gauge, tuple[str, str]], set[tuple[str, str]]] = {}
 
     def show_backup(self, gauge: Gauge, labels: tuple[str, ...], value: float) -> None:
         """Set one time series of a DWCPBackup. The series stays until `hide_backup` is called."""
@@ -117,12 +122,21 @@ class OperatorMetrics:
     ) -> None:
         """Replace one cluster's series of the `impaired` gauge. `cluster` is (namespace, name)."""
         series = {(str(found.reason), listed(found.members)) for found in impairments}
-        for labels in self._impairments.pop(cluster, set()) - series:
-            self._impaired.remove(*cluster, *labels)
+        self._replace_findings(self._impaired, cluster, series)
+
+    def replace_disputes(self, cluster: tuple[str, str], disputed: Mapping[str, str]) -> None:
+        """Replace one cluster's series of the `disputed` gauge."""
+        self._replace_findings(self._disputed, cluster, set(disputed.items()))
+
+    def _replace_findings(
+        self, gauge: Gauge, cluster: tuple[str, str], series: set[tuple[str, str]]
+    ) -> None:
+        for labels in self._findings.pop((gauge, cluster), set()) - series:
+            gauge.remove(*cluster, *labels)
         for labels in series:
-            self._impaired.labels(*cluster, *labels).set(1)
+            gauge.labels(*cluster, *labels).set(1)
         if series:
-            self._impairments[cluster] = series
+            self._findings[gauge, cluster] = series
 
     def replace_certificates(
         self, old: Iterable[tuple[str, ...]], new: Mapping[tuple[str, ...], Validity]

@@ -216,6 +216,7 @@ def _report(
             EvidenceSeen(plain(e.member), plain(e.kind), e.view, e.index)
             for e in counted_evidence(status, newest_epoch)[:64]
         ),
+        disputes=status.disputes,
         seen_at=now,
         settled=status.settled,
         activity=(status.revision, is_stuck),

@@ -146,6 +146,14 @@ def _alerts(scope: Scope) -> Iterator[Rule]:
         f"{scope.title}: a member has lied, and the others can prove it.",
     )
     yield _alert(
+        "DWCPAnswersDisputed",
+        f"max{scope.by('member', 'accusers')}(dwcp_operator_disputed{{{scope.operator}}}) > 0",
+        "0m",
+        "warning",
+        f"{scope.title}: {{{{ $labels.member }}}} gave false answers, according to "
+        "{{ $labels.accusers }}. This is not proven.",
+    )
+    yield _alert(
         "DWCPStateDiverged",
         f"max{scope.by_member}(dwcp_state_diverged{{{labels}}}) > 0",
         "0m",

@@ -51,6 +51,11 @@ class Agreement:
     """The members that an honest member hears from, even if the operator cannot reach them."""
     cuts: Mapping[Ends, list[str]] = field(default_factory=dict)
     """Each broken link between two members, with the names of the members that report the break."""
+    disputed: Mapping[str, str] = field(default_factory=dict)
+    """The members that clients accuse of false answers without proof, each with its accusers.
+
+    One hostile client can cause this, so no plan may depend on it.
+    """
 
     def cut_from(self, name: str) -> set[str]:
         """Return the members at the other end of this member's broken links."""
@@ -117,6 +122,7 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
         faulty=faulty,
         good=frozenset(name for name in voting if name in names and name not in broken),
         claimed=claimed,
+        disputed=_disputed(reports, set(names) - faulty.keys(), liars(n, trust)),
         suspected=dict(sorted(agreed_values(suspicions, f))),
         round_trip_us=_median(
             (report.round_trip_us for report in reports.values()), quorum(n, trust)
@@ -180,6 +186,17 @@ def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tu
         elif names:
             claimed.append(sentence)
     return proven, tuple(claimed)
+
+
+def _disputed(reports: Mapping[str, Report], names: set[str], f: int) -> dict[str, str]:
+    """Find the disputes that f+1 members list. Fewer could have invented a client's accusation."""
+    disputed = {}
+    for name in sorted(names):
+        lists = [report.disputes[name] for report in reports.values() if name in report.disputes]
+        if len(lists) > f:
+            accusers = agreed_values((accuser for named in lists for accuser in set(named)), f)
+            disputed[name] = ", ".join(sorted(accusers)) or "a client"
+    return disputed
 
 
 def _state_mismatches(reports: Mapping[str, Report], f: int) -> dict[str, str]:

@@ -265,6 +265,7 @@ class Report:
     ready: bool = False
     mute: str | None = None
     evidence: tuple[EvidenceSeen, ...] = ()
+    disputes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     seen_at: str
     settled: bool = False
     documents_behind: bool = False

@@ -10,7 +10,14 @@ from collections.abc import Mapping
 from typing import Final
 
 _GOOD_IF_TRUE: Final = ("ZonesSpread", "NodesSpread", "SitesIndependent", "Consistent")
-_WARNINGS: Final = ("NearlyFull", "NearLimit", "DiskLow", "EvidenceClaimed", "NotChecked")
+_WARNINGS: Final = (
+    "NearlyFull",
+    "NearLimit",
+    "DiskLow",
+    "EvidenceClaimed",
+    "AnswersDisputed",
+    "NotChecked",
+)
 """A condition with one of these reasons is shown regardless of its status."""
 
 

@@ -48,7 +48,13 @@ from dwcp_operator.resource.sites import HOW_TO
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 from dwcp_operator.status.impairments import SUMMARIES, Impairment, describe, find_impairments
 from dwcp_operator.status.limits import LimitReason, agreed_uses, judge_limits
-from dwcp_operator.status.phrases import activities, grouped, mode_reason, waiting
+from dwcp_operator.status.phrases import (
+    activities,
+    describe_disputes,
+    grouped,
+    mode_reason,
+    waiting,
+)
 from dwcp_operator.status.volumes import volume_advice
 
 Status = Literal["True", "False", "Unknown"]
@@ -102,6 +108,7 @@ class Reason(StrEnum):
     NO_LIES_TOLERATED = "NoLiesTolerated"
     EVIDENCE = "EvidenceAgreed"
     CLAIM = "EvidenceClaimed"
+    DISPUTE = "AnswersDisputed"
     ROLLING = "Rolling"
     RESTORING = "Restoring"
     CHANGING_MEMBERS = "ChangingMembers"
@@ -394,6 +401,8 @@ def _summary_while_available(seen: Situation, down: int) -> str:
         return "Updating"
     if len(seen.good) < seen.n:
         return _votes(seen)
+    if seen.agreed.disputed:
+        return "Answers disputed"
     if _limit_reached(seen).status == "True":
         return "At a limit"
     return SUMMARIES[seen.impairments[0].reason] if seen.impairments else "Healthy"
@@ -839,6 +848,8 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
 def _byzantine_fault(seen: Situation) -> Verdict:
     if seen.agreed.faulty:
         return Verdict("True", Reason.EVIDENCE, "; ".join(seen.agreed.faulty.values()))
+    if seen.agreed.disputed:
+        return Verdict("Unknown", Reason.DISPUTE, describe_disputes(seen.agreed.disputed))
     if seen.agreed.claimed:
         claims = "; ".join(seen.agreed.claimed)
         return Verdict("Unknown", Reason.CLAIM, f"too few members confirm the evidence: {claims}")

@@ -10,7 +10,7 @@ In the tables, {0} stands for a list of names.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from dwcp.wire.records import ModePolicy
@@ -146,3 +146,15 @@ def _range(rule: ModePolicy, round_trip_us: int) -> tuple[str, str]:
     if round_trip_us > rule.rtt_high_us:
         return "Internet", f"above {rule.rtt_high_us // 1000} ms"
     return "Hybrid", f"between {rule.rtt_low_us // 1000} and {rule.rtt_high_us // 1000} ms"
+
+
+def describe_disputes(disputed: Mapping[str, str]) -> str:
+    """Say which members are accused of false answers, and by whom."""
+    accusations = "; ".join(
+        f"{member} gave false answers, according to {accusers}"
+        for member, accusers in disputed.items()
+    )
+    return (
+        f"{accusations}. This is not proven, so no member is replaced: "
+        "see docs/how-to/alerts.md#dwcpanswersdisputed"
+    )

@@ -371,11 +371,21 @@ def test_only_a_spread_that_was_lost_raises_an_alert(
 
 
 @pytest.mark.parametrize(
-    "reason", [*InconsistencyReason, "DiskStalled", "LinkDown", "PacketLoss", "ClocksDisagree"]
+    "reason",
+    [
+        *InconsistencyReason,
+        "DiskStalled",
+        "LinkDown",
+        "PacketLoss",
+        "ClocksDisagree",
+        "AnswersDisputed",
+    ],
 )
 def test_each_finding_of_the_operator_raises_its_alert(reason: str, tmp_path: Path) -> None:
     is_inconsistency = isinstance(reason, InconsistencyReason)
     metric = "dwcp_operator_inconsistent" if is_inconsistency else "dwcp_operator_impaired"
+    if reason == "AnswersDisputed":
+        metric = "dwcp_operator_disputed"
     due = "6m" if is_inconsistency else "8m"
     labels = f'cluster_namespace="shop",cluster_name="demo",reason="{reason}"'
     series = [{"series": f"{metric}{{{labels}}}", "values": "0x4 1x4"}]

@@ -282,6 +282,23 @@ def test_evidence_of_one_member_is_a_claim() -> None:
     assert verdicts(seen)["ByzantineFault"] == ("Unknown", "EvidenceClaimed")
 
 
+def test_a_dispute_names_the_member_and_the_client_but_convicts_nobody() -> None:
+    told = report(disputes={"demo-1": ("client/web",)})
+    liar = report(disputes={"demo-1": ("client/innocent",) * 2}, evidence=(SEEN,))
+    seen = situation(DESIRED, observed(told, report(), told, liar), ())
+    by_type = {condition.type: condition for condition in conditions(seen, 3, (), NOW)}
+    fault = by_type["ByzantineFault"]
+    assert (fault.status, fault.reason) == ("Unknown", "AnswersDisputed")
+    assert "demo-1 gave false answers, according to client/web. This is not proven" in fault.message
+    assert summary(seen) == "Answers disputed"
+    assert seen.agreed.good == set(NAMES)
+
+
+def test_one_member_cannot_invent_a_dispute() -> None:
+    seen = observed(report(disputes={"demo-1": ("client/web",)}), report(), report(), report())
+    assert verdicts(seen)["ByzantineFault"] == ("False", "NoEvidence")
+
+
 def test_the_accused_is_no_witness_against_itself() -> None:
     """The accused member's own report does not count toward the f+1 reports against it."""
     witness = report(evidence=(SEEN,))

@@ -55,7 +55,12 @@ def test_every_query_is_about_this_cluster() -> None:
         assert 'backup_namespace="shop",backup_cluster="demo"' in rules[name]["expr"]
     del rules["DWCPBackupTooOld"]
     reasons = (*InconsistencyReason, "DiskStalled", "LinkDown", "PacketLoss", "ClocksDisagree")
-    for name in ("DWCPSpreadLost", "DWCPStatusStale", *(f"DWCP{reason}" for reason in reasons)):
+    for name in (
+        "DWCPSpreadLost",
+        "DWCPStatusStale",
+        "DWCPAnswersDisputed",
+        *(f"DWCP{reason}" for reason in reasons),
+    ):
         assert 'cluster_namespace="shop",cluster_name="demo"' in rules.pop(name)["expr"]
     for name in [name for name in rules if "Certificate" in name]:
         assert 'namespace="shop",pod=~"demo-([0-9]+|gateway-' in rules.pop(name)["expr"]
@@ -103,3 +108,12 @@ def test_the_gateways_are_scraped_without_a_certificate() -> None:
     spec = monitoring.gateway_monitor(subject(gateway={}))["spec"]
     assert spec["selector"]["matchLabels"] == {"dwcp.dev/gateway": "demo"}
     assert spec["podMetricsEndpoints"][0]["port"] == "probes"
+
+
+def test_a_dispute_has_a_series_only_while_it_lasts() -> None:
+    metrics = OperatorMetrics()
+    metrics.replace_disputes(("shop", "demo"), {"demo-1": "client/web"})
+    metrics.replace_impairments(("shop", "demo"), ())
+    assert b'member="demo-1"} 1.0' in metrics.render()
+    metrics.replace_disputes(("shop", "demo"), {})
+    assert b"demo-1" not in metrics.render()
