@@ -12,6 +12,7 @@ checked. A failure prints a single command that repeats it, and can be reduced t
 | `checks` | the guarantees of the cluster, of each member, and to the clients |
 | `run`, `campaign`, `shrink` | one run; many runs; a smaller run with the same failure |
 | `sites` | runs with several sites: their operators, a hostile one, and the checks |
+| `answers` | runs with forged answers, and a client that tries to frame honest members |
 | `explore` | all orders in which messages can arrive, within limits |
 | `bugs` | bugs that are planted on purpose, to test the checks |
 | `measurements` | latency, message counts, and the choice of mode and leader |

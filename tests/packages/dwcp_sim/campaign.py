@@ -9,6 +9,8 @@ from typing import Final
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.coverage import REACHED
 from dwcp_sim import events
+from dwcp_sim.answers.run import simulate_answers
+from dwcp_sim.answers.scenarios import derive_answers
 from dwcp_sim.checks.checker import Violation
 from dwcp_sim.page import rewritten
 from dwcp_sim.run import Report, Simulation
@@ -53,6 +55,7 @@ class Summary:
     entries_final: int = 0
     messages_refused: int = 0
     recovered_ms_max: int = 0
+    answers: dict[str, int] = field(default_factory=dict)
     failures: list[FailedRun] = field(default_factory=list)
     by_event: dict[str, int] = field(default_factory=lambda: dict.fromkeys(events.named(), 0))
     """The number of runs in which each rare event happened (consensus/coverage.py)."""
@@ -80,6 +83,8 @@ class Summary:
         self.with_real_signatures += scenario.real
         self.with_more_epochs += report.epochs > 1
         self.operations += report.operations
+        for name, count in report.answers.items():
+            self.answers[name] = self.answers.get(name, 0) + count
         self.entries_final += report.executed
         self.messages_refused += report.refused
         self.recovered_ms_max = max(self.recovered_ms_max, report.recovered_ms)
@@ -94,10 +99,21 @@ def _count(counts: dict[str, int], names: Iterable[str]) -> None:
         counts[name] = counts.get(name, 0) + 1
 
 
+def scenarios(
+    *, sites: bool, answers: bool
+) -> Callable[[int, int | None, int, Protocol | None], Scenario]:
+    """The function that derives this kind of scenario from a seed."""
+    if answers:
+        return derive_answers
+    return derive_sites if sites else derive
+
+
 def attempt(scenario: Scenario) -> Report | str:
     """Simulate a run. Returns its report, or a description of the failure."""
     REACHED.clear()
     try:
+        if scenario.answers is not None:
+            return simulate_answers(scenario)
         if scenario.sites and scenario.sites.is_contest:
             return Contest(scenario).run()
         return (SitesSimulation if scenario.sites else Simulation)(scenario).run()
@@ -115,15 +131,17 @@ def campaign(
     *,
     brief: bool = False,
     sites: bool = False,
+    answers: bool = False,
 ) -> Summary:
     """Simulate runs from `first_seed` on until `enough(number of runs)` returns True.
 
     With `brief`, all runs are those of `scenario.short`, and the other arguments are ignored.
-    With `sites`, all runs have sites.
+    With `sites`, all runs have sites. With `answers`, all have a hostile client.
     """
     if brief:
         n, operations, protocol = 4, 20, "pbft"
-    summary, scenario_of = Summary(first_seed), derive_sites if sites else derive
+    summary = Summary(first_seed)
+    scenario_of = scenarios(sites=sites, answers=answers)
     while not enough(summary.runs):
         seed = first_seed + summary.runs
         scenario = short(seed) if brief else scenario_of(seed, n, operations, protocol)
@@ -142,11 +160,13 @@ def campaign(
 
 def replay(scenario: Scenario, n: int | None = None, protocol: Protocol | None = None) -> str:
     """The command that repeats this run, with all differences from the seed's own scenario."""
-    scenario_of = derive_sites if scenario.sites else derive
+    scenario_of = scenarios(sites=scenario.sites is not None, answers=scenario.answers is not None)
     own = scenario_of(scenario.seed, n, scenario.operations, protocol)
     words = [f"dwcp sim --seed {scenario.seed} --operations {scenario.operations}"]
     if scenario.sites:
         words.append("--sites")
+    if scenario.answers is not None:
+        words.append("--answers")
     if n is not None:
         words.append(f"--replicas {n}")
     if protocol is not None:
@@ -163,10 +183,17 @@ def replay(scenario: Scenario, n: int | None = None, protocol: Protocol | None =
 
 
 def write_summary(
-    page: str, summary: Summary, seconds: float, commit: str, *, sites: bool = False
+    page: str,
+    summary: Summary,
+    seconds: float,
+    commit: str,
+    *,
+    sites: bool = False,
+    answers: bool = False,
 ) -> str:
     """Return the page with this campaign's summary. `commit` is the tested version."""
-    command = "dwcp sim campaign --sites" if sites else "dwcp sim campaign"
+    kind = "answers" if answers else "sites"
+    command = f"dwcp sim campaign --{kind}" if sites or answers else "dwcp sim campaign"
     words = f"{command} --seconds {seconds:.0f} --write docs/design/test-results.md"
     a_minute = 60 * summary.runs / seconds
     head = (
@@ -185,12 +212,13 @@ def write_summary(
         "entries made final": summary.entries_final,
         "messages refused": summary.messages_refused,
         "longest recovery, in simulated ms": summary.recovered_ms_max,
+        **summary.answers,
     }
     lines = [f"| {name} | {value:,} |" for name, value in rows.items()]
     lines += [f"| by {name} | {_counted(counts)} |" for name, counts in summary.groups().items()]
     lines += [f"| **violation** | `{failure.replay}` |" for failure in summary.failures]
-    if sites:
-        return rewritten(page, "sites", "\n".join([head, "", "| | |", "|---|---|", *lines]))
+    if sites or answers:
+        return rewritten(page, kind, "\n".join([head, "", "| | |", "|---|---|", *lines]))
     lines += ["", "| rare event | runs in which it happened |", "|---|---|"]
     lines += [f"| {name} | {runs:,} |" for name, runs in sorted(summary.by_event.items())]
     return rewritten(page, "campaign", "\n".join([head, "", "| | |", "|---|---|", *lines]))

@@ -30,9 +30,12 @@ if TYPE_CHECKING:
 REPLICAS = click.Choice([str(n) for n in (1, *range(3, 14))])
 PROTOCOL = click.Choice(["pbft", "raft"])
 SITES = click.option("--sites", is_flag=True, help="Simulate sites, of which one may be hostile.")
+ANSWERS = click.option(
+    "--answers", is_flag=True, help="Simulate forged answers and false accusations."
+)
 EXAMPLES = {
     "sim": ["--seed 7", "--seed 7 --shrink"],
-    "sim campaign": ["--seconds 60", "--sites"],
+    "sim campaign": ["--seconds 60", "--sites", "--answers"],
     "sim explore": ["--long"],
     "sim latency": [""],
     "sim planted": [""],
@@ -68,6 +71,7 @@ def commit() -> str:
 @click.option("--calm", is_flag=True, help="Use good network links from the start.")
 @click.option("--shrink", is_flag=True, help="Find the smallest run that fails in the same way.")
 @SITES
+@ANSWERS
 @OUTPUT
 @click.pass_context
 def sim(
@@ -82,6 +86,7 @@ def sim(
     calm: bool,
     shrink: bool,
     sites: bool,
+    answers: bool,
     output: str,
 ) -> None:
     """Simulate a cluster with faults and liars, and check every step of the real engine.
@@ -90,14 +95,13 @@ def sim(
     """
     if context.invoked_subcommand is not None:
         return
-    from dwcp_sim.campaign import attempt, replay
-    from dwcp_sim.scenario import derive
+    from dwcp_sim.campaign import attempt, replay, scenarios
     from dwcp_sim.shrink import calm as calmed
-    from dwcp_sim.sites.scenarios import derive_sites
 
     began_s = time.monotonic()
     first = secrets.randbits(32) if seed is None else seed
-    n, scenario_of = _size(replicas, sites=sites), derive_sites if sites else derive
+    n = _size(replicas, sites=sites, answers=answers)
+    scenario_of = scenarios(sites=sites, answers=answers)
     runs: list[Report] = []
     for run_seed in range(first, first + count):
         scenario = _restricted(scenario_of(run_seed, n, operations, protocol), faults, liars)
@@ -114,9 +118,11 @@ def sim(
         click.echo(serialize(summary, output) if output != "table" else _sentence(summary))
 
 
-def _size(replicas: str | None, *, sites: bool) -> int | None:
-    if sites and replicas in ("1", "3"):
-        raise click.UsageError("with --sites, --replicas must be at least 4")
+def _size(replicas: str | None, *, sites: bool, answers: bool) -> int | None:
+    if sites and answers:
+        raise click.UsageError("use either --sites or --answers")
+    if (sites or answers) and replicas in ("1", "3"):
+        raise click.UsageError("with --sites or --answers, --replicas must be at least 4")
     return int(replicas) if replicas else None
 
 
@@ -203,6 +209,7 @@ def _sentence(summary: dict[str, object]) -> str:
 @click.option("--protocol", type=PROTOCOL, help="The first protocol (default: chosen by the seed).")
 @click.option("--short", is_flag=True, help="4 members, one crash or silent leader, no liars.")
 @SITES
+@ANSWERS
 @OUTPUT
 def campaign(
     seconds: float,
@@ -213,6 +220,7 @@ def campaign(
     protocol: Protocol | None,
     short: bool,
     sites: bool,
+    answers: bool,
     output: str,
 ) -> None:
     """Simulate one run after another until the time limit.
@@ -220,14 +228,14 @@ def campaign(
     Also counts the rare events that the source code names. A campaign of at least 5,000 runs fails
     if one of them never happened.
     """
-    if short and (sites or write or replicas or protocol or operations != 20):
+    if short and (sites or answers or write or replicas or protocol or operations != 20):
         raise click.UsageError("--short can only be combined with --seconds and --seed")
     from dwcp_sim.campaign import campaign as run
     from dwcp_sim.campaign import write_summary
     from dwcp_sim.events import RUNS_MIN
 
     first = secrets.randbits(32) if seed is None else seed
-    n = _size(replicas, sites=sites)
+    n = _size(replicas, sites=sites, answers=answers)
     began_s, begun_at = time.monotonic(), commit()
 
     def failed(failure: FailedRun) -> None:
@@ -238,7 +246,17 @@ def campaign(
         return runs > 0 and time.monotonic() - began_s >= seconds
 
     with progress("simulating", seconds):
-        summary = run(first, enough, failed, n, operations, protocol, brief=short, sites=sites)
+        summary = run(
+            first,
+            enough,
+            failed,
+            n,
+            operations,
+            protocol,
+            brief=short,
+            sites=sites,
+            answers=answers,
+        )
     spent_s = time.monotonic() - began_s
     shown = asdict(summary) | {
         "seconds": round(spent_s, 1),
@@ -249,13 +267,16 @@ def campaign(
         click.echo(serialize(shown, output))
     else:
         rare = shown.pop("by_event")
-        click.echo(_sentence(shown))
+        counts = shown.pop("answers")
+        click.echo(_sentence(shown | counts))
         rarest_first = sorted(rare.items(), key=lambda event: event[1])
         rows = [(name, f"{runs:,}") for name, runs in rarest_first]
         click.echo(table(("event", "runs"), rows, right_from=1))
     if write is not None:
-        write.write_text(write_summary(write.read_text(), summary, spent_s, begun_at, sites=sites))
-    is_complete = not (short or sites or n or protocol) and summary.runs >= RUNS_MIN
+        page = write.read_text()
+        page = write_summary(page, summary, spent_s, begun_at, sites=sites, answers=answers)
+        write.write_text(page)
+    is_complete = not (short or sites or answers or n or protocol) and summary.runs >= RUNS_MIN
     if is_complete and summary.never:
         click.echo(f"never happened in {summary.runs} runs: {'; '.join(summary.never)}", err=True)
     sys.exit(1 if summary.violations or (is_complete and summary.never) else 0)

@@ -6,7 +6,7 @@ At the end, everything is checked.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, Final
 
@@ -72,6 +72,8 @@ class Report:
     protocol: str
     trust: str
     epochs: int
+    answers: dict[str, int] = field(default_factory=dict)
+    """What a run with a hostile client has counted (answers/run.py)."""
 
 
 def simulate(seed: int, n: int | None = None, operations: int = 20) -> Report:

@@ -343,6 +343,13 @@ class SitePlan:
 
 
 @dataclass(frozen=True, slots=True)
+class AnswerPlan:
+    """A run with a hostile client. Afterwards, all volumes may go back to `rollback_ms`."""
+
+    rollback_ms: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Scenario:
     """The description of one run."""
 
@@ -391,6 +398,7 @@ class Scenario:
     evicting: bool = False
     """Other programs open sessions with the clients' keys, and are killed."""
     sites: SitePlan | None = None
+    answers: AnswerPlan | None = None
 
     @property
     def faulty(self) -> frozenset[int]:

@@ -17,7 +17,7 @@ from dwcp_sim.campaign import attempt
 from dwcp_sim.explore.scenes import ALL, explore
 from dwcp_sim.explore.search import Bound
 from dwcp_sim.page import between, rewritten
-from dwcp_sim.scenario import Fault, Scenario, SitePlan, SmallStore, derive
+from dwcp_sim.scenario import AnswerPlan, Fault, Scenario, SitePlan, SmallStore, derive
 from dwcp_sim.world.network import Link, Machine
 
 
@@ -79,6 +79,7 @@ class Setting:
     bulk: bool = False
     evicting: bool = False
     sites: SitePlan | None = None
+    answers: AnswerPlan | None = None
 
     def scenario(self, seed: int) -> Scenario:
         """Return the scenario of a seed with this setting."""
@@ -113,6 +114,7 @@ class Setting:
             store=self.store,
             connected=self.connected,
             bulk=self.bulk,
+            answers=self.answers,
             evicting=self.evicting,
             answer_ms_max=self.answer_ms_max,
             late_answers_ms_max=self.late_answers_ms_max,

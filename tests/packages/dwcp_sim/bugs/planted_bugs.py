@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from dwcp_sim.bugs import (
+    answer_bugs,
     client_bugs,
     clock_bugs,
     disk_bugs,
@@ -388,6 +389,7 @@ PLANTED: Final = {
         *leader_change_bugs.BUGS,
         *goal_bugs.BUGS,
         *site_bugs.BUGS,
+        *answer_bugs.BUGS,
     )
 }
 """All planted bugs by name."""

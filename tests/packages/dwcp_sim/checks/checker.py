@@ -19,6 +19,7 @@ from dwcp.results import Answered
 from dwcp.wire.chain import EntryHeader
 from dwcp.wire.constants import ACCEPTED_INTERVALS, IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp.wire.envelope import decode_results
+from dwcp.wire.forged_answer import ForgedAnswer
 from dwcp.wire.operations import (
     DeleteRangeResponse,
     EnvelopeFailure,
@@ -408,6 +409,8 @@ class Checker:
     def _check_accusation(self, host: Host, event: Event) -> None:
         match event:
             case EvidenceFound(member, _, proof):
+                if isinstance(proof, ForgedAnswer):
+                    return  # answers/checker.py knows which keys have been stolen
                 record = self._records[proof.first.epoch]
                 who = self._host_by_key.get(record.members[member].identity)
                 if who not in self._liars:

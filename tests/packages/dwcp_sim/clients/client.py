@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
@@ -17,6 +17,7 @@ from dwcp.client import DEADLINE_MS
 from dwcp.results import Answered
 from dwcp.wire.envelope import Envelope, ReleaseReply, Reply, ReplyHash
 from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp.wire.forged_answer import ForgedAnswer
 from dwcp.wire.operations import OpenSession, Operation, reads_only
 from dwcp.wire.query import Query
 from dwcp.wire.reasons import Reason
@@ -68,6 +69,7 @@ class SimClient:
         self.name = name
         self.calls: list[Call] = []
         self.lies: list[Lie] = []
+        self.on_proof: Callable[[ForgedAnswer], None] = lambda _proof: None
         fast = scenario.fast_reads or genesis.trust == "Crash"
         seed = random.randbytes(SEED_BYTES) if fast else None
         self.session = SessionCore(
@@ -281,6 +283,9 @@ class SimClient:
                     self.calls_left = 1  # the last operation must be answered
             self._world.after(self._random.randint(0, self._think_ms), self._next)
         self.lies += out.lies
+        for lie in out.lies:
+            if lie.proof is not None:
+                self.on_proof(lie.proof)
         self._plan_tick()
 
     def _send(self, member: int, request: Envelope | Query) -> None:

@@ -20,7 +20,6 @@ from dwcp.wire.envelope import (
     EnvelopeBody,
     Rejected,
     Reply,
-    reply_signing_bytes,
     signed_refusal,
 )
 from dwcp.wire.query import (
@@ -116,7 +115,12 @@ def _is_from_engine(error: Exception) -> bool:
 
 
 class Reads(Protocol):
-    """Answers the reads and watches of a member's clients (world/reads.py)."""
+    """Signs the answers to a member's clients (world/reads.py)."""
+
+    on_signed: Callable[[Host, Reply | QueryReply], None]
+
+    def reply_with(self, outcome: Outcome) -> Reply:
+        """Create the signed answer to an executed request."""
 
     def reply_to(self, query: Query) -> QueryReply:
         """Create the signed answer to a fast read."""
@@ -583,7 +587,7 @@ class Host:
         if entry.header.epoch != self.store.record.epoch:
             self.store.enter(self.core.record_of(entry.header.epoch))
         batch = decode_batch(entry.body)
-        outcomes = self.store.apply(index, batch)
+        outcomes = self.store.apply(index, batch, entry.header.hash())
         self.observer.executed(self, index, entry.header.hash(), outcomes)
         for outcome in outcomes:
             self._admission.forget(outcome.request)
@@ -653,26 +657,11 @@ class Host:
             return  # answers of replicas that are not members don't count
         if self.liar is not None and not self.liar.sends_replies():
             return
-        reply = Reply(
-            request=outcome.request,
-            index=outcome.index,
-            revision=outcome.revision,
-            results=outcome.results,
-            epoch=self.record.epoch,
-            view=self.view,
-            member=self.number,
-            sig=bytes(64),
-        )
-        if self.liar is not None:
-            reply = self.liar.reply(reply)
-        if outcome.client in self.reply_to:
-            sig = self.signer.sign(reply_signing_bytes(self.scope, reply))
-            signed = msgspec.structs.replace(reply, sig=sig)
-            proof = self.core.proof_of(outcome.index)
-            if self.genesis.trust != "Crash":
-                self._send_to_client(outcome.client, signed)
-            elif proof is not None:
-                self._send_to_client(outcome.client, Committed(signed, *proof))
+        signed = self.reads.reply_with(outcome)
+        if self.genesis.trust != "Crash":
+            self._send_to_client(outcome.client, signed)
+        elif (proof := self.core.proof_of(outcome.index)) is not None:
+            self._send_to_client(outcome.client, Committed(signed, *proof))
 
     def _send_to_client(self, client: bytes, message: ReplicaMessage) -> None:
         back = self.reply_to.get(client)

@@ -1,4 +1,4 @@
-"""Answers fast reads and watches for a simulated member. Lying members can change both."""
+"""Answers requests, fast reads and watches for a simulated member. A liar can change all three."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ from typing import Final
 
 import msgspec
 
+from dwcp.wire.envelope import Reply, reply_signing_bytes
 from dwcp.wire.operations import PageRequest, RangeRequest
 from dwcp.wire.query import Query, QueryReply, Read, decode_query_body, query_reply_signing_bytes
+from dwcp.wire.shared_replies import sign_together
 from dwcp.wire.watch import LAST, Page, Pull, encode_events, hashed_events, page_signing_bytes
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.store.kv.watch_events import needs_answer, read_page
+from dwcp_replica.store.store import Outcome
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.limits import SMALL_RESULTS_BYTES
 
@@ -39,15 +42,42 @@ def _read(host: Host, query: Query, operations: tuple[Read, ...]) -> QueryReply:
     revision, results = host.store.read(query.client, operations)
     index = host.store.applied_index
     epoch, number = host.record.epoch, host.number or 0
-    return QueryReply(query.digest(), index, revision, results, epoch, host.view, number, bytes(64))
+    basis = host.store.basis if query.wants_basis else b""
+    return QueryReply(
+        query.digest(), index, revision, results, epoch, host.view, number, bytes(64), basis=basis
+    )
 
 
 class MemberReads:
-    """The reads and watches of one member's clients. Only the latest pull of each client waits."""
+    """The answers to one member's clients. Only the latest pull of each client waits."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._waiting: dict[bytes, tuple[Pull, Callable[[bytes, Page], None]]] = {}
+        self.on_signed: Callable[[Host, Reply | QueryReply], None] = lambda _host, _reply: None
+
+    def reply_with(self, outcome: Outcome) -> Reply:
+        """Create the signed answer to an executed request. A large one has no basis."""
+        host = self._host
+        reply = Reply(
+            request=outcome.request,
+            index=outcome.index,
+            revision=outcome.revision,
+            results=outcome.results,
+            epoch=host.record.epoch,
+            view=host.view,
+            member=host.number or 0,
+            sig=bytes(64),
+        )
+        if host.liar is not None:
+            reply = host.liar.reply(reply)
+        if outcome.basis and len(reply.results) <= SMALL_RESULTS_BYTES:
+            (reply,) = sign_together(host.scope, host.signer, [reply], [b""], [outcome.basis])
+        else:
+            sig = host.signer.sign(reply_signing_bytes(host.scope, reply))
+            reply = msgspec.structs.replace(reply, sig=sig)
+        self.on_signed(host, reply)
+        return reply
 
     def reply_to(self, query: Query) -> QueryReply:
         """Create a signed answer. A liar can also choose an older one."""
@@ -56,7 +86,9 @@ class MemberReads:
         sig = host.signer.sign(query_reply_signing_bytes(host.scope, reply))
         if len(reply.results) > SMALL_RESULTS_BYTES and (query.hash_only or not host.sends_data):
             reply = reply.without_results()
-        return msgspec.structs.replace(reply, sig=sig)
+        reply = msgspec.structs.replace(reply, sig=sig)
+        self.on_signed(host, reply)
+        return reply
 
     def ask(self, client: bytes, pull: Pull, answer: Callable[[bytes, Page], None]) -> None:
         """A client's pull arrives."""

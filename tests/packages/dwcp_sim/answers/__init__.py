@@ -1,0 +1,1 @@
+"""Runs with forged answers and false accusations (docs/design/answers.md)."""
