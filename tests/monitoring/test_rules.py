@@ -60,6 +60,9 @@ CASES: list[tuple[str | None, Series]] = [
         for reason in ("DiskStalled", "LinkDown", "PacketLoss", "ClocksDisagree")
     ),
     ("ByzantineEvidence", member("byzantine_evidence_total", 1)),
+    ("ByzantineEvidence", supervisor("proven_lie_timestamp_seconds", 60)),
+    (None, supervisor("proven_lie_timestamp_seconds", 0)),
+    ("AnswersDisputed", supervisor("disputed", 1)),
     ("StateDiverged", member("state_diverged", 1)),
     ("MemberMuted", member("muted", 1)),
     ("MemberIll", member("healthy", 0)),

@@ -47,6 +47,10 @@ class ClusterGauges:
         self._metrics.votes.labels(*self._labels).set(max(stored.ready_replicas, proven_votes))
         self._metrics.replace_impairments(self._labels, seen.impairments)
         self._metrics.replace_disputes(self._labels, seen.agreed.disputed)
+        # Export a time and not a flag, because the liar may be replaced before the next scrape.
+        proven_lie = self._metrics.proven_lie.labels(*self._labels)
+        if seen.agreed.has_proven_lie:
+            proven_lie.set_to_current_time()
         self._metrics.spread.labels(*self._labels).set(spread_level(seen))
         for reason in InconsistencyReason:
             applies = seen.inconsistency is not None and seen.inconsistency.reason is reason
@@ -70,6 +74,7 @@ class ClusterGauges:
             self._metrics.votes_needed.remove(*self._labels)
             self._metrics.last_seen.remove(*self._labels)
             self._metrics.votes.remove(*self._labels)
+            self._metrics.proven_lie.remove(*self._labels)
             self._metrics.spread.remove(*self._labels)
             for reason in InconsistencyReason:
                 self._metrics.inconsistent.remove(*self._labels, reason)

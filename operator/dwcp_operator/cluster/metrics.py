@@ -89,6 +89,11 @@ class OperatorMetrics:
         self.last_seen = self._gauge(
             "last_seen_timestamp_seconds", "The time in a cluster's status.lastSeen", labels
         )
+        self.proven_lie = self._gauge(
+            "proven_lie_timestamp_seconds",
+            "When f+1 members of a cluster last reported a proof against a member, or 0",
+            labels,
+        )
         self.inconsistent = self._gauge(
             "inconsistent",
             "1 while a cluster's `Consistent` condition is False with this reason",

@@ -19,6 +19,8 @@ from dwcp_operator.status.impairments import ImpairmentReason
 
 GAP_ALERT_S: Final = 3600
 """How long the alert DWCPAuditRowsLost keeps firing after a gap in the audit log was recorded."""
+LIE_ALERT_S: Final = 3600
+"""How long the operator's report keeps DWCPByzantineEvidence firing after the liar is gone."""
 
 Rule = dict[str, Any]
 
@@ -138,9 +140,12 @@ def _alerts(scope: Scope) -> Iterator[Rule]:
     yield from _quorum_alerts(scope)
     yield from _spread_alerts(scope)
     yield from _consistency_alerts(scope)
+    # A site may scrape no member except the liar. But its operator hears from the other sites.
+    proven_at = f"dwcp_operator_proven_lie_timestamp_seconds{{{scope.operator}}} > 0"
     yield _alert(
         "DWCPByzantineEvidence",
-        f"sum{scope.by()}(dwcp_byzantine_evidence_total{{{labels}}}) > 0",
+        f"sum{scope.by()}(dwcp_byzantine_evidence_total{{{labels}}}) > 0"
+        f" or max{scope.by()}({proven_at}) > time() - {LIE_ALERT_S}",
         "0m",
         "critical",
         f"{scope.title}: a member has lied, and the others can prove it.",

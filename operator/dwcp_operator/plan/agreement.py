@@ -51,6 +51,8 @@ class Agreement:
     """The members that an honest member hears from, even if the operator cannot reach them."""
     cuts: Mapping[Ends, list[str]] = field(default_factory=dict)
     """Each broken link between two members, with the names of the members that report the break."""
+    has_proven_lie: bool = False
+    """Whether a member is in `faulty` because of evidence, and not just because of its state."""
     disputed: Mapping[str, str] = field(default_factory=dict)
     """The members that clients accuse of false answers without proof, each with its accusers.
 
@@ -120,6 +122,7 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
         mode=max(modes, default=None),
         final_index=agreed_highest((report.final_index for report in reports.values()), f, 0),
         faulty=faulty,
+        has_proven_lie=bool(proven),
         good=frozenset(name for name in voting if name in names and name not in broken),
         claimed=claimed,
         disputed=_disputed(reports, set(names) - faulty.keys(), liars(n, trust)),
