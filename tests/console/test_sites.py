@@ -34,6 +34,7 @@ def test_sites_their_distances_and_a_pending_policy_are_shown(
         paris.apply(policy=policy_of(sites, 2, keepHistory="2h"))
         expect(panel).to_contain_text("version 2: approved by paris, 2 more needed")
         expect(panel.get_by_role("status")).to_contain_text("history 7200000 ms")
+        expect(panel.get_by_role("status")).to_contain_text("each site write 7.8 MiB per 2h")
         expect(page.get_by_text("A change is under way")).to_have_count(0)
         picture(page, "console-sites")
 

@@ -31,8 +31,9 @@ from dwcp_operator.local import changes, control, gateway, ports
 from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.local.layout import Layout, Update, check_new, preview, public_key
 from dwcp_operator.local.status_file import read_status
+from dwcp_operator.plan.differences import describe_allowance
 from dwcp_operator.resource.cluster import ClusterSpec, ClusterStatus, DWCPCluster
-from dwcp_operator.resource.sites import policy_line
+from dwcp_operator.resource.sites import HOW_TO, policy_line
 from dwcp_operator.status.readiness import inconsistency_in
 
 _DEFAULT_DIRECTORY: Final = Path(".dwcp")
@@ -109,6 +110,8 @@ def update_warnings(data_dir: Path, update: Update) -> Iterator[str]:
                 "with spec.compaction, the history counts towards the quota. The history does not "
                 "fit. Puts fail until it is compacted, or until you raise the quota."
             )
+    if spec.policy and (allowance := describe_allowance(spec.policy.encoded())):
+        yield f"{allowance}. Further puts are refused: see {HOW_TO}#plan-how-much-you-can-write"
     if update.changes and spec.policy and layout.admin_key.exists():
         warning = asyncio.run(_read_only_warning(data_dir, spec.policy.encoded()))
         if warning:

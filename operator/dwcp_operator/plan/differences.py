@@ -13,8 +13,11 @@ from typing import Any
 
 import msgspec
 
+from dwcp.wire.constants import SITE_WINDOW_MS
 from dwcp.wire.records import Settings, decode_settings, settings_problem
 from dwcp.wire.sites import Policy
+from dwcp_runtime.durations import UNITS_MS
+from dwcp_runtime.wire.site_rules import allowance_bytes
 from dwcp_runtime.wire.volume import MIB
 
 
@@ -76,6 +79,18 @@ def differences(old: Policy, new: Policy) -> Iterator[str]:
         yield "settings that this version of DWCP does not know"
     else:
         yield from setting_changes(*map(decode_settings, both))
+
+
+def describe_allowance(policy: Policy) -> str | None:
+    """Say how much each site may write. Returns None if further writes would only wait."""
+    if settings_problem(policy.encoded_settings):
+        return None
+    keep_ms = policy.settings.keep_ms
+    if keep_ms <= SITE_WINDOW_MS:
+        return None
+    unit = next(unit for unit in reversed(UNITS_MS) if keep_ms % UNITS_MS[unit] == 0)
+    period = f"{keep_ms // UNITS_MS[unit]}{unit}"
+    return f"keepHistory lets each site write {allowance_bytes(policy) / MIB:.1f} MiB per {period}"
 
 
 def _settings(policy: Policy) -> tuple[str, ...]:

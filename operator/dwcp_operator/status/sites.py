@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dwcp.wire.records import Origin
 from dwcp.wire.sites import Policy, Site, Sites
 from dwcp.wire.status import plain
-from dwcp_operator.plan.differences import differences
+from dwcp_operator.plan.differences import describe_allowance, differences
 from dwcp_operator.plan.notices import Notices
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.resource.cluster import ClusterStatus
@@ -42,6 +42,9 @@ def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> Poli
     standing = notices.standing
     following = notices.next_policy()
     agreed = standing.agreed if standing.is_founded else None
+    changes = list(differences(agreed, following)) if agreed and following else []
+    if following and (allowance := describe_allowance(following)):
+        changes.append(allowance)
     return PolicyStatus(
         site=standing.name,
         line=policy_line(OwnSite(name=standing.name, address=standing.address), standing.key),
@@ -51,7 +54,7 @@ def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> Poli
         version=agreed.version if agreed else None,
         differs=True if _policy_differs(standing) else None,
         pending=pending_text(notices),
-        changes=tuple(map(plain, differences(agreed, following))) if agreed and following else (),
+        changes=tuple(map(plain, changes)),
     )
 
 

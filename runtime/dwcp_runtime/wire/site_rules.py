@@ -28,9 +28,12 @@ from dwcp.wire.constants import (
     CHANGES_AT_ONCE,
     CHANGES_PER_POLICY,
     POLICY_BYTES_MAX,
+    SITE_BURST_PART,
     SITE_LIST_BYTES_MAX,
     SITE_MEMBERS_MIN,
     SITES_MAX,
+    SITES_SIXTEENTHS,
+    SIXTEENTHS,
 )
 from dwcp.wire.quorum import down_max, liars, quorum
 from dwcp.wire.records import NO_ADMIN, EpochRecord, settings_change_problem
@@ -80,6 +83,13 @@ def _above(policy: Policy, members_max: int, power: str) -> str | None:
     sites = [site for site in policy.sites if site.members > members_max]
     who = " or ".join(f"{site.name} ({site.members} of {policy.size} members)" for site in sites)
     return f"{who} alone can {power}" if sites else None
+
+
+def allowance_bytes(policy: Policy) -> int:
+    """How much each site may write at once. The store's site_quota.py explains the formula."""
+    sites_bytes = policy.quota_bytes * SITES_SIXTEENTHS // SIXTEENTHS
+    room_bytes = sites_bytes - sum(rule.quota_bytes for rule in policy.prefixes)
+    return room_bytes // len(policy.sites) // SITE_BURST_PART
 
 
 def _prefixes_problem(policy: Policy, names: Collection[str]) -> str | None:

@@ -66,6 +66,20 @@ def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("keep", ["7d", "0s"])
+def test_applying_a_policy_shows_the_allowance(sites: Sites, keep: str) -> None:
+    """The figures are those of the guide."""
+    four = [sites.add(name) for name in NAMES]
+    prefixes = [{"prefix": "shared/", "quota": "96Mi", "write": NAMES}]
+    manifest = four[0].manifest(policy=policy_of(four, prefixes=prefixes, keepHistory=keep))
+    done = four[0].dwcp("up", "-f", manifest, "--dry-run")
+    assert done.returncode == 0, done.stderr
+    printed = done.stdout + done.stderr
+    assert (f"each site write 10.0 MiB per {keep}" in printed) == (keep == "7d")
+    assert ("puts are refused" in printed) == (keep == "7d")
+
+
+@pytest.mark.slow
 def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_path: Path) -> None:
     paris, ohio, tokyo, perth = sites.found()
     paris.here("put", "shared/a", "hello")

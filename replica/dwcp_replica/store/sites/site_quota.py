@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dwcp.wire.constants import SITE_BURST_PART, SITE_WINDOW_MS, SITES_SIXTEENTHS, SIXTEENTHS
+from dwcp.wire.constants import SITE_WINDOW_MS
 from dwcp.wire.operations import Deferred, Failure
 from dwcp.wire.rights import MACHINE_KEY
 from dwcp.wire.sites import Sites
@@ -35,6 +35,7 @@ from dwcp.wire.status import LimitUse
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.sites.prefix_usage import Usage
+from dwcp_runtime.wire.site_rules import allowance_bytes
 
 
 class SiteQuota:
@@ -48,9 +49,7 @@ class SiteQuota:
         self._site_of = {key: site.encode() for key, site in sites.owners()}
         self._sites = set(self._site_of.values())
         self._policy = sites.policy
-        sites_bytes = sites.policy.quota_bytes * SITES_SIXTEENTHS // SIXTEENTHS
-        room_bytes = sites_bytes - sum(self._quotas.values())
-        self._burst_bytes = room_bytes // len(sites.lists) // SITE_BURST_PART
+        self._burst_bytes = allowance_bytes(sites.policy)
         self._stamp_ms = 0
 
     def begin_entry(self, stamp_ms: int) -> None:
