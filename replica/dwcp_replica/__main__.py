@@ -33,6 +33,7 @@ if __name__ == "__main__":
     collect_rarely()  # otherwise, garbage collection takes a tenth of the startup time
 
 from dwcp.wire.records import MachineSetting
+from dwcp_replica.durable.faults import is_disk_failure
 from dwcp_replica.node.config import EXIT_FAULT, EXIT_MACHINE, EXIT_REFUSED, Address, NodeConfig
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_replica.node.supervisor import leaves
@@ -181,6 +182,10 @@ def _run(config: NodeConfig) -> int:
     except BaseExceptionGroup as faults:
         causes = "; ".join(f"{type(fault).__name__}: {fault}" for fault in leaves(faults))
         _log.critical("fault", exc_info=faults, extra={"detail": causes})
+        # The operator shows this line in the status. It must be short and come last, because
+        # Kubernetes passes on only the end of the log.
+        if (failure := next(filter(is_disk_failure, leaves(faults)), None)) is not None:
+            _log.critical("disk-failed", extra={"detail": str(failure)})
         return EXIT_FAULT
 
 

@@ -89,6 +89,11 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     title: "A member has lost its disk",
     next: "Nothing to do while a quorum votes: a new member takes this one’s place.",
   },
+  "Degraded True DiskFailed": {
+    tone: "bad",
+    title: "A disk has failed",
+    next: "Repair the disk, and keep its data. The member then starts again by itself.",
+  },
   "StoreFull True": {
     tone: "bad",
     title: "The store is full",
@@ -295,6 +300,7 @@ export function banners(conditions: Condition[], cluster: string | null): Banner
     .filter((one) => one.type !== "Progressing" || !problem || (one.reason !== problem.reason && !one.message.startsWith("waiting")))
     .filter((one) => one.type !== "Available" || one.reason !== "StoreFull") // the condition StoreFull says more
     .filter((one) => one.type !== "Available" || !one.message.includes("enough members run")) // there is nothing to recover
+    .filter((condition) => condition.type !== "Available" || !condition.message.includes("the disks of")) // Degraded or StoreFull says more
     .filter((one) => one.reason !== "WaitingForSites") // the panel of the sites says more
     .flatMap((one) => {
       const state = `${one.type} ${one.status}`;

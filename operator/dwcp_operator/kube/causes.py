@@ -26,7 +26,14 @@ from dwcp_operator.kube.objects import gateway
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import CONTAINER
 from dwcp_operator.kube.snapshot import KubeSnapshot
-from dwcp_operator.plan.backoff import EXIT_MACHINE, EXIT_STUCK, machine_cause, stuck_cause
+from dwcp_operator.plan.backoff import (
+    EXIT_FAULT,
+    EXIT_MACHINE,
+    EXIT_STUCK,
+    disk_cause,
+    machine_cause,
+    stuck_cause,
+)
 from dwcp_operator.plan.observation import Cause, CauseReason
 from dwcp_operator.status.volumes import dead_node_advice
 
@@ -196,8 +203,11 @@ def _of_exit(container: Object) -> Iterator[Cause]:
     if not ended or container.get("started"):
         return
     backs_off = state.get("waiting", {}).get("reason") == "CrashLoopBackOff"
+    is_fault = (name, ended.get("exitCode")) == (CONTAINER, EXIT_FAULT)
     if (name, ended.get("exitCode")) == (CONTAINER, EXIT_STUCK):
         yield stuck_cause(ended.get("message") or "")
+    elif is_fault and (cause := disk_cause(ended.get("message") or "")):
+        yield cause
     elif ended.get("reason") == "OOMKilled":
         text = f"the container {name} ran out of memory: raise its memory limit"
         yield Cause(CauseReason.MEMORY, text)

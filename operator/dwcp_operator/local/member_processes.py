@@ -15,7 +15,14 @@ from typing import Final
 from dwcp_operator.local import ports
 from dwcp_operator.local.layout import Layout, MemberPorts
 from dwcp_operator.local.processes import MemberProcess, find_members, kill, last_lines, terminate
-from dwcp_operator.plan.backoff import EXIT_MACHINE, EXIT_STUCK, machine_cause, stuck_cause
+from dwcp_operator.plan.backoff import (
+    EXIT_FAULT,
+    EXIT_MACHINE,
+    EXIT_STUCK,
+    disk_cause,
+    machine_cause,
+    stuck_cause,
+)
 from dwcp_operator.plan.observation import Cause
 
 STEADY_S: Final = 30.0
@@ -81,6 +88,8 @@ class MemberProcesses:
                 run.cause = stuck_cause("\n".join(last_lines(self._layout.log(name), 20)))
                 self._emit(f"{name} said: {run.cause.text}")
             elif code is not None and code > 0:
+                if code == EXIT_FAULT:
+                    run.cause = disk_cause("\n".join(last_lines(self._layout.log(name), 20)))
                 for line in last_lines(self._layout.log(name), 3):
                     self._emit(f"{name} said: {line[:400]}")
         return run

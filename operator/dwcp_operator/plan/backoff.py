@@ -1,7 +1,7 @@
 """Decides how long to wait before restarting a member, or before retrying a failed reconcile.
 
 The wait grows with each failure, to avoid a tight loop of restarts. The member's exit code says
-whether a restart can help at all. For two exit codes, this module also finds the cause in the
+whether a restart can help at all. For some exit codes, this module also finds the cause in the
 member's log output, so that the cluster's status can show the cause.
 """
 
@@ -19,6 +19,8 @@ EXIT_DO_NOT_RESTART: Final = 78
 """The replica's exit code (sysexits EX_CONFIG) for a data directory it cannot use."""
 EXIT_MACHINE: Final = 69
 """The replica's exit code if it rejects the user's state machine. The volume is intact."""
+EXIT_FAULT: Final = 70
+"""The replica's exit code after a bug or a failure of its disk."""
 EXIT_STUCK: Final = 71
 """The replica's exit code if it hangs while executing a log entry."""
 AFTER_ERROR: Final = Backoff(500, 10_000)
@@ -48,6 +50,14 @@ def stuck_cause(log: str) -> Cause:
     """Explain why a member exited with `EXIT_STUCK`. `log` is the end of its log output."""
     text = _detail(log, "execution-stuck") or "executing an entry hangs: see the member's log"
     return Cause(CauseReason.STUCK, text)
+
+
+def disk_cause(log: str) -> Cause | None:
+    """Explain an exit with `EXIT_FAULT` if the disk has caused it. `log` is the end of the log."""
+    # A local member's log also has the faults of its earlier runs.
+    _, _, after_last_fault = log.rpartition('"event": "fault"')
+    detail = _detail(after_last_fault, "disk-failed")
+    return None if detail is None else Cause(CauseReason.DISK, f"its disk has failed: {detail}")
 
 
 def _detail(log: str, event: str) -> str | None:

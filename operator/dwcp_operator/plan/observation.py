@@ -86,6 +86,7 @@ class CauseReason(StrEnum):
     MOUNT = "VolumeNotMounted"
     MEMORY = "OutOfMemory"
     CRASH = "CrashLoop"
+    DISK = "DiskFailed"
     CONTAINER = "ContainerCannotStart"
     MACHINE = "MachineRefused"
     STUCK = "ExecutionStuck"

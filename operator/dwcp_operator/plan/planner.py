@@ -101,7 +101,7 @@ def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[
     # do not update members that have crashed or run out of memory. They may still recover on
     # the old revision.
     fails = not desired.rolling.settled and any(m.revision == desired.revision for m, _ in causes)
-    spared = (CauseReason.MEMORY, CauseReason.CRASH) if fails else ()
+    spared = (CauseReason.MEMORY, CauseReason.CRASH, CauseReason.DISK) if fails else ()
     for member, reason in causes:
         if is_outdated(desired, member) and reason not in spared:
             yield steps.RollMember(member.name)

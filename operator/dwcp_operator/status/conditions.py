@@ -55,7 +55,7 @@ from dwcp_operator.status.phrases import (
     mode_reason,
     waiting,
 )
-from dwcp_operator.status.volumes import volume_advice
+from dwcp_operator.status.volumes import disk_advice, volume_advice
 
 Status = Literal["True", "False", "Unknown"]
 
@@ -490,6 +490,8 @@ def _advice_without_quorum(seen: Situation) -> str:
         return f"{refusal}. If no code can repeat the results, {seen.desired.how_to_recover}"
     # The last resort is to recover from a backup, which can lose data. So first look for other
     # explanations, such as a problem with the network or a disk.
+    if advice := disk_advice(seen.observed.members, seen.quorum):
+        return advice
     answering = set(verified_reports(seen.observed))
     sound = seen.agreed.heard - seen.agreed.suspected.keys()
     if len(answering | sound) >= seen.quorum:
@@ -881,8 +883,8 @@ def _store_full(seen: Situation) -> Verdict:
         if member.report and member.report.disk and member.report.disk.is_low
     ]
     on_disks = f"low on disk space: {', '.join(low)}; compact, or raise spec.storage.size"
-    if store.full and len(low) > seen.down_max:
-        return Verdict("True", Reason.DISK_LOW, f"puts fail with NOSPACE; {on_disks}")
+    if len(low) > seen.down_max:  # with completely full disks, not even the alarm can be raised
+        return Verdict("True", Reason.DISK_LOW, f"puts fail; {on_disks}")
     if store.full:
         return Verdict("True", Reason.NO_SPACE, f"puts fail with NOSPACE: {advice}")
     share = f"{NEARLY_FULL_PERCENT}% of the quota"

@@ -1,6 +1,6 @@
-"""Builds the status message that tells users what to do when a member has no working node.
+"""Builds the status messages that tell users what to do about members' disks and dead nodes.
 
-If the member's volume is a network disk, it can move to another node. But Kubernetes does not
+If a member's volume is a network disk, it can move to another node. But Kubernetes does not
 detach a disk from a dead node until somebody confirms that the node is off, so the user may have to
 act.
 """
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from dwcp_operator.plan.observation import MemberObserved
+from dwcp_operator.plan.observation import CauseReason, MemberObserved
 
 _OUT_OF_SERVICE = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
 
@@ -35,6 +35,27 @@ def volume_advice(members: Sequence[MemberObserved]) -> Iterator[str]:
     if dead_nodes:
         volumes = " and ".join(held_volumes)
         yield f"another node could use the volume {volumes}. {dead_node_advice(dead_nodes)}"
+
+
+def disk_advice(members: Sequence[MemberObserved], quorum: int) -> str | None:
+    """Say what to do if failed or full disks explain a lost quorum. Otherwise return None."""
+    failed = []
+    full = []
+    for member in members:
+        report = member.report
+        if member.cause is not None and member.cause.reason is CauseReason.DISK:
+            failed.append(member.name)
+        elif report and report.disk and report.disk.is_low and not report.ready:
+            full.append(member.name)
+    remedies = []
+    if failed:
+        remedies.append(f"repair the disks of {', '.join(failed)}")
+    if full:
+        remedies.append(f"free some space on the disks of {', '.join(full)}")
+    present = [member for member in members if member.report or member.name in failed]
+    if not remedies or len(present) < quorum:
+        return None
+    return f"{' and '.join(remedies)}. No recovery is needed unless their data is lost"
 
 
 def dead_node_advice(nodes: Iterable[str]) -> str:

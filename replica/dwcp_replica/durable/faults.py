@@ -15,6 +15,8 @@ DiskFull                    nothing was written, and the log is unchanged: try a
 
 from __future__ import annotations
 
+import errno
+
 
 class LocalFault(Exception):  # noqa: N818 - our own fault, unlike a PeerFault
     """An error of this replica itself: it must stop."""
@@ -73,3 +75,10 @@ class RemovedMember(ForeignDirectory):
 
 class GenesisConflict(DataFault):
     """The directory already holds a different genesis (the record that founds a cluster)."""
+
+
+def is_disk_failure(error: BaseException) -> bool:
+    """True if the error comes from a failing disk. Linux often makes such a disk read-only."""
+    if isinstance(error, OSError):
+        return error.errno in (errno.EIO, errno.EROFS)
+    return isinstance(error, DiskFailure)

@@ -20,6 +20,9 @@ OLD = {"name": "p", "namespace": "shop", "uid": "p", "creationTimestamp": now(-6
 KILLED = {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}
 FAILED = {"terminated": {"exitCode": 2, "message": "Traceback\nno such option"}}
 LOG = '{"event": "machine-refused", "detail": "no version 2", "more": "x"}\n{"detail": "bye"}'
+DISK_LOG = 'end of a traceback"}\n{"event": "disk-failed", "detail": "cannot sync"}\n'
+BAD_DISK = {"terminated": {"exitCode": 70, "message": DISK_LOG}}
+LATER_BUG = {"terminated": {"exitCode": 70, "message": DISK_LOG + '{"event": "fault"}'}}
 REFUSED = {"terminated": {"exitCode": 69, "message": LOG}}
 
 
@@ -55,6 +58,8 @@ async def test_each_cause_is_named_and_a_pod_that_only_starts_has_none() -> None
         (waiting("CrashLoopBackOff", lastState=KILLED), "OutOfMemory"),
         (waiting("CrashLoopBackOff", lastState=FAILED), "exit code 2: no such option"),
         (container(restartCount=2, lastState=FAILED), "CrashLoop"),
+        (container(restartCount=2, lastState=BAD_DISK), "its disk has failed: cannot sync"),
+        (container(restartCount=2, lastState=LATER_BUG), "CrashLoop"),
         (container(lastState=REFUSED, started=True), "MachineRefused'>, text='no version 2'"),
         (container(lastState=REFUSED, started=True, ready=True), "None"),
         (unscheduled("1 Insufficient cpu. preemption: no"), "Pod: 1 Insufficient cpu'"),

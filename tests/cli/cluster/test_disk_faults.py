@@ -1,0 +1,63 @@
+"""If all disks are full or fail, the status says so, and doesn't advise a recovery."""
+
+from __future__ import annotations
+
+import resource
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.cli.local import Local, local_cluster
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(240),
+    pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit and /proc"),
+]
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Local]:
+    with local_cluster(tmp_path / "d") as local:
+        local.start()
+        local.here("put", "before", "kept")
+        yield local
+
+
+def wait_for_advice(cluster: Local, words: str) -> None:
+    cluster.dwcp("put", "during", "refused", "--timeout", "1s")
+    cluster.wait(words, lambda: words in cluster.condition("Available")["message"])
+
+
+def wait_until_repaired(cluster: Local) -> None:
+    cluster.wait("available", lambda: cluster.condition("Available")["status"] == "True", 90)
+    assert "kept" in cluster.here("get", "before")
+
+
+def test_full_disks_are_named(cluster: Local) -> None:
+    pids = list(filter(None, cluster.pids().values()))
+    unlimited = resource.RLIM_INFINITY
+    for pid in pids:
+        # A limit on the size of files causes EFBIG, which counts as a full disk.
+        resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, unlimited))
+    wait_for_advice(cluster, "free some space on the disks of")
+    cluster.wait("full", lambda: cluster.condition("StoreFull")["status"] == "True")
+    for pid in pids:
+        resource.prlimit(pid, resource.RLIMIT_FSIZE, (unlimited, unlimited))
+    wait_until_repaired(cluster)
+
+
+@pytest.mark.faults
+def test_io_errors_on_all_logs_are_named(cluster: Local, tmp_path: Path) -> None:
+    segments = list(cluster.root.glob("members/**/wal/*.seg"))
+    for number, segment in enumerate(segments):
+        segment.rename(tmp_path / str(number))
+        segment.symlink_to("/proc/self/mem")  # reading its first byte fails with EIO
+    wait_for_advice(cluster, "repair the disks of")
+    cluster.wait("the error", lambda: "output error" in cluster.condition("Degraded")["message"])
+    assert cluster.condition("Degraded")["reason"] == "DiskFailed"
+    for number, segment in enumerate(segments):
+        (tmp_path / str(number)).replace(segment)
+    wait_until_repaired(cluster)
