@@ -71,6 +71,9 @@ async def alarm(backend: Backend, request: pb.AlarmRequest) -> pb.AlarmResponse:
         enum_name(_ACTIONS, request.action, "action"), enum_name(_ALARMS, request.alarm, "alarm")
     )
     if asked.action == "GET" or asked.alarm == "NONE":
+        # Members with full disks still answer reads, but cannot commit the alarm NOSPACE. An empty
+        # list would then make the cluster look healthy. etcd also needs a leader for this call.
+        backend.presence.require_leader()
         # Read the alarms from the store's status, which needs no special rights. Every user must be
         # able to run `etcdctl endpoint health`, and that command asks for the alarms.
         header, store = await backend.ask(StatusRequest(), StatusResponse)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import resource
 import sys
 from collections.abc import Iterator
@@ -9,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from support.cli.local import Local, local_cluster
+from support.cli.local import MANIFEST, Local, local_cluster
+from support.gateway.process import post
+from support.replica.ports import free_port
 
 pytestmark = [
     pytest.mark.slow,
@@ -37,6 +40,14 @@ def wait_until_repaired(cluster: Local) -> None:
 
 
 def test_full_disks_are_named(cluster: Local) -> None:
+    port = free_port()
+    cluster.ok("up", "-f", str(MANIFEST), "--detach", "--gateway", str(port))
+
+    def alarms() -> str:
+        """`etcdctl endpoint health` reads a key, which still works, and then asks for these."""
+        return str(asyncio.run(post(f"http://127.0.0.1:{port}/v3/maintenance/alarm")))
+
+    assert "header" in alarms()
     pids = list(filter(None, cluster.pids().values()))
     unlimited = resource.RLIM_INFINITY
     for pid in pids:
@@ -44,6 +55,7 @@ def test_full_disks_are_named(cluster: Local) -> None:
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, unlimited))
     wait_for_advice(cluster, "free some space on the disks of")
     cluster.wait("full", lambda: cluster.condition("StoreFull")["status"] == "True")
+    cluster.wait("unhealthy", lambda: "no leader" in alarms())
     for pid in pids:
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (unlimited, unlimited))
     wait_until_repaired(cluster)
