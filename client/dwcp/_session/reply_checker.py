@@ -44,7 +44,6 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Sequence
-from functools import cached_property
 from typing import Final, Literal, TypeVar
 
 import msgspec
@@ -394,6 +393,7 @@ class Collector:
         self._checker = checker
         self._votes: dict[int, list[Reply]] = {}
         self._lies: dict[int, Lie] = {}
+        self._accepted_hash = b""
         self._busy: dict[int, int] = {}
         self._rejected: dict[int, Rejected] = {}
 
@@ -419,7 +419,10 @@ class Collector:
 
     def compare_hash(self, member: int, message: ReplyHash) -> tuple[Lie, ...]:
         """Compare the hash of a member's large results with the accepted answer."""
-        if self.answer is None or member in self._lies or message.hash == self._accepted_hash:
+        if self.answer is None or member in self._lies:
+            return ()
+        self._accepted_hash = self._accepted_hash or results_hash(self.answer.results)
+        if message.hash == self._accepted_hash:
             return ()
         # Among several results, the hash could hide one that honest members may differ on.
         results = results_of(self.answer.results) or ()
@@ -428,11 +431,6 @@ class Collector:
         if self._checker.refuse(member, message.reply, self._envelope_sig, message.hash):
             return ()
         return (self._note(Lie(member, (message.reply,), self.answer.replies)),)
-
-    @cached_property
-    def _accepted_hash(self) -> bytes:
-        assert self.answer is not None, "no answer is accepted yet"
-        return results_hash(self.answer.results)
 
     @property
     def matching(self) -> int:
