@@ -254,7 +254,7 @@ def contained(what: str, address: str = "") -> Iterator[None]:
         reason = str(error) if is_tls else "not reachable"
         raise MemberError(what, explained(address, reason)) from error
     except Exception as error:
-        raise MemberError(what, str(error) or type(error).__name__) from error
+        raise MemberError(what, str(error) or "the request failed") from error
 
 
 def checked_genesis(name: str, body: bytes) -> SignedGenesis:

@@ -349,7 +349,7 @@ class KubeApi:
             reason, message = _reason_and_message(error)
             raise ApiError(what, error.status or NO_ANSWER, reason, message) from None
         except (aiohttp.ClientError, OSError, TimeoutError, asyncio.IncompleteReadError) as error:
-            message = str(error) or type(error).__name__
+            message = str(error) or "the API server does not answer"
             raise ApiError(what, NO_ANSWER, "NoAnswer", message) from None
         except (msgspec.DecodeError, ValueError) as error:
             raise ApiError(what, NO_ANSWER, "BadAnswer", f"no JSON: {error}") from None
