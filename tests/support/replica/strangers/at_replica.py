@@ -107,6 +107,8 @@ class Requests:
         asked = decode_request(frame)
         if not isinstance(asked, Envelope | Query):
             return "undecodable"
+        if isinstance(asked, Query):  # its flags are not signed
+            asked = Query(asked.client, asked.body, asked.sig)
         if encode(asked) in self.genuine:
             return "same"
         answers: list[object] = []
