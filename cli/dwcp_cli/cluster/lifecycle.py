@@ -129,23 +129,15 @@ def up(
     In the foreground, the command prints one line per event. Ctrl-C stops the members, and keeps
     the data.
     """
-    from dwcp_operator.local.control import check_machine
-    from dwcp_operator.local.errors import AlreadyRunningError, LocalError
-    from dwcp_operator.local.layout import Layout
-    from dwcp_operator.local.metrics_server import check_address, request_address
-    from dwcp_operator.local.optional_cel import check_cel
+    from dwcp_operator.local.errors import AlreadyRunningError
+    from dwcp_operator.local.metrics_server import request_address
     from dwcp_operator.local.up import choose_gateway_port, implied_manifest
 
     _open_directory(data_dir, dry_run=dry_run)
     if file is None:
         file = implied_manifest(data_dir, DEFAULT_MANIFEST, create=create)
     wanted = read_manifest(file, data_dir)
-    with exit_on(EXIT_REFUSED, LocalError):
-        check_machine(data_dir, wanted)
-        if metrics_address is not None:
-            check_address(Layout(data_dir), metrics_address)
-        if warning := check_cel(data_dir, wanted):
-            click.echo(f"Warning: {warning}", err=True)
+    _check_request(wanted, data_dir, metrics_address)
     if dry_run:
         _preview(wanted, data_dir)
         return
@@ -194,6 +186,22 @@ def _open_directory(data_dir: Path, *, dry_run: bool) -> None:
     if not dry_run:
         with exit_on(EXIT_REFUSED, LocalError):
             finish_interrupted(Layout(data_dir.absolute()))
+
+
+def _check_request(wanted: DWCPCluster, data_dir: Path, metrics_address: str | None) -> None:
+    """Exit if this machine cannot run the manifest, or cannot listen on the address."""
+    from dwcp_operator.local.control import check_machine
+    from dwcp_operator.local.errors import LocalError
+    from dwcp_operator.local.layout import Layout
+    from dwcp_operator.local.metrics_server import check_address
+    from dwcp_operator.local.optional_cel import check_cel
+
+    with exit_on(EXIT_REFUSED, LocalError):
+        check_machine(data_dir, wanted)
+        if metrics_address is not None:
+            check_address(Layout(data_dir), metrics_address)
+        if warning := check_cel(data_dir, wanted):
+            click.echo(f"Warning: {warning}", err=True)
 
 
 def _run_in_foreground(layout: Layout, lock: SupervisorLock, timeout_s: float) -> None:
