@@ -28,7 +28,7 @@ from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.consensus.transfer import catchup, checkpoints
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.kv.ranges import Ranges
-from dwcp_runtime.wire.log import DoubleVote, Entry, Evidence, decode_batch
+from dwcp_runtime.wire.log import Contradiction, DoubleVote, Entry, decode_batch
 from dwcp_runtime.wire.peer import CheckpointVote, Commit, Prepare
 from dwcp_sim.bugs.bug_hunt import Patches
 from dwcp_sim.world.host import Host
@@ -265,7 +265,7 @@ def unbounded_water_mark(patches: Patches) -> None:
 def unverified_evidence(patches: Patches) -> None:
     """An accusation is believed without checking its signatures."""
 
-    def proven_liar(membership: Membership, proof: Evidence) -> int:
+    def proven_liar(membership: Membership, proof: Contradiction) -> int:
         if isinstance(proof, DoubleVote):
             return proof.member
         return membership.record.primary(proof.first.term)
@@ -286,7 +286,7 @@ def evidence_not_durable(patches: Patches) -> None:
     """A proof is sent to others before it is on disk."""
     original = evidence.convict
 
-    def convict(core: Core, proof: Evidence) -> None:
+    def convict(core: Core, proof: Contradiction) -> None:
         before = list(core.out.records)
         original(core, proof)
         core.out.records[:] = before
