@@ -396,7 +396,7 @@ class ReplicaMetrics:
             "healthy", "1 while this replica is able to commit. The status has details."
         )
         self.muted = self._gauge(
-            "muted", "1 while this replica signs nothing. The status says why."
+            "muted", "1 while this replica is a member, but signs nothing. The status says why."
         )
         self.background_failures = self._counter(
             "background_failures",

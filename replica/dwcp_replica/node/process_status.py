@@ -197,7 +197,8 @@ def refresh(
     metrics.snapshot_index.set(running.compactor.snapshot_index)
     metrics.transfer_index.set(status.transfer or 0)
     metrics.transfer_left.set(status.transfer_left)
-    metrics.muted.set(status.mute is not None)
+    # A replica that is joining or has left signs nothing either, but that deserves no alert.
+    metrics.muted.set(status.mute is not None and running.me is not None)
     metrics.unchecked_bytes.labels("engine").set(status.unchecked_bytes)
     metrics.unchecked_bytes.labels("inbox").set(sum(running.intake.held_bytes.values()))
     metrics.unchecked_bytes.labels("documents").set(running.documents.queue.bytes)

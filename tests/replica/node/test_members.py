@@ -47,6 +47,7 @@ async def test_a_replaced_member_erases_its_key_and_reports_its_removal(tmp_path
         await operator.post(places, order)
         await catch_up(http, place, 26)
         assert client.records.current.epoch == 0, "learning switches nothing"
+        assert await http.metric(place, "dwcp_muted") == 0, "a learner raises no alert"
 
         async def is_listed() -> bool:
             peers = (await http.status(places[1]))["peers"]
