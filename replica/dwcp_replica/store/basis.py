@@ -13,24 +13,22 @@ others, and its answers can still be compared with theirs.
 
 from __future__ import annotations
 
-from functools import cache
 from importlib.metadata import version
+from typing import Final
 
 from dwcp.wire.claims import BASIS_BYTES, has_claims
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import digest
 
-
-@cache
-def _installed_release() -> str:
-    return version("dwcp")
+_RUNNING_RELEASE: Final = version("dwcp")
+"""Read at import, because the files may be updated while a member waits for its genesis."""
 
 
 class Basis:
     """Follows the execution of one store. `release` is the version of the code that executes."""
 
     def __init__(self, release: str | None = None) -> None:
-        self._release = (release or _installed_release()).encode()
+        self._release = (release or _RUNNING_RELEASE).encode()
         self._rules = b""
         """A hash of the release and the epoch's record."""
         self._history = b""

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from pathlib import Path
+
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -20,6 +24,16 @@ from support.store.machines import BANK_1, Bank, with_machine
 RECORD = replace(GENESIS, version=2)
 FIRST = envelope(1, 1, PutRequest(b"k", b"1"))
 SECOND = envelope(1, 2, PutRequest(b"k", b"2"))
+UPDATED_WHILE_WAITING = """
+import sys
+from importlib.metadata import version
+from dwcp_replica.store.basis import Basis
+
+running = version("dwcp")
+sys.path.insert(0, sys.argv[1])
+assert version("dwcp") != running
+assert vars(Basis()) == vars(Basis(running))
+"""
 
 
 def execute(store: Store, *envelopes: Envelope) -> tuple[Outcome, ...]:
@@ -62,6 +76,14 @@ def test_another_history_after_a_rollback_has_another_basis() -> None:
 
 def test_another_release_has_another_basis() -> None:
     assert started().basis == started().basis != started(release="99.0").basis
+
+
+@pytest.mark.slow
+def test_the_release_is_that_of_the_running_code_and_not_of_the_files(tmp_path: Path) -> None:
+    update = tmp_path / "dwcp-99.0.dist-info"
+    update.mkdir()
+    (update / "METADATA").write_text("Name: dwcp\nVersion: 99.0\n")
+    subprocess.run([sys.executable, "-c", UPDATED_WHILE_WAITING, tmp_path], check=True, timeout=60)
 
 
 def test_another_record_with_the_same_epoch_has_another_basis() -> None:
