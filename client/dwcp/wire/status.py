@@ -57,6 +57,8 @@ Without `late` in between, one member could report the peer as `up` while anothe
 Phase = Literal["Waiting", "Running", "Refused", "Removed"]
 CLOCK_SKEW_S: Final = 5
 """A smaller clock skew is not reported. It is harmless, and looks just like network delay."""
+ACCUSERS_LISTED_MAX: Final = 3
+"""How many accusers of one member a status lists."""
 FORGED_ANSWER: Final = "forged-answer"
 """The kind of evidence for a false answer to a client. It belongs to no view, so `view` is 0."""
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, liars, quorum
 from dwcp.wire.records import Trust
-from dwcp.wire.status import FORGED_ANSWER, StoreView, agreed_store
+from dwcp.wire.status import ACCUSERS_LISTED_MAX, FORGED_ANSWER, StoreView, agreed_store
 from dwcp_operator.plan.observation import Observed, ObservedMembership, Report
 from dwcp_runtime.cut_links import Ends, cut_links, heard_members
 
@@ -196,9 +196,14 @@ def _disputed(reports: Mapping[str, Report], names: set[str], f: int) -> dict[st
     disputed = {}
     for name in sorted(names):
         lists = [report.disputes[name] for report in reports.values() if name in report.disputes]
-        if len(lists) > f:
-            accusers = agreed_values((accuser for named in lists for accuser in set(named)), f)
-            disputed[name] = ", ".join(sorted(accusers)) or "a client"
+        # They must agree on the accuser too. Otherwise a hostile site could tell one honest member,
+        # add its own member's report, and raise an alert that nobody can trace to that site.
+        accusers = agreed_values((accuser for named in lists for accuser in set(named)), f)
+        full_lists = [named for named in lists if len(named) >= ACCUSERS_LISTED_MAX]
+        if accusers:
+            disputed[name] = ", ".join(sorted(accusers))
+        elif len(full_lists) > f:  # the common accuser may not have fit into the lists
+            disputed[name] = "several clients"
     return disputed
 
 

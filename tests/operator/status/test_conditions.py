@@ -299,6 +299,22 @@ def test_one_member_cannot_invent_a_dispute() -> None:
     assert verdicts(seen)["ByzantineFault"] == ("False", "NoEvidence")
 
 
+def test_a_hostile_site_cannot_raise_a_dispute_without_being_named() -> None:
+    """Its client tells only one honest member, and its own member blames other sites."""
+    told = report(disputes={"demo-1": ("site/hostile",)})
+    liar = report(disputes={"demo-1": ("site/a", "site/b", "site/c")})
+    seen = observed(told, report(), report(), liar)
+    assert verdicts(seen)["ByzantineFault"] == ("False", "NoEvidence")
+
+
+def test_a_dispute_stays_if_other_accusers_crowd_the_true_one_out() -> None:
+    first = report(disputes={"demo-1": ("client/a", "client/b", "client/c")})
+    second = report(disputes={"demo-1": ("client/d", "client/e", "client/f")})
+    third = report(disputes={"demo-1": ("client/web",)})
+    seen = situation(DESIRED, observed(first, report(), second, third), ())
+    assert seen.agreed.disputed == {"demo-1": "several clients"}
+
+
 def test_the_accused_is_no_witness_against_itself() -> None:
     """The accused member's own report does not count toward the f+1 reports against it."""
     witness = report(evidence=(SEEN,))

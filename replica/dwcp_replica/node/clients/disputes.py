@@ -18,11 +18,11 @@ from dwcp.wire.accusation import Accusation
 from dwcp.wire.forged_answer import ForgedAnswer
 from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.status import ACCUSERS_LISTED_MAX
 from dwcp_replica.consensus.log.shares import shares_of
 
 DISPUTE_MS: Final = 3_600_000
 """How long a dispute is listed after its latest accusation."""
-ACCUSERS_LISTED_MAX: Final = 3
 PROOFS_PER_S: Final = 4
 """How many proofs of one client, or of one site's clients, are verified each second."""
 
