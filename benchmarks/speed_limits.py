@@ -58,6 +58,7 @@ LIMITS: dict[str, dict[str, float]] = {
     "kube/changes/test_rolling.py": {"the longest pause in ms": 1000},
     "kube/changes/test_status.py": {"seconds until it is reported": 60},
     "kube/faults/test_churn.py": {"the longest pause in ms": 5000},
+    "kube/faults/test_liar.py": {"seconds until it is named": 10},
     "kube/faults/test_moves.py": {"the longest pause in ms": 5000},
     "kube/faults/test_placement.py": {
         "seconds for which a drain was blocked": 135,
@@ -90,6 +91,10 @@ LIMITS: dict[str, dict[str, float]] = {
     "replica/test_busy_machine.py": {"seconds without a primary": 5},
     "simulator/test_command.py::test_a_campaign_stops_at_its_time_limit": {
         "seconds for a campaign of one second": 10
+    },
+    "system/test_forged_answers.py": {
+        "seconds until it is named": 10,
+        "seconds until it is replaced": 60,
     },
     "system/test_takeover.py": {
         "rate before / during the attack": 3,

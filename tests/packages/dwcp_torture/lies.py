@@ -6,7 +6,7 @@ signature of another member. The product has no place for hooks: `lying_process`
 
 This file must import only the product, because `lying` sends its text into Pods.
 
-Add a strategy here only if one of those commands needs it. All others belong to the simulator.
+Add a strategy here only if a real process must use it. All others belong to the simulator.
 """
 
 from __future__ import annotations
@@ -71,6 +71,20 @@ def wrong_reply(reply: AnyReply, /) -> AnyReply:
     return msgspec.structs.replace(
         reply, revision=reply.revision + 1, results=msgspec.msgpack.encode(results)
     )
+
+
+def bait_for(member: str) -> str:
+    """The only value that this founding member forges with the strategy "baited"."""
+    return f"bait for {member}."
+
+
+def _baited(genesis: EpochRecord, me: int, _signer: Signer) -> tuple[OutboundHook, ReplyHook]:
+    bait = bait_for(genesis.members[me].name).encode()
+
+    def forge(reply: AnyReply, /) -> AnyReply:
+        return msgspec.structs.replace(reply, results=reply.results.replace(bait, bait.upper()))
+
+    return honest, forge
 
 
 def falsified(result: Result) -> Result:
@@ -142,8 +156,9 @@ STRATEGIES: Final[Mapping[str, HookMaker]] = {
     "wrong-replies": lambda *_: (honest, wrong_reply),
     "silent": lambda *_: (silent, honest_reply),
     "lying-state": lambda *_: (wrong_state, honest_reply),
+    "baited": _baited,
 }
-"""The demo uses "wrong-replies", and `dwcp torture` draws from all five."""
+"""The demo uses "wrong-replies", and `dwcp torture` draws from the first five."""
 
 
 def _insert_hooks(member: Any, make_hooks: HookMaker) -> None:

@@ -60,10 +60,10 @@ def _argument(process: psutil.Process, option: str) -> str | None:
     return line[line.index(option) + 1] if option in line else None
 
 
-def lying(pod: dict[str, Any]) -> dict[str, Any]:
-    """The same Pod, with a replica that tells members one thing and clients another."""
+def lying(pod: dict[str, Any], strategy: str = "lie") -> dict[str, Any]:
+    """The same Pod, with a replica that lies in this way."""
     kept = ("name", "namespace", "labels", "annotations", "ownerReferences")
     metadata = {name: pod["metadata"][name] for name in kept}
     (container,) = pod["spec"]["containers"]
-    container["command"] = lies.lying(container["command"], "lie", module=None)
+    container["command"] = lies.lying(container["command"], strategy, module=None)
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod["spec"]}
