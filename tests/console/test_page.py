@@ -8,14 +8,18 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 from playwright.sync_api import Browser, BrowserContext, Page, Route, expect
 
 from dwcp.sync import SyncClient
+from dwcp_console.evidence import forgery
 from dwcp_operator.resource.manifest import load_manifest
+from support.client.members import Members
 from support.console.cluster import Cluster, running, start_gateway
 from support.console.crawl import crawl
 from support.console.page import apply, preview, status_of
+from support.forgeries import accusation
 from support.gateway.json_api import b64
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
@@ -263,6 +267,21 @@ def test_the_browser_verifies_the_proof_against_a_liar(
         expect(verified).to_have_count(2)
         axe(page)
         picture(page, "console-evidence")
+
+
+def test_the_browser_checks_each_answer_in_the_proof_of_a_forgery(
+    page: Page, console: str, axe: Check
+) -> None:
+    members = Members()
+    proof = accusation(members.genesis, members.signers[3], members.signers[:2])
+    altered = msgspec.structs.replace(proof, false_answer=bytes(32))
+    body = msgspec.json.encode([forgery(members.genesis, members.genesis, "test-3", altered)])
+    page.route("**/api/evidence*", lambda route: route.fulfill(json=msgspec.json.decode(body)))
+    page.goto(f"{console}#/evidence")
+    expect(page.get_by_text("Your browser has verified this signature")).to_have_count(2)
+    accused = page.get_by_role("region", name="Answer of test-3")
+    expect(accused).to_contain_text("This signature is wrong")
+    axe(page)
 
 
 def test_every_page_needs_few_requests_and_works_on_a_phone_in_dark_mode(
