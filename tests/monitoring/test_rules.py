@@ -60,6 +60,7 @@ CASES: list[tuple[str | None, Series]] = [
         for reason in ("DiskStalled", "LinkDown", "PacketLoss", "ClocksDisagree")
     ),
     ("ByzantineEvidence", member("byzantine_evidence_total", 1)),
+    (None, member("byzantine_evidence_total", 1, 'kind="forged-answer"')),
     ("ByzantineEvidence", supervisor("proven_lie_timestamp_seconds", 60)),
     (None, supervisor("proven_lie_timestamp_seconds", 0)),
     ("AnswersDisputed", supervisor("disputed", 1)),

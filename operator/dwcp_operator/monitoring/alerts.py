@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from dwcp.wire.audit import NO_ARCHIVE
-from dwcp.wire.status import CLOCK_SKEW_S
+from dwcp.wire.status import CLOCK_SKEW_S, FORGED_ANSWER
 from dwcp_operator.monitoring.scope import KubernetesCluster, Scope
 from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT, USED_UP_PERCENT
@@ -142,10 +142,11 @@ def _alerts(scope: Scope) -> Iterator[Rule]:
     yield from _consistency_alerts(scope)
     # A site may scrape no member except the liar. But its operator hears from the other sites.
     proven_at = f"dwcp_operator_proven_lie_timestamp_seconds{{{scope.operator}}} > 0"
+    # Only the operator judges forged answers, because a member that lags accepts retired witnesses.
+    proofs = f'dwcp_byzantine_evidence_total{{{labels},kind!="{FORGED_ANSWER}"}}'
     yield _alert(
         "DWCPByzantineEvidence",
-        f"sum{scope.by()}(dwcp_byzantine_evidence_total{{{labels}}}) > 0"
-        f" or max{scope.by()}({proven_at}) > time() - {LIE_ALERT_S}",
+        f"sum{scope.by()}({proofs}) > 0 or max{scope.by()}({proven_at}) > time() - {LIE_ALERT_S}",
         "0m",
         "critical",
         f"{scope.title}: a member has lied, and the others can prove it.",
