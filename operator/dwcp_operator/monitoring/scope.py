@@ -84,7 +84,7 @@ def kubernetes_scope(cluster: KubernetesCluster) -> Scope:
         title=f"{cluster.namespace}/{cluster.name}",
         members=pods(f"{site}-[0-9]+"),
         gateways=pods(f"-{gateway}"),
-        servers=pods(f"-([0-9]+|{gateway})"),
+        servers=pods(f"{site}-([0-9]+|{gateway})"),
         operator=f'cluster_namespace="{cluster.namespace}",cluster_name="{cluster.name}"',
         member_label="pod",
         kubernetes=cluster,
