@@ -44,7 +44,7 @@ groups:
       summary: 'DWCP at {{ $labels.instance }}: the members are stuck executing a request.'
       runbook: docs/how-to/alerts.md#dwcpexecutionstuck
   - alert: DWCPByzantineEvidence
-    expr: sum by (instance) (dwcp_byzantine_evidence_total{job="dwcp",role="member",kind!="forged-answer"}) > 0 or max by (instance) (dwcp_operator_proven_lie_timestamp_seconds{job="dwcp",role=""} > 0) > time() - 3600
+    expr: sum by (instance) (dwcp_byzantine_evidence_total{job="dwcp",role="member",kind!="forged-answer"}) > 0 or max by (instance) (dwcp_operator_conviction_timestamp_seconds{job="dwcp",role=""} > 0) > time() - 3600
     for: 0m
     labels:
       severity: critical

@@ -90,7 +90,7 @@ class OperatorMetrics:
             "last_seen_timestamp_seconds", "The time in a cluster's status.lastSeen", labels
         )
         self.proven_lie = self._gauge(
-            "proven_lie_timestamp_seconds",
+            "conviction_timestamp_seconds",
             "When f+1 members of a cluster last reported a proof against a member, or 0",
             labels,
         )

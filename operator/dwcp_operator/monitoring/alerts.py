@@ -141,7 +141,7 @@ def _alerts(scope: Scope) -> Iterator[Rule]:
     yield from _spread_alerts(scope)
     yield from _consistency_alerts(scope)
     # A site may scrape no member except the liar. But its operator hears from the other sites.
-    proven_at = f"dwcp_operator_proven_lie_timestamp_seconds{{{scope.operator}}} > 0"
+    proven_at = f"dwcp_operator_conviction_timestamp_seconds{{{scope.operator}}} > 0"
     # Only the operator judges forged answers, because a member that lags accepts retired witnesses.
     proofs = f'dwcp_byzantine_evidence_total{{{labels},kind!="{FORGED_ANSWER}"}}'
     yield _alert(
