@@ -59,6 +59,8 @@ CLOCK_SKEW_S: Final = 5
 """A smaller clock skew is not reported. It is harmless, and looks just like network delay."""
 ACCUSERS_LISTED_MAX: Final = 3
 """How many accusers of one member a status lists."""
+DISK_IS_FULL: Final = "the disk is full"
+"""The reason that a member gives for not voting while it waits for disk space."""
 FORGED_ANSWER: Final = "forged-answer"
 """The kind of evidence for a false answer to a client. It belongs to no view, so `view` is 0."""
 

@@ -29,7 +29,7 @@ from dwcp.net.deltas import RecentAnswers
 from dwcp.net.member_client import MemberError, checked_genesis, follow_chain
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import Identity, Member, SignedGenesis, is_complete
-from dwcp.wire.status import StatusView
+from dwcp.wire.status import DISK_IS_FULL, StatusView
 from dwcp_operator.cluster.dns_check import DnsCheck
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.history import HistoryKeeper
@@ -40,6 +40,8 @@ from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
 from dwcp_operator.plan.agreement import cluster_clock_ms, verified_reports
 from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.observation import (
+    Cause,
+    CauseReason,
     GenesisSeen,
     MemberObserved,
     Observed,
@@ -66,6 +68,7 @@ class _Shown(NamedTuple):
     identity: bytes | None = None
     genesis: GenesisSeen | None = None
     report: Report | None = None
+    cause: Cause | None = None
 
 
 def utc_now() -> str:
@@ -361,8 +364,10 @@ class Observer:
         if isinstance(answer, str):
             self.problems[name] = answer
             return member
-        identity, genesis, report = answer
-        return replace(member, identity=identity, genesis=genesis, report=report)
+        identity, genesis, report, cause = answer
+        return replace(
+            member, identity=identity, genesis=genesis, report=report, cause=member.cause or cause
+        )
 
     async def _answer(self, name: str) -> _Shown | str | None:
         """Return the member's verified answer.
@@ -405,7 +410,10 @@ class Observer:
         token = self._keyring.token(name)
         shown = await probe.identity(token, known_key)
         self.identities[name] = shown
-        return _Shown(shown.identity, seen)
+        cause = None
+        if seen is not None and DISK_IS_FULL in (await probe.why_not_ready() or ""):
+            cause = Cause(CauseReason.DISK_FULL, "its disk is too full to start: free some space")
+        return _Shown(shown.identity, seen, cause=cause)
 
     async def genesis_of(self, name: str) -> SignedGenesis | None:
         """Fetch a member's genesis. If the operator has no genesis, also check the member's volume.

@@ -87,6 +87,7 @@ class CauseReason(StrEnum):
     MEMORY = "OutOfMemory"
     CRASH = "CrashLoop"
     DISK = "DiskFailed"
+    DISK_FULL = "DiskFull"
     CONTAINER = "ContainerCannotStart"
     MACHINE = "MachineRefused"
     STUCK = "ExecutionStuck"

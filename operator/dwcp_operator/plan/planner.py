@@ -97,6 +97,8 @@ def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[
     This happens even during a membership change, which may need the votes of the stuck members.
     """
     causes = [(m, m.cause.reason) for m in members if m.cause and m.report is None]
+    # No revision helps against a full disk. Besides, that cause comes from an unsigned answer.
+    causes = [(member, reason) for member, reason in causes if reason is not CauseReason.DISK_FULL]
     # If a member is stuck on the new revision too (`fails`), that revision may be broken. Then
     # do not update members that have crashed or run out of memory. They may still recover on
     # the old revision.

@@ -882,7 +882,7 @@ def _store_full(seen: Situation) -> Verdict:
         for member in seen.observed.members
         if member.report and member.report.disk and member.report.disk.is_low
     ]
-    on_disks = f"low on disk space: {', '.join(low)}; compact, or raise spec.storage.size"
+    on_disks = f"low on disk space: {', '.join(low)}; free some, or raise spec.storage.size"
     if len(low) > seen.down_max:  # with completely full disks, not even the alarm can be raised
         return Verdict("True", Reason.DISK_LOW, f"puts fail; {on_disks}")
     if store.full:

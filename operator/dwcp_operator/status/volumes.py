@@ -43,16 +43,18 @@ def disk_advice(members: Sequence[MemberObserved], quorum: int) -> str | None:
     full = []
     for member in members:
         report = member.report
-        if member.cause is not None and member.cause.reason is CauseReason.DISK:
+        reason = None if member.cause is None else member.cause.reason
+        has_run_out = report and report.disk and report.disk.is_low and not report.ready
+        if reason is CauseReason.DISK:
             failed.append(member.name)
-        elif report and report.disk and report.disk.is_low and not report.ready:
+        elif reason is CauseReason.DISK_FULL or has_run_out:
             full.append(member.name)
     remedies = []
     if failed:
         remedies.append(f"repair the disks of {', '.join(failed)}")
     if full:
         remedies.append(f"free some space on the disks of {', '.join(full)}")
-    present = [member for member in members if member.report or member.name in failed]
+    present = [member for member in members if member.report or member.name in failed + full]
     if not remedies or len(present) < quorum:
         return None
     return f"{' and '.join(remedies)}. No recovery is needed unless their data is lost"

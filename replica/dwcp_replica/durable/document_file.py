@@ -20,12 +20,14 @@ from dwcp import system
 from dwcp.crdt.document import Dump
 from dwcp.documents.errors import DocumentFileError, DocumentFileFull
 from dwcp.documents.file import DocumentFile, head_row
+from dwcp_replica.durable.faults import DiskFailure, DiskFull, ForeignDirectory
 from dwcp_replica.durable.files import disk_errors, raise_if_exhausted
 from dwcp_replica.durable.log_check import STEP_BYTES
 from dwcp_runtime.files import sync_directory
 
 STEP_S: Final = 0.005
 _DAMAGE: Final = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_IOERR_READ", "SQLITE_IOERR_CORRUPTFS")
+_DISK_ERRORS: Final = ("SQLITE_IOERR", "SQLITE_CANTOPEN")
 _NO_VERDICT: Final = ("SQLITE_BUSY", "SQLITE_CANTOPEN", "SQLITE_FULL")
 """These errors say nothing about the file's content."""
 
@@ -33,6 +35,22 @@ _NO_VERDICT: Final = ("SQLITE_BUSY", "SQLITE_CANTOPEN", "SQLITE_FULL")
 def is_damage(error: DocumentFileError) -> bool:
     """True if a write has failed because SQLite could not read the file."""
     return str(getattr(error.__cause__, "sqlite_errorname", "")).startswith(_DAMAGE)
+
+
+def open_document_file(path: Path) -> MemberDocumentFile:
+    """Open or create a member's file. Raises DiskFull, DiskFailure and ForeignDirectory."""
+    try:
+        return MemberDocumentFile(path)
+    except DocumentFileFull as error:
+        raise DiskFull(str(error)) from error
+    except DocumentFileError as error:
+        # After ForeignDirectory, the member is never started again. That would be wrong if the file
+        # is intact, and only the disk needs a repair.
+        cause = error.__cause__
+        sqlite_error = str(getattr(cause, "sqlite_errorname", ""))
+        if isinstance(cause, OSError) or sqlite_error.startswith(_DISK_ERRORS):
+            raise DiskFailure(str(error)) from error
+        raise ForeignDirectory(str(error)) from error
 
 
 def _is_document(name: str, image: bytes | None, incarnation: int, crc: int) -> bool:

@@ -33,7 +33,7 @@ from dwcp.wire.chain import EntryHeader
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, scope_of
 from dwcp.wire.sites import SitesOrder
-from dwcp.wire.status import EvidenceView, HistoryQuery, Phase, StatusView
+from dwcp.wire.status import DISK_IS_FULL, EvidenceView, HistoryQuery, Phase, StatusView
 from dwcp_replica.api.host import STOPPING
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import RequestError
@@ -293,7 +293,7 @@ class ReplicaProcess:
             except DiskFull as error:
                 if self._why_not_started is None:
                     _log.error("disk-full", extra={"detail": str(error)})
-                self._why_not_started = "the disk is full"
+                self._why_not_started = DISK_IS_FULL
                 self.metrics.disk_full.set(1)
                 await asyncio.sleep(self.limits.disk_full_retry_s)
             else:
@@ -311,7 +311,11 @@ class ReplicaProcess:
             self.metrics.wal_damage.labels(recovered.damage.kind).inc()
             level = logging.WARNING if recovered.damage.harmless else logging.CRITICAL
             _log.log(level, "log-damaged", extra={"detail": str(recovered.damage)})
-        running = RunningReplica(directory, genesis, recovered, self.metrics, self.config)
+        try:
+            running = RunningReplica(directory, genesis, recovered, self.metrics, self.config)
+        except DiskFull:
+            recovered.close()  # the next attempt opens these files again
+            raise
         if self._spans is not None:
             running.trace(self._spans)
         invitation = None if self._genesis is None else self._genesis.invitation

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 
 from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.quorum import quorum
+from dwcp.wire.status import DISK_IS_FULL
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.standing import Standing
 from dwcp_replica.store.store import Store
@@ -58,7 +59,7 @@ class Readiness:
         needed = quorum(len(self._standing.record.members), self._standing.record.trust) - 1
         if reached < needed:
             return f"connected to {reached} other members; a quorum needs {needed} others"
-        return "the disk is full" if self._engine.disk.is_full else None
+        return DISK_IS_FULL if self._engine.disk.is_full else None
 
     def may_read(self, reads: Sequence[Read]) -> bool:
         """True if this member may answer these reads without the log."""

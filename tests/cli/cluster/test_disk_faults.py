@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from support.cli.local import MANIFEST, Local, local_cluster
@@ -72,4 +73,21 @@ def test_io_errors_on_all_logs_are_named(cluster: Local, tmp_path: Path) -> None
     assert cluster.condition("Degraded")["reason"] == "DiskFailed"
     for number, segment in enumerate(segments):
         (tmp_path / str(number)).replace(segment)
+    wait_until_repaired(cluster)
+
+
+@pytest.mark.faults
+def test_members_that_start_on_a_full_disk_wait_for_room(cluster: Local) -> None:
+    names = cluster.names()[:2]
+    pids = cluster.pids()
+    supervisor_pid = psutil.Process(pids[names[0]]).ppid()
+    unlimited = resource.RLIM_INFINITY
+    # New members inherit this limit. It is too small for the index that SQLite creates at a start.
+    resource.prlimit(supervisor_pid, resource.RLIMIT_FSIZE, (28 * 1024, unlimited))
+    for name in names:
+        psutil.Process(pids[name]).terminate()
+    wait_for_advice(cluster, f"free some space on the disks of {', '.join(names)}")
+    assert cluster.condition("Degraded")["reason"] == "DiskFull"
+    for pid in (supervisor_pid, *filter(None, cluster.pids().values())):
+        resource.prlimit(pid, resource.RLIMIT_FSIZE, (unlimited, unlimited))
     wait_until_repaired(cluster)

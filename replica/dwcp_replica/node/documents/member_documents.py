@@ -70,8 +70,8 @@ from dwcp_replica.documents.gossip import CLIENTS, CONTROL_MAX
 from dwcp_replica.documents.quotas import Quotas, share_bytes
 from dwcp_replica.documents.receipt_waiters import ReceiptWaiters
 from dwcp_replica.documents.site_quotas import SiteQuotas
-from dwcp_replica.durable.document_file import MemberDocumentFile
-from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
+from dwcp_replica.durable.document_file import open_document_file
+from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net.throttle import BYTE_S, CHECK_S, peer_allowance
 from dwcp_replica.node.documents.document_views import DocumentViews
@@ -126,10 +126,7 @@ class MemberDocuments:
         self.rules = Rules(
             self.genesis.hash(), verifier, self.authors, self._failed, on_conflict=self._contested
         )
-        try:
-            file = MemberDocumentFile(path)
-        except DocumentFileError as error:
-            raise ForeignDirectory(str(error)) from error
+        file = open_document_file(path)
         self.store = DocumentStore(self.rules)
         self.ages: dict[str, Marks] = {}
         self._sinks: dict[Link, Sink] = {}
