@@ -81,6 +81,7 @@ class EventReason(StrEnum):
     INCONSISTENT = "Inconsistent"
     STORE_FULL = "StoreFull"
     STORE_HAS_SPACE = "StoreHasSpace"
+    LIMIT_REACHED = "LimitReached"
     ACTION_FAILED = "ActionFailed"
     FIELD_IGNORED = "FieldIgnored"
     SPEC_REFUSED = "SpecRefused"
@@ -182,7 +183,7 @@ def _condition(old: StatusCondition | None, new: StatusCondition) -> Transition 
     if new.reason == "Hibernated":
         return None  # hibernation is intended, and the Progressing condition already reports it
     if new.type == "Available" and new.status == "False" and old and old.status != "False":
-        return Transition(EventReason.UNAVAILABLE, f"{new.reason}: requests may have to wait")
+        return Transition(EventReason.UNAVAILABLE, f"{new.reason}: requests may wait or fail")
     if (new.type, new.status) not in _CONDITIONS or (old is not None and old.status == new.status):
         return None
     reason, kind = _CONDITIONS[new.type, new.status]
@@ -297,6 +298,10 @@ def _problems(status: ClusterStatus) -> Iterator[_Problem]:
         note = f"{impaired.reason}: {impaired.message}"
         without_loss = re.sub(r"\d+%", "", note)  # don't warn again if only the loss rate changes
         yield _Problem(EventReason.IMPAIRED, without_loss, note, PATIENCE_S)
+    limits = shown.get("LimitReached")
+    if limits is not None and limits.status == "True":
+        note = f"{limits.reason}: {limits.message}"
+        yield _Problem(EventReason.LIMIT_REACHED, limits.reason, note, PATIENCE_S)
     if degraded.status == "True":
         note = f"{degraded.reason}: {degraded.message}"
         is_certain = degraded.reason != Reason.MEMBERS_NOT_READY

@@ -131,6 +131,16 @@ def test_short_outages_add_up_if_they_are_close_together(available_s: int, warns
     assert ("Unavailable" in story.warnings) is warns
 
 
+@pytest.mark.parametrize(("reporters", "warnings"), [(1, []), (4, ["LimitReached"])])
+def test_a_limit_that_keeps_refusing_warns_once(reporters: int, warnings: list[str]) -> None:
+    report = replace(healthy_report(seen_at=NOW), refusing=frozenset({"leases (client/web)"}))
+    members = [replace(VOTES, report=report)] * reporters
+    story = running()
+    story.see(*members, for_s=10)
+    story.see(*members, for_s=10)
+    assert story.warnings == warnings
+
+
 def test_a_start_that_takes_too_long_warns_and_stalls() -> None:
     story = Story()
     story.see(*[SILENT] * 4, begun=False)
