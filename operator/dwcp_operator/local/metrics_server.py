@@ -76,7 +76,7 @@ class MetricsServer:
         except (OSError, ValueError) as error:
             problem = f"cannot serve metrics ({error}): choose another address with --metrics"
             if problem != self._problem:
-                self._emit(problem)
+                self._emit(f"Warning: {problem}")
             self._problem = problem
         else:
             self._problem = ""
@@ -181,8 +181,10 @@ def check_address(layout: Layout, address: str) -> None:
     try:
         socket.create_server((host, port), family=family).close()
     except OSError as error:
+        # `create_server` appends the address that it has tried, as a Python tuple.
+        reason, _, _ = str(error.strerror).partition(" (while")
         raise RefusedChangeError(
-            f"cannot serve metrics on {address} ({error.strerror}): name a free port on one of "
+            f"cannot serve metrics on {address} ({reason}): name a free port on one of "
             "this host's addresses"
         ) from None
 

@@ -57,13 +57,13 @@ async def test_a_taken_port_is_reported_once_and_tried_again(layout: Layout) -> 
     lines: list[str] = []
     async with serving(layout, lines) as server:
         with socket.create_server(("127.0.0.1", port)):
-            with pytest.raises(RefusedChangeError, match="name a free port"):
+            with pytest.raises(RefusedChangeError, match=r"in use\): name a free port"):
                 check_address(layout, address)
             request_address(layout, address)
             await server.follow_request()
             await server.follow_request()
         (problem,) = lines
-        assert problem.startswith("cannot serve metrics")
+        assert problem.startswith("Warning: cannot serve metrics")
         await server.follow_request()
         assert answers(port)
         check_address(layout, f"localhost:{port}")
