@@ -251,3 +251,11 @@ groups:
     annotations:
       summary: 'DWCP at {{ $labels.instance }}: the supervisor is down, unreachable or stuck, so other alerts may be missing.'
       runbook: docs/how-to/alerts.md#dwcpstatusstale
+  - alert: DWCPGatewayDown
+    expr: max by (instance, process) (up{job="dwcp",role="gateway"}) == 0 and on (instance) up{job="dwcp",role=""} == 1
+    for: 2m
+    labels:
+      severity: critical
+    annotations:
+      summary: 'DWCP at {{ $labels.instance }}: a gateway does not answer, so etcd''s clients cannot use it.'
+      runbook: docs/how-to/alerts.md#dwcpgatewaydown

@@ -94,6 +94,9 @@ CASES: list[tuple[str | None, Series]] = [
     ),
     ("StatusStale", supervisor("last_seen_timestamp_seconds", 60)),
     ("StatusStale", {**dict.fromkeys(HEALTHY, ENDED), ("up", ""): 0}),
+    ("GatewayDown", {("up", 'role="gateway"'): 0}),
+    ("StatusStale", {("up", 'role="gateway"'): 0, ("up", ""): 0}),
+    (None, {("up", 'role="gateway"'): 1}),
     (None, {}),
 ]
 """For each cluster, the only alert that must fire, and how its series differ from HEALTHY."""

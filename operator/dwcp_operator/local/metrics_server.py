@@ -53,7 +53,8 @@ _POLL_S: Final = 0.05
 @dataclass(frozen=True, slots=True)
 class _Target:
     role: str
-    url: str
+    url: str | None
+    """None if the process should run, but does not."""
 
 
 class MetricsServer:
@@ -68,6 +69,7 @@ class MetricsServer:
         self._address = OFF
         self._server: HttpServer | None = None
         self._problem = ""
+        self.has_gateway_failed = False
 
     async def follow_request(self) -> None:
         """Start, move or stop the server. Call this repeatedly: it retries after a failure."""
@@ -122,6 +124,9 @@ class MetricsServer:
         port = gateway.running_port(self._layout)
         if port is not None:
             targets[gateway.NAME] = _Target("gateway", f"http://{ports.LOOPBACK}:{port}")
+        elif self.has_gateway_failed:
+            # Prometheus would forget a target that is not listed, and raise no alert.
+            targets[gateway.NAME] = _Target("gateway", None)
         return targets
 
     async def _list_targets(self, request: web.Request) -> web.Response:
@@ -144,6 +149,8 @@ class MetricsServer:
         target = self._targets().get(name)
         if target is None:
             raise web.HTTPNotFound(text=f"no such target: see {TARGETS_PATH}\n")
+        if target.url is None:
+            raise web.HTTPBadGateway(text=f"{name} does not run\n")
         async with http_session() as http:
             client = MemberClient(http, name, target.url, timeout_s=SCRAPE_S_MAX)
             try:

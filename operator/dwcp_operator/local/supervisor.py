@@ -143,6 +143,7 @@ class Supervisor:
                     rotate(log, size_max=LOG_BYTES_MAX)
                 self._gateway.ensure_running(self._platform.gateway_settings)
                 self._platform.gateway_problem = self._gateway.problem
+                self._metrics_server.has_gateway_failed = bool(self._gateway.problem)
                 if (status := self._platform.status) is not None:
                     self._on_status(status)
                 self._failed_rounds = 0

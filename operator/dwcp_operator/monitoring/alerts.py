@@ -37,6 +37,7 @@ def alert_rules(scope: Scope) -> list[Rule]:
         *_audit_alerts(scope),
         *_certificate_alerts(scope),
         _stale_status_alert(scope),
+        *_gateway_alerts(scope),
     ]
 
 
@@ -441,6 +442,21 @@ def _stale_status_alert(scope: Scope) -> Rule:
         severity = "warning"
         summary = "no operator updates the status, or Prometheus does not scrape the operator."
     return _alert("DWCPStatusStale", stale, "3m", severity, f"{scope.title}: {summary}")
+
+
+def _gateway_alerts(scope: Scope) -> Iterator[Rule]:
+    """Only hosts get this alert. Kubernetes' usual alerts cover the gateways' Deployment."""
+    if scope.kubernetes is not None:
+        return
+    # Scrapes pass through the supervisor. While it is down, they say nothing about the gateway.
+    supervisor_is_up = f"up{{{scope.operator}}} == 1"
+    yield _alert(
+        "DWCPGatewayDown",
+        f"max{scope.by_member}(up{{{scope.gateways}}}) == 0 and on (instance) {supervisor_is_up}",
+        "2m",
+        "critical",
+        f"{scope.title}: a gateway does not answer, so etcd's clients cannot use it.",
+    )
 
 
 def _alert(name: str, expression: str, lasting: str, severity: str, summary: str) -> Rule:

@@ -98,3 +98,14 @@ async def test_only_scrapes_of_own_processes_are_passed_on(
     request_address(layout, address)
     async with serving(layout, []), aiohttp.request("GET", f"http://{address}{path}") as answer:
         assert answer.status == status
+
+
+async def test_a_failed_gateway_stays_a_target_whose_scrapes_fail(layout: Layout) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    request_address(layout, address)
+    async with serving(layout, []) as server, aiohttp.ClientSession(f"http://{address}") as http:
+        server.has_gateway_failed = True
+        async with http.get("/targets") as answer:
+            assert "/metrics/gateway" in await answer.text()
+        async with http.get("/metrics/gateway") as answer:
+            assert answer.status == 502

@@ -21,7 +21,7 @@ def test_hosts_lack_only_the_alert_about_zones_and_nodes() -> None:
     (group,) = prometheus_rule(subject())["spec"]["groups"]
     on_kubernetes = {rule["alert"] for rule in group["rules"]}
     on_hosts = {rule["alert"] for rule in alert_rules(HOSTS)}
-    assert on_kubernetes ^ on_hosts == {"DWCPSpreadLost"}
+    assert on_kubernetes ^ on_hosts == {"DWCPSpreadLost", "DWCPGatewayDown"}
 
 
 def test_no_rule_for_hosts_mixes_clusters() -> None:

@@ -101,7 +101,8 @@ def test_metrics_are_scraped_over_tls() -> None:
 @pytest.mark.lint
 def test_every_alert_has_a_section_that_says_what_to_do() -> None:
     page = (Path(__file__).parents[4] / "docs" / "how-to" / "alerts.md").read_text()
-    assert [line[3:] for line in page.splitlines() if line[:3] == "## "] == list(alerts())
+    sections = [line[3:] for line in page.splitlines() if line[:3] == "## "]
+    assert sections == [*alerts(), "DWCPGatewayDown"]  # the last one exists only on hosts
 
 
 def test_the_gateways_are_scraped_without_a_certificate() -> None:
