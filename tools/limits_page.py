@@ -14,11 +14,13 @@ from dwcp.limits import Limit, channel, transfer
 from dwcp.limits.names import MeasuredLimit
 from dwcp.wire.constants import (
     ACCOUNTS_BYTES_MAX,
+    ARCHIVES_MAX,
     AUTHOR_SESSIONS_MAX,
     BASE_VALUES_MAX,
     CLIENT_PREFIXES_MAX,
     EXPRESSION_MAX,
     FRONTIER_DOCUMENTS_MAX,
+    HELD_ARCHIVES_MAX,
     MAX_DEPTH,
     MAX_ENVELOPE_OPERATIONS,
     MAX_KEY_BYTES,
@@ -241,6 +243,15 @@ ROWS: Final = (
         "The change is refused",
         "Grant prefixes",
         "account-bytes",
+        "too-large",
+    ),
+    Row(
+        "audit archives",
+        f"{HELD_ARCHIVES_MAX} for each client or site, {ARCHIVES_MAX} for all",
+        "jobs that archive into a new folder each time",
+        "A new archive is refused",
+        "Keep one folder, and run `dwcp archive forget` for the others",
+        Shown.NO_WRITES,
         "too-large",
     ),
     Row(
