@@ -41,3 +41,9 @@ def test_a_failed_campaign_prints_the_command_that_repeats_it() -> None:
     assert result.exit_code == 1
     assert "convicted the honest" in failure["description"]
     assert failure["description"] in repeated.stderr
+
+
+@pytest.mark.slow
+def test_a_client_that_gets_only_an_old_hash_still_learns_of_new_members() -> None:
+    result = CliRunner().invoke(sim, "--seed 222128514 --operations 20 --answers")
+    assert result.exit_code == 0, result.output

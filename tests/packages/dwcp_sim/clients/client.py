@@ -173,7 +173,11 @@ class SimClient:
             source = self.session.sources.choose(self.session.checker.current)
             if place != source or not self._sends_data(place):
                 self._withheld[place].keep(message)
-        self._take(place, self._withheld[place].hash_for(message.request) or message)
+        hashed = self._withheld[place].hash_for(message.request)
+        if hashed is not None and hashed.reply.epoch < message.epoch:
+            # The hash hides the new epoch. A real connection has announced it in an `EpochNotice`.
+            self.session.checker.heard_of(message.epoch, place)
+        self._take(place, hashed or message)
 
     def _take(self, place: int, message: ReplicaMessage | ReplyHash) -> None:
         self.session.received(place, message, self._world.now_ms)
