@@ -96,14 +96,19 @@ class Duration(click.ParamType[float]):
 
 
 def timeout_option(
-    default_s: float, text: str, *, min_s: float = 0.1, max_s: float | None = None
+    default_s: float | None, text: str, *, min_s: float = 0.1, max_s: float | None = None
 ) -> Callable[[Command], Command]:
-    """The option `--timeout DURATION`, with this help text."""
+    """The option `--timeout DURATION`, with this help text.
+
+    Work that grows with the data has no default: see dwcp_runtime/progress.py.
+    """
+    if default_s is None:
+        text += " By default, the command waits as long as the work advances."
     return click.option(
         "--timeout",
         "timeout_s",
         type=Duration(min_s, max_s),
-        default=f"{default_s:g}s",
+        default=None if default_s is None else f"{default_s:g}s",
         show_default=True,
         help=text,
     )

@@ -277,6 +277,14 @@ class Divergence(Struct, frozen=True, rename="camel"):
         return f"{entries} had different effects (a bug in DWCP, or faulty hardware)"
 
 
+class Progress(Struct, frozen=True, rename="camel"):
+    """How far a task has come, such as "restoring the backup". An unknown total is 0."""
+
+    task: str
+    done_bytes: Count
+    total_bytes: Count = 0
+
+
 class HistoryQuery(Struct, frozen=True):
     """Asks a replica to include two hashes in its status, so that histories can be compared.
 
