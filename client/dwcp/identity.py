@@ -138,14 +138,16 @@ class Ed25519Signer:
         return crypto_sign(message, self._secret)[:SIGNATURE_BYTES]
 
 
-def _cache_key(public_key: bytes, message: bytes, signature: bytes) -> bytes:
+def _cache_key(public_key: bytes, message: bytes, signature: bytes, message_id: bytes) -> bytes:
     """Return the hash under which a signature is cached, or b"" if a length is wrong."""
     if len(public_key) != PUBLIC_KEY_BYTES or len(signature) != SIGNATURE_BYTES:
         return b""
+    # The first byte keeps a forger from presenting the id of a signed message as a message.
+    content = b"i" + message_id if message_id else b"m" + message
     # The length check is needed because the three parts are simply concatenated. Suppose that the
-    # message "abc" is cached with the signature S. A forger sends "bc" with the signature S + "a".
-    # Both give the same hash, so without the check, "bc" would pass as signed.
-    return sha256(public_key + signature + message).digest()
+    # message "ambc" is cached with the signature S. A forger sends "bc" with the signature
+    # S + "ma". Both give the same hash, so without the check, "bc" would pass as signed.
+    return sha256(public_key + signature + content).digest()
 
 
 class Ed25519Verifier:
@@ -153,6 +155,8 @@ class Ed25519Verifier:
 
     The cache lets a server move the work off its event loop. A worker thread calls `check`, and the
     loop then calls `remember`. When the protocol code later calls `verify`, it gets a cache hit.
+
+    `Verifier.verify` explains `message_id`.
     """
 
     def __init__(self, remembered_max: int = 65_536) -> None:
@@ -172,24 +176,30 @@ class Ed25519Verifier:
             return False
         return True
 
-    def knows(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
+    def knows(
+        self, public_key: bytes, message: bytes, signature: bytes, message_id: bytes = b""
+    ) -> bool:
         """True if this signature is cached as valid."""
-        return _cache_key(public_key, message, signature) in self._valid
+        return _cache_key(public_key, message, signature, message_id) in self._valid
 
-    def remember(self, public_key: bytes, message: bytes, signature: bytes) -> None:
+    def remember(
+        self, public_key: bytes, message: bytes, signature: bytes, message_id: bytes = b""
+    ) -> None:
         """Cache a signature that passed `check`. Call from one thread only."""
-        self._cache(_cache_key(public_key, message, signature))
+        self._cache(_cache_key(public_key, message, signature, message_id))
 
     def _cache(self, key: bytes) -> None:
         self._valid[key] = None
         if len(self._valid) > self._remembered_max:
             self._valid.popitem(last=False)
 
-    def verify(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
+    def verify(
+        self, public_key: bytes, message: bytes, signature: bytes, message_id: bytes = b""
+    ) -> bool:
         """True only when the signature is valid; False for anything malformed."""
         if not self._remembered_max:
             return self.check(public_key, message, signature)
-        key = _cache_key(public_key, message, signature)
+        key = _cache_key(public_key, message, signature, message_id)
         if key in self._valid:
             return True
         if not self.check(public_key, message, signature):

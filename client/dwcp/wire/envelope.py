@@ -26,6 +26,7 @@ from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.operations import Operation, Result, nests_too_deep
 from dwcp.wire.signing import (
     ZERO_HASH,
+    Check,
     Count,
     Hash,
     PublicKey,
@@ -89,6 +90,10 @@ class Envelope(Struct, frozen=True, array_like=True, tag="envelope", dict=True):
         valid signature for the same request.
         """
         return self._digest
+
+    def reuse_digest(self, known: bytes) -> None:
+        """Take over the digest that this process has computed for an equal envelope."""
+        self.__dict__["_digest"] = known
 
     @property
     def opens_session(self) -> bool:
@@ -211,6 +216,12 @@ def envelope_scope(genesis: bytes) -> Scope:
 def envelope_signing_bytes(genesis: bytes, body: bytes) -> bytes:
     """The bytes that a client signs."""
     return envelope_scope(genesis).signing_bytes("envelope", body)
+
+
+def envelope_check(genesis: bytes, envelope: Envelope) -> Check:
+    """The arguments with which a verifier checks the client's signature."""
+    message = envelope_signing_bytes(genesis, envelope.body)
+    return (envelope.client, message, envelope.sig, genesis + envelope.digest())
 
 
 def results_hash(results: bytes) -> bytes:

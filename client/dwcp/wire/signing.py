@@ -30,6 +30,9 @@ PublicKey = Annotated[bytes, Meta(min_length=PUBLIC_KEY_BYTES, max_length=PUBLIC
 Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 """A non-negative number that fits into 63 bits, such as a log index or a time in milliseconds."""
 
+Check = tuple[bytes, bytes, bytes, bytes]
+"""The arguments of `Verifier.verify`: public key, message, signature, and the message's id."""
+
 _PREFIX: Final = b"DWCP\x01"
 
 
@@ -91,8 +94,15 @@ class Signer(Protocol):
 class Verifier(Protocol):
     """Checks signatures. A verifier may cache results, but must have no other visible effects."""
 
-    def verify(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
-        """True if `signature` over `message` was made with the private key of `public_key`."""
+    def verify(
+        self, public_key: bytes, message: bytes, signature: bytes, message_id: bytes = b""
+    ) -> bool:
+        """True if `signature` over `message` was made with the private key of `public_key`.
+
+        A cache may look up `message_id` instead of hashing a long message. The id must contain
+        every byte of the message that can vary, or a digest of those bytes. The caller must have
+        computed that digest itself: with a digest from the network, any message would pass.
+        """
         ...
 
     def remember(self, public_key: bytes, message: bytes, signature: bytes) -> None:

@@ -100,7 +100,7 @@ from dwcp_replica.store.sessions import (
 )
 from dwcp_replica.store.trail import Trail
 from dwcp_runtime.wire.backup import ResultMark
-from dwcp_runtime.wire.log import Batch, Entry, decode_batch
+from dwcp_runtime.wire.log import Batch, Entry
 from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch
 
 ROOT: Final = b"\x00"
@@ -276,7 +276,7 @@ class Store:
         epoch.
         """
         if entry.header.index > self.applied_index:
-            self.members.look_ahead(decode_batch(entry.body), record, self.applied_index)
+            self.members.look_ahead(entry.batch(), record, self.applied_index)
 
     def apply(self, index: int, batch: Batch, entry_hash: bytes = b"") -> tuple[Outcome, ...]:
         """Execute the batch of log entry `index`. Returns one outcome per envelope, in order."""

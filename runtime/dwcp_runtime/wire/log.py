@@ -10,13 +10,12 @@ A proof consists of contradictory statements that the same member has signed. An
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
 from dwcp.wire.chain import EntryHeader, MemberId, StateDigest, View, VoteKind
-from dwcp.wire.decoders import canonical_decoder_of
+from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.forged_answer import ForgedAnswer
 from dwcp.wire.signing import Count, Hash, Signature, digest
@@ -43,18 +42,10 @@ class Batch(Struct, frozen=True, array_like=True):
     wall_ms: WallTime = 0
 
 
-_decode_batch: Callable[[bytes], Batch] = canonical_decoder_of(Batch)
-
-
-@lru_cache(maxsize=8)
-def decode_batch(body: bytes) -> Batch:
-    """Decode the body of a log entry. Raises msgspec.DecodeError, which names the invalid field.
-
-    The last few results are cached, because a replica decodes each body three times: when it
-    arrives, when it enters the log, and when it is executed. The cache also saves hashing, because
-    a decoded envelope remembers its digest.
-    """
-    return _decode_batch(body)
+decode_batch: Callable[[bytes], Batch] = canonical_decoder_of(Batch)
+"""Decode the body of a log entry. Raises msgspec.DecodeError, which names the invalid field."""
+_decode_canonical_batch: Callable[[bytes], Batch] = decoder_of(Batch)
+"""Like `decode_batch`, but faster, for a body that is known to be canonical."""
 
 
 def batch_digest(body: bytes) -> bytes:
@@ -65,11 +56,32 @@ def batch_digest(body: bytes) -> bytes:
     return digest("batch", body)
 
 
-class Entry(Struct, frozen=True, array_like=True):
-    """A header with its body (a `Batch` encoded as MessagePack)."""
+class Entry(Struct, frozen=True, array_like=True, dict=True):
+    """A header with its body (a `Batch` encoded as MessagePack).
+
+    A replica needs the batch when the entry arrives, enters the log, and is executed. Keeping the
+    batch would double the log's memory. So the entry keeps only the expensive part, the digests of
+    the envelopes. They are not a field, so they never come from the network or the disk.
+    """
 
     header: EntryHeader
     body: bytes
+
+    def batch(self) -> Batch:
+        """Decode the body. Raises msgspec.DecodeError, which names the invalid field."""
+        digests = self.__dict__.get("digests")
+        if digests is None:
+            batch = decode_batch(self.body)
+            self.keep_digests(batch)
+            return batch
+        batch = _decode_canonical_batch(self.body)
+        for envelope, known in zip(batch.envelopes, digests, strict=True):
+            envelope.reuse_digest(known)
+        return batch
+
+    def keep_digests(self, batch: Batch) -> None:
+        """Remember the digests of the envelopes. The body must be the encoding of `batch`."""
+        self.__dict__["digests"] = tuple(map(Envelope.digest, batch.envelopes))
 
 
 class ElectionRef(Struct, frozen=True, array_like=True):

@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from dwcp.wire.chain import EntryHeader
 from dwcp.wire.envelope import Envelope
-from dwcp_runtime.wire.log import Batch, Entry, decode_batch
+from dwcp_runtime.wire.log import Batch, Entry
 from dwcp_runtime.wire.switch import Switch
 
 
@@ -49,7 +49,7 @@ class LogEntry(Struct, frozen=True):
     @classmethod
     def of(cls, entry: Entry) -> LogEntry:
         """Decode an entry. Raises msgspec.DecodeError if the body is not valid."""
-        batch = decode_batch(entry.body)
+        batch = entry.batch()
         return cls.decoded(entry, batch)
 
     @classmethod

@@ -16,7 +16,7 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp.wire.constants import MAX_ENVELOPE_BYTES
-from dwcp.wire.envelope import Envelope, envelope_signing_bytes
+from dwcp.wire.envelope import Envelope, envelope_check
 from dwcp.wire.quorum import quorum
 from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.core import Core
@@ -194,8 +194,8 @@ def is_valid_envelope(core: Core, envelope: Envelope) -> bool:
     """True if the request has an allowed size and a valid signature of its client."""
     if len(envelope.body) > MAX_ENVELOPE_BYTES:
         return False
-    signed = envelope_signing_bytes(core.membership.scope.genesis, envelope.body)
-    return core.membership.verifier.verify(envelope.client, signed, envelope.sig)
+    check = envelope_check(core.membership.scope.genesis, envelope)
+    return core.membership.verifier.verify(*check)
 
 
 def _has_turn(core: Core, sender: int, envelope: Envelope) -> bool:

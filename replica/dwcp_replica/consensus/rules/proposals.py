@@ -30,12 +30,12 @@ from dwcp.wire.constants import (
     MEMBER_REQUEST_BYTES_MAX,
     PROPOSED_INTERVALS,
 )
-from dwcp.wire.envelope import Envelope, envelope_signing_bytes
+from dwcp.wire.envelope import Envelope, envelope_check
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.rules import empty_entries
 from dwcp_replica.consensus.rules.triggers import switch_fault
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest, decode_batch
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.switch import Switch, TimedSwitch
 
 
@@ -125,7 +125,9 @@ def sign_entry(core: Core, batch: Batch) -> Entry:
         sig=bytes(64),
     )
     sig = core.sign(header.signing_bytes(core.membership.scope))
-    return Entry(msgspec.structs.replace(header, sig=sig), body)
+    entry = Entry(msgspec.structs.replace(header, sig=sig), body)
+    entry.keep_digests(batch)
+    return entry
 
 
 def acceptable(core: Core, entry: Entry) -> LogEntry | str:
@@ -147,7 +149,7 @@ def acceptable(core: Core, entry: Entry) -> LogEntry | str:
     if batch_digest(entry.body) != entry.header.batch:
         return "digest"
     try:
-        batch = decode_batch(entry.body)
+        batch = entry.batch()
     except msgspec.DecodeError:
         return "body"
     # Client sessions expire by the agreed time. A lying leader must not turn that time back, or
@@ -217,8 +219,8 @@ def check_envelopes(core: Core, batch: Batch) -> str | None:
             return "client"
         if len(envelope.body) > MAX_ENVELOPE_BYTES:
             return "envelope-size"
-        signed = envelope_signing_bytes(core.membership.scope.genesis, envelope.body)
-        if not core.membership.verifier.verify(envelope.client, signed, envelope.sig):
+        check = envelope_check(core.membership.scope.genesis, envelope)
+        if not core.membership.verifier.verify(*check):
             return "client-signature"
     return None
 
@@ -237,7 +239,7 @@ def first_entry(tip: Point, first: Entry) -> LogEntry | str:
     if batch_digest(first.body) != header.batch:
         return "digest"
     try:
-        batch = decode_batch(first.body)
+        batch = first.batch()
     except msgspec.DecodeError:
         return "body"
     # This entry does not pass through `acceptable`, so requests in it would go unchecked.
@@ -268,7 +270,7 @@ def checked(core: Core, entry: Entry, stamp_ms: int) -> LogEntry | None:
     if len(entry.body) > BODY_BYTES_MAX:
         return None
     try:
-        batch = decode_batch(entry.body)
+        batch = entry.batch()
     except msgspec.DecodeError:
         return None
     # A timestamp far in the past is allowed, because the entry may have become final long ago.

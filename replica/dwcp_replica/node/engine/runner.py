@@ -62,7 +62,7 @@ from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.comparison import StateComparison
 from dwcp_replica.store.records import View
 from dwcp_replica.store.store import Outcome, Store
-from dwcp_runtime.wire.log import Entry, decode_batch
+from dwcp_runtime.wire.log import Entry
 
 STEPS_AT_ONCE_MAX: Final = 128
 """Yield to the event loop after this many events."""
@@ -555,7 +555,7 @@ class Engine:
             self._enter(entry.header.epoch)
             outcomes: list[Outcome] = []
             began_s = time.monotonic()
-            batch = decode_batch(entry.body)
+            batch = entry.batch()
             for outcome in self._store.steps(index, batch, entry.header.hash()):
                 outcomes.append(outcome)
                 # Charge the execution time to the client. Duplicates are free, because a hostile

@@ -24,11 +24,11 @@ import msgspec
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits import FairQueue
 from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
-from dwcp.wire.envelope import Envelope, envelope_signing_bytes
+from dwcp.wire.envelope import Envelope, envelope_check
 from dwcp.wire.query import Query, query_signing_bytes
 from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.signing import SIGNATURE_BYTES
-from dwcp_runtime.wire.log import Entry, decode_batch
+from dwcp.wire.signing import SIGNATURE_BYTES, Check
+from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.peer import (
     AnyElection,
     Append,
@@ -42,9 +42,6 @@ from dwcp_runtime.wire.peer import (
     VoteCertificate,
     VoteRequest,
 )
-
-Check = tuple[bytes, bytes, bytes]
-"""A signature to check: public key, message, signature."""
 
 CHECKS_PER_MESSAGE_MAX: Final = 4096
 CLIENTS: Final = -1
@@ -67,12 +64,11 @@ class SignatureFinder:
 
     def envelope(self, envelope: Envelope) -> Check:
         """The client's signature on an envelope, which is a request for the log."""
-        signed = envelope_signing_bytes(self._genesis, envelope.body)
-        return (envelope.client, signed, envelope.sig)
+        return envelope_check(self._genesis, envelope)
 
     def query(self, query: Query) -> Check:
         """The client's signature on a query, which is a read that bypasses the log."""
-        return (query.client, query_signing_bytes(self._genesis, query.body), query.sig)
+        return (query.client, query_signing_bytes(self._genesis, query.body), query.sig, b"")
 
     def message(self, message: PeerMessage) -> list[Check]:
         """List the signatures in a peer's message. A single vote is left for the core to check."""
@@ -111,7 +107,7 @@ class SignatureFinder:
     def _entry(self, entry: Entry) -> Iterator[Check]:
         yield from self._headers((entry.header,))
         try:
-            batch = decode_batch(entry.body)
+            batch = entry.batch()
         except msgspec.DecodeError:
             return  # the core refuses the message and says why
         yield from self._envelopes(batch.envelopes)
@@ -124,7 +120,7 @@ class SignatureFinder:
     def _headers(self, headers: Iterable[EntryHeader]) -> Iterator[Check]:
         for header in headers:
             key = self._keys[self._record.primary(header.term)]
-            yield (key, header.signing_bytes(self.scope), header.sig)
+            yield (key, header.signing_bytes(self.scope), header.sig, b"")
 
     def _certificate(self, certificate: Certificate | None) -> Iterator[Check]:
         if certificate is None:
@@ -138,11 +134,11 @@ class SignatureFinder:
     def _votes(self, certificate: Certificate | VoteCertificate, signed: bytes) -> Iterator[Check]:
         for vote in certificate.votes:
             if vote.member < len(self._keys):
-                yield (self._keys[vote.member], signed, vote.sig)
+                yield (self._keys[vote.member], signed, vote.sig, b"")
 
     def _view_change(self, change: ViewChange) -> Iterator[Check]:
         if change.member < len(self._keys):
-            yield (self._keys[change.member], change.signing_bytes(self.scope), change.sig)
+            yield (self._keys[change.member], change.signing_bytes(self.scope), change.sig, b"")
         yield from self._certificate(change.checkpoint)
         yield from self._certificate(change.prepared)
         yield from self._headers(change.log)
@@ -164,7 +160,7 @@ class _WaitingCheck:
 
 
 def _check_all(checks: list[Check]) -> list[bool]:
-    return [Ed25519Verifier.check(*check) for check in checks]
+    return [Ed25519Verifier.check(key, message, sig) for key, message, sig, _ in checks]
 
 
 INLINE_BYTES_MAX: Final = 65_536
@@ -190,7 +186,7 @@ def is_quick(message: PeerMessage, size_bytes: int) -> bool:
 def _signed_in(entry: Entry) -> int:
     """Count an entry's signatures: one for its header, and one for each envelope."""
     try:
-        return 1 + len(decode_batch(entry.body).envelopes)
+        return 1 + len(entry.batch().envelopes)
     except msgspec.DecodeError:
         return 1  # the core refuses the message and says why
 
@@ -236,11 +232,10 @@ class SignatureGate:
 
     def push_envelope(self, check: Check, then: Callable[[bool], None]) -> None:
         """Verify a client's signature. `then` is called with the result, now or later."""
-        unknown = self._unknown([check])
-        if self._is_quick(CLIENTS, unknown):
-            then(all(self._verifier.verify(*check) for check in unknown))
+        if self.waiting(CLIENTS):
+            self._wait(CLIENTS, self._unknown([check]), then)
         else:
-            self._wait(CLIENTS, unknown, then)
+            then(self._verifier.verify(*check))
 
     def _unknown(self, checks: list[Check]) -> list[Check]:
         return [check for check in checks if not self._verifier.knows(*check)]

@@ -79,7 +79,7 @@ from dwcp_runtime.wire.backup import (
     ResultMark,
     SkippedCommands,
 )
-from dwcp_runtime.wire.log import Batch, Entry, batch_digest, decode_batch
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.state import StateRange
 
 HEADER_BYTES: Final = 170
@@ -172,7 +172,7 @@ def batch_of(entry: Entry) -> Batch:
     if batch_digest(entry.body) != entry.header.batch:
         raise BackupFaultError(f"entry {entry.header.index} is not what its header says")
     try:
-        return decode_batch(entry.body)
+        return entry.batch()
     except msgspec.DecodeError:
         raise BackupFaultError(f"entry {entry.header.index} cannot be decoded") from None
 

@@ -64,7 +64,9 @@ class _Verifier:
         self._good: set[tuple[bytes, bytes, bytes]] = set()
         self.checked = 0
 
-    def verify(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
+    def verify(
+        self, public_key: bytes, message: bytes, signature: bytes, message_id: bytes = b""
+    ) -> bool:
         """See Verifier."""
         asked = (public_key, message, signature)
         if asked in self._good:

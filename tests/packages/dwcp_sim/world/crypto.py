@@ -43,7 +43,9 @@ class HashVerifier:
         """Add a signer whose signatures are valid from now on."""
         self._signers[signer.public_key] = signer
 
-    def verify(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
+    def verify(
+        self, public_key: bytes, message: bytes, signature: bytes, message_id: bytes = b""
+    ) -> bool:
         """True if the known signer with this `public_key` has made the signature."""
         signer = self._signers.get(public_key)
         return signer is not None and signer.sign(message) == signature

@@ -58,7 +58,7 @@ def test_invented_headers_are_refused_without_checking_their_signatures(
     end_epoch(talk)
     checked, verify = [], HashVerifier.verify
 
-    def counting(verifier: HashVerifier, key: bytes, message: bytes, sig: bytes) -> bool:
+    def counting(verifier: HashVerifier, key: bytes, message: bytes, sig: bytes, *_: bytes) -> bool:
         checked.append(sig)
         return verify(verifier, key, message, sig)
 

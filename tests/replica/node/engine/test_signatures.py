@@ -13,14 +13,13 @@ import pytest
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
-from dwcp.wire.envelope import Envelope, envelope_signing_bytes
+from dwcp.wire.envelope import Envelope, envelope_check, envelope_signing_bytes
 from dwcp_replica.consensus.effects import FromPeer, Ready, Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net import throttle
 from dwcp_replica.node.engine.intake import Inbox, Intake
 from dwcp_replica.node.engine.signatures import (
     INLINE_CHECKS_MAX,
-    Check,
     SignatureFinder,
     SignatureGate,
 )
@@ -50,9 +49,11 @@ class CountingVerifier(Ed25519Verifier):
 
     computed = 0
 
-    def verify(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
-        self.computed += not self.knows(public_key, message, signature)
-        return super().verify(public_key, message, signature)
+    def verify(
+        self, public_key: bytes, message: bytes, signature: bytes, message_id: bytes = b""
+    ) -> bool:
+        self.computed += not self.knows(public_key, message, signature, message_id)
+        return super().verify(public_key, message, signature, message_id)
 
 
 @asynccontextmanager
@@ -125,7 +126,7 @@ async def test_cheap_messages_pass_at_once_but_never_overtake_their_senders_othe
 async def test_a_forged_envelope_fails_the_check_and_is_not_cached(busy: bool) -> None:
     verifier = Ed25519Verifier()
     good = FINDER.envelope(_envelope(1))
-    forged: Check = (good[0], good[1], bytes(64))
+    forged = FINDER.envelope(msgspec.structs.replace(_envelope(1), sig=bytes(64)))
     verdicts: list[bool] = []
     async with _gate(verifier) as gate:
         if busy:
@@ -145,7 +146,7 @@ def test_the_finder_returns_exactly_the_signed_bytes() -> None:
     pre_prepare = _pre_prepare(3)
     checks = FINDER.message(pre_prepare)
     assert len(checks) == 4
-    assert all(Ed25519Verifier.check(*check) for check in checks)
+    assert all(Ed25519Verifier().verify(*check) for check in checks)
     header = pre_prepare.entry.header
     votes = [
         out.message
@@ -156,7 +157,7 @@ def test_the_finder_returns_exactly_the_signed_bytes() -> None:
     assert len(votes) == 2
     sigs = [VoteSig(vote.member, vote.sig) for vote in votes] + [VoteSig(9, bytes(64))]
     checks = list(FINDER._certificate(Certificate("prepare", header, b"", tuple(sigs))))
-    assert [Ed25519Verifier.check(*check) for check in checks] == [True] * 3
+    assert [Ed25519Verifier().verify(*check) for check in checks] == [True] * 3
 
 
 def _voter(member: int) -> Replica:
@@ -193,3 +194,24 @@ async def test_useless_signature_checks_count_towards_the_share_of_all_but_the_l
 def test_a_flood_of_a_members_own_requests_costs_no_signature_checks() -> None:
     own = Envelope(GENESIS.members[3].identity, b"report", bytes(64))
     assert FINDER.message(Forward((own,) * 250)) == []
+
+
+def test_a_cached_signature_is_valid_for_nothing_else() -> None:
+    verifier = Ed25519Verifier()
+    envelope = _envelope(1)
+    key, message, sig, message_id = FINDER.envelope(envelope)
+    assert verifier.verify(key, message, sig, message_id)
+    for change in ({"body": b"other"}, {"client": SIGNERS[0].public_key}, {"sig": bytes(64)}):
+        forged = msgspec.structs.replace(envelope, **change)
+        assert not verifier.verify(*FINDER.envelope(forged))
+    assert not verifier.verify(*envelope_check(bytes(32), envelope)), "another cluster"
+    assert not verifier.verify(key, message_id, sig), "the id was not signed"
+
+
+def test_the_digests_that_an_entry_keeps_are_neither_sent_nor_copied() -> None:
+    entry = _pre_prepare(1).entry
+    entry.keep_digests(Batch(0, (_envelope(7),)))
+    received = msgspec.msgpack.decode(msgspec.msgpack.encode(entry), type=Entry)
+    for other in (received, msgspec.structs.replace(entry, body=entry.body)):
+        (envelope,) = other.batch().envelopes
+        assert envelope.digest() == _envelope(0).digest()
