@@ -27,9 +27,10 @@ a restarted member knows its digest without reading all records.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from hashlib import sha256
 from itertools import pairwise
 from typing import Final, NoReturn, Protocol
 
@@ -64,12 +65,8 @@ LARGE_VALUE_BYTES: Final = 2048
 Large records make up most of the bytes to hash. If we postponed that work until the checkpoint, all
 members would pause at the same time to hash several megabytes.
 """
-LARGE_HASHES_MAX: Final = 16_384
-"""The maximum number of cached hashes of large records.
-
-Each checkpoint empties the cache. But there are no checkpoints while a replica copies the state
-from its peers, so the cache needs a limit.
-"""
+LARGE_HASHES_MAX: Final = 32_768
+"""The maximum number of cached hashes of large records. They need about 10 MiB."""
 RANGE: Final = b"range/"
 LISTING: Final = b"listing/"
 """RANGE and LISTING are prefixes for the names of *nodes*. A node is a stored range or listing.
@@ -111,6 +108,39 @@ class _Pending:
     added: list[bytes] = field(default_factory=list)
     removed: list[bytes] = field(default_factory=list)
     size_bytes: int = 0
+
+
+class _LargeHashes:
+    """The hashes of the large records that were set last.
+
+    A record's hash is needed again whenever its range splits, and when it is replaced or removed.
+    By then the value may have been damaged on disk. We must notice that, or the damaged value
+    would move into the key's history, and this member's digest would differ from all others.
+
+    So each hash is kept with a checksum of the value. Python's `hash` serves as the checksum: it is
+    much faster than SHA-256, and free for a value that is still in memory. A client gains nothing
+    from two values with one checksum, because `add` sees every large value that is set.
+    """
+
+    def __init__(self) -> None:
+        self._known: OrderedDict[bytes, tuple[int, bytes]] = OrderedDict()
+        """Each record's checksum and hash, under the digest of its key, which can be long."""
+
+    def add(self, key: bytes, value: bytes) -> bytes:
+        """Hash a large record that is being set."""
+        hash_ = record_hash(key, value)
+        self._known[sha256(key).digest()] = (hash(value), hash_)
+        if len(self._known) > LARGE_HASHES_MAX:
+            self._known.popitem(last=False)
+        return hash_
+
+    def hash_of(self, key: bytes, value: bytes, *, forget: bool = False) -> bytes:
+        """Return the `record_hash` of a stored record of any size."""
+        if len(value) >= LARGE_VALUE_BYTES and (name := sha256(key).digest()) in self._known:
+            checksum, hash_ = self._known.pop(name) if forget else self._known[name]
+            if checksum == hash(value):
+                return hash_
+        return record_hash(key, value)
 
 
 def load_table(nodes: Iterable[bytes]) -> RangeTable | None:
@@ -164,8 +194,7 @@ class RangeDigest:
         """
         self._pending: defaultdict[int, _Pending] = defaultdict(_Pending)
         """Maps a range's position in `_ranges` to the changes in that range."""
-        self._large_hashes: dict[bytes, bytes] = {}
-        """A cache with the hashes of the large records that were set since the last checkpoint."""
+        self._large_hashes = _LargeHashes()
 
     # --- changes ---------------------------------------------------------------------------------
 
@@ -179,19 +208,15 @@ class RangeDigest:
                 pending = self._pending[bisect_right(self._lows, key) - 1]
                 unhashed[key] = pending
                 if (old := self._get(key)) is not None:
-                    cached_hash = self._large_hashes.pop(key, None)
-                    pending.removed.append(cached_hash or record_hash(key, old))
+                    pending.removed.append(self._large_hashes.hash_of(key, old, forget=True))
                     pending.size_bytes -= record_size(key, old)
             if value is not None and len(value) >= LARGE_VALUE_BYTES:
                 self._hash_large(key, value)
 
     def _hash_large(self, key: bytes, value: bytes) -> None:
-        hash_ = record_hash(key, value)
         pending = self._unhashed.pop(key)
-        pending.added.append(hash_)
+        pending.added.append(self._large_hashes.add(key, value))
         pending.size_bytes += record_size(key, value)
-        if len(self._large_hashes) < LARGE_HASHES_MAX:
-            self._large_hashes[key] = hash_
 
     def _hash_changes(self) -> None:
         for key, pending in self._unhashed.items():
@@ -259,9 +284,6 @@ class RangeDigest:
         ]
         for at in reversed(large):
             self._split(at)
-        # After this checkpoint, the records are written to disk, where they may get corrupted.
-        # Clear the cache, so that a later `_split` hashes the stored bytes and notices corruption.
-        self._large_hashes.clear()
         sizes = pairwise([range_.size_bytes for range_ in ranges])
         small = [at for at, (left, right) in enumerate(sizes) if left + right <= merged_size_max]
         for at in reversed(small):
@@ -321,7 +343,7 @@ class RangeDigest:
                 low = bound
                 start = len(hashes)
                 size_bytes = 0
-            hashes.append(self._large_hashes.get(key) or record_hash(key, value))
+            hashes.append(self._large_hashes.hash_of(key, value))
             previous = key
             size_bytes = size_bytes + more_bytes
         self._put(at, low, old.high, size_bytes, b"".join(sorted(hashes[start:])))

@@ -499,3 +499,19 @@ def test_few_large_records_are_also_written_in_steps(tmp_path: Path) -> None:
     assert max(later - earlier for earlier, later in pairwise(sizes_bytes)) < 2 * 2**20
     assert records.held_bytes == 0
     records.close()
+
+
+@pytest.mark.parametrize("key", [b"account", b"neighbor"], ids=["replaced", "its range is split"])
+def test_a_cached_hash_does_not_hide_damage(tmp_path: Path, key: bytes) -> None:
+    directory = StateDirectory.open(tmp_path / "state")
+    records = directory.records
+    records.set(b"account", b"balance=1" + bytes(200_000))
+    records.seal(1)
+    records.commit()
+    with data_file(directory).open("r+b") as file:
+        file.seek(file.read().index(b"balance=1"))
+        file.write(b"balance=9")
+    records.set(key, bytes(900_000))
+    with pytest.raises(DiskFailure, match="a restart repairs it"):
+        records.seal(2)
+    killed(directory)
