@@ -27,14 +27,8 @@ from msgspec import Struct
 from dwcp.wire.chain import EntryHeader
 from dwcp_replica.consensus.effects import BranchRecord, ElectionRecord, EntryRecord, Record
 from dwcp_replica.durable.faults import DiskFailure
-from dwcp_replica.durable.files import NO_SPACE, raise_if_exhausted
-from dwcp_replica.durable.segment import (
-    SALT_BYTES,
-    SegmentError,
-    SegmentHeader,
-    encode_record,
-    read_payloads,
-)
+from dwcp_replica.durable.files import NO_SPACE
+from dwcp_replica.durable.segment import SALT_BYTES, SegmentHeader, encode_record
 from dwcp_runtime.files import make_directory, replace_file
 from dwcp_runtime.wire.peer import AnyElection
 
@@ -50,7 +44,19 @@ class Archived(Struct, frozen=True, array_like=True):
     elections: tuple[AnyElection, ...]
 
 
-_decoder = msgspec.msgpack.Decoder(Record)
+Signed = EntryHeader | AnyElection
+"""One piece of evidence."""
+
+
+def evidence_in(records: Sequence[Record]) -> Iterator[Signed]:
+    """The evidence in these records of the log."""
+    for record in records:
+        if isinstance(record, EntryRecord):
+            yield record.entry.header
+        elif isinstance(record, BranchRecord):
+            yield from (entry.header for entry in record.entries)
+        elif isinstance(record, ElectionRecord):
+            yield record.election
 
 
 class Archive:
@@ -69,15 +75,13 @@ class Archive:
         """The size of an epoch's evidence. Does not block."""
         return sum(size for name, size in self._sizes.copy().items() if _epoch_of(name) == epoch)
 
-    def add(self, segments: Sequence[Path], binding: bytes) -> list[str]:
-        """Archive the evidence in these log files. `binding` identifies the member (wal.py).
+    def add(self, evidence: Sequence[Signed], number: int, binding: bytes) -> None:
+        """Archive the evidence of the segments up to `number`. Raises DiskFailure.
 
-        Returns a description of each damaged file. Raises DiskFailure and ForeignDirectory.
+        `binding` identifies the member (wal.py).
         """
-        damage: list[str] = []
         try:
-            for epoch, kept in _evidence(segments, self.first_epoch, damage).items():
-                number = int(segments[-1].stem)
+            for epoch, kept in _by_epoch(evidence, self.first_epoch).items():
                 header = SegmentHeader(number, 1, binding, secrets.token_bytes(SALT_BYTES))
                 data = header.encode() + encode_record(header, 1, msgspec.msgpack.encode(kept))
                 name = f"{epoch:016d}-{number:016d}{_SUFFIX}"
@@ -91,7 +95,6 @@ class Archive:
                 raise DiskFailure(f"cannot write to {self.path}: {error}") from error
             _log.warning("evidence-dropped", extra={"detail": str(error)})
         self.prune()
-        return damage
 
     def prune(self) -> None:
         """Delete the evidence that is no longer needed, or does not fit. Raises OSError."""
@@ -111,36 +114,17 @@ def _epoch_of(name: str) -> int:
     return int(name[:16])
 
 
-def _evidence(segments: Sequence[Path], first_epoch: int, damage: list[str]) -> dict[int, Archived]:
-    """The evidence in these segments, by epoch. Any damage is added to `damage`."""
+def _by_epoch(evidence: Sequence[Signed], first_epoch: int) -> dict[int, Archived]:
     # The inner dicts drop duplicates and keep the order.
     headers: defaultdict[int, dict[EntryHeader, None]] = defaultdict(dict)
     elections: defaultdict[int, dict[bytes, AnyElection]] = defaultdict(dict)
-    for path in segments:
-        for record in _records(path, damage):
-            match record:
-                case EntryRecord(entry):
-                    headers[entry.header.epoch][entry.header] = None
-                case BranchRecord(entries):
-                    for entry in entries:
-                        headers[entry.header.epoch][entry.header] = None
-                case ElectionRecord(election):
-                    elections[election.epoch][election.digest()] = election
+    for signed in evidence:
+        if isinstance(signed, EntryHeader):
+            headers[signed.epoch][signed] = None
+        else:
+            elections[signed.epoch][signed.digest()] = signed
     return {
         epoch: Archived(tuple(headers[epoch]), tuple(elections[epoch].values()))
         for epoch in sorted({*headers, *elections})
         if epoch >= first_epoch
     }
-
-
-def _records(path: Path, damage: list[str]) -> Iterator[Record]:
-    """Read record by record. Loading a whole segment at once would fragment the memory."""
-    try:
-        with path.open("rb") as file:
-            yield from map(_decoder.decode, read_payloads(file))
-    except (OSError, SegmentError) as error:
-        raise_if_exhausted(error)
-        # A newer segment has all that the member needs, so deleting this one repairs the log. If we
-        # stopped instead, the next start would find the damage, and the member could never vote.
-        damage.append(f"{path.name}: {error}")
-        _log.warning("evidence-dropped", extra={"detail": damage[-1]})

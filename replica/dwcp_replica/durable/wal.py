@@ -69,6 +69,7 @@ import msgspec
 from dwcp import system
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Record
+from dwcp_replica.durable.archive import Signed, evidence_in
 from dwcp_replica.durable.faults import DiskFailure, DiskFull, ForeignDirectory, LogDamaged
 from dwcp_replica.durable.files import NO_SPACE, disk_errors, write_all
 from dwcp_replica.durable.log_check import WrittenLog
@@ -129,6 +130,8 @@ class Wal:
         self._broken: Exception | None = None
         self._unsynced = 0
         """The number of records that were written since the last sync."""
+        self._evidence: dict[int, list[Signed]] = {}
+        """The evidence by segment. It is small, and saves reading the log again to archive it."""
         self._mark = SyncMark(directory)
         self._other_bytes = recovered.total_bytes - recovered.end
         if recovered.header is not None:
@@ -154,6 +157,7 @@ class Wal:
             recovered = recover(directory, binding)
             records = _decode(recovered)
             wal = cls(directory, binding, recovered, segment_bytes)
+            wal._note_evidence(records)
             if recovered.is_writable:
                 wal._make_ready()
             else:
@@ -185,6 +189,10 @@ class Wal:
         tail.end += added_bytes
         self._next += len(records)
         self._unsynced += len(records)
+        self._note_evidence(records)
+
+    def _note_evidence(self, records: Sequence[Record]) -> None:
+        self._evidence.setdefault(self.segment, []).extend(evidence_in(records))
 
     def _encode_in_parts(self, header: SegmentHeader, records: Sequence[Record]) -> Iterator[bytes]:
         """Encode the next records of the log, and yield the bytes for one write at a time."""
@@ -283,6 +291,11 @@ class Wal:
         self.sync()
         return tail.header.segment
 
+    def evidence_before(self, segment: int) -> list[Signed]:
+        """The evidence that `remove_before` would delete. Any thread may call this method."""
+        numbers = range(self._state.first, segment)
+        return [signed for number in numbers for signed in self._evidence.get(number, ())]
+
     def segments_before(self, segment: int) -> list[Path]:
         """The files that `remove_before` would delete."""
         return [segment_path(self._directory, n) for n in range(self._state.first, segment)]
@@ -308,6 +321,9 @@ class Wal:
                 raise DiskFull(f"no room to cut the log in {self._directory}") from error
             raise self._fail(f"cannot cut the log: {error}") from error
         self._state = state
+        self._evidence = {
+            number: evidence for number, evidence in self._evidence.items() if number >= segment
+        }
         # Measure the segments that stay. The old ones may be damaged, or even missing.
         self._other_bytes = sum(path.stat().st_size for path in self.segments_before(self.segment))
         retire(paths, archive, retention_bytes)

@@ -32,7 +32,7 @@ def written(path: Path) -> tuple[Wal, int]:
 
 
 def cut(wal: Wal, segment: int, path: Path, archive: Archive | None = None) -> None:
-    (archive or Archive(path / "archive")).add(wal.segments_before(segment), BINDING)
+    (archive or Archive(path / "archive")).add(wal.evidence_before(segment), segment - 1, BINDING)
     wal.remove_before(segment, path / "archive")
 
 
@@ -88,6 +88,8 @@ def test_the_headers_of_removed_entries_are_archived(tmp_path: Path) -> None:
     cut(wal, segment, tmp_path)
     for number in range(37, 60):
         wal.append([entry(number)])
+    wal.close()
+    wal, _ = opened(tmp_path)  # also those that were written before a restart
     cut(wal, wal.start_over([entry(59)]), tmp_path)
     kept = [header for one in read_archive(tmp_path / "archive") for header in one.headers]
     wanted = {entry(number).entry.header for number in range(1, 60)}
@@ -107,7 +109,7 @@ def test_a_damaged_segment_does_not_keep_the_log_from_being_cut(tmp_path: Path) 
     archived = {
         header.index for kept in read_archive(tmp_path / "archive") for header in kept.headers
     }
-    assert {1, 30} <= archived, "the evidence in the other segments is kept"
+    assert archived == set(range(1, 37)), "the evidence comes from memory"
 
 
 def test_the_archive_keeps_only_epochs_that_are_needed_up_to_a_limit(tmp_path: Path) -> None:

@@ -94,17 +94,3 @@ async def test_the_regular_check_finds_damage_and_nothing_else(
         metric = 'dwcp_file_damage_total{file="log"}'
         counts = [await cluster.http.metric(place, metric) for place in cluster.places]
         assert counts == [1, 1, 0, 0]
-
-
-async def test_a_compaction_that_runs_into_damage_repairs_the_log(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with Tasks(tmp_path, 1, limits=NodeLimits(log_entries_max=15)) as cluster:
-        cluster.operator.protocol = "raft"
-        cluster.operator.trust = "Crash"
-        await cluster.bootstrap()
-        _damage_log(cluster.places[0])
-        async with Client.connect(cluster.genesis.record, cluster.client) as client:
-            await _fill(client)
-        await until(lambda: _files_in(caplog, "file-repaired") == ["log"], what="repaired")
-        assert _files_in(caplog, "file-damaged") == ["log"]

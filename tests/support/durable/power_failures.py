@@ -216,7 +216,8 @@ def write_evidence(root: Path, promises: Promises) -> None:
     with closing(open_wal(root / "wal")[0]) as wal:
         # Retained segments create the directory before there is any evidence.
         wal.remove_before(wal.start_over([entry_record(1)]), archive.path, retention_bytes=10**6)
-        archive.add(wal.segments_before(wal.start_over([])), wal.binding)
+        segment = wal.start_over([])
+        archive.add(wal.evidence_before(segment), segment - 1, wal.binding)
         promises["headers"] = 1
     empty = {one.name: one.type() for one in msgspec.structs.fields(EvidenceView)}
     ProofArchive(archive.path).add(bytes(32), EvidenceView(**empty))

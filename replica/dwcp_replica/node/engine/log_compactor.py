@@ -94,13 +94,10 @@ class LogCompactor:
                 # Segments were added or removed while we read, which can look like damage.
                 await self.check(disk, pause_s)
                 return
-            self._note_damage(before.state.segment, str(error))
+            self._suspect_segment = before.state.segment
+            self.intact.clear()
+            self.on_damage(str(error))
             self._is_wanted = True
-
-    def _note_damage(self, segment: int, detail: str) -> None:
-        self._suspect_segment = segment
-        self.intact.clear()
-        self.on_damage(detail)
 
     def clear_damage(self) -> None:
         """Stop marking the log as damaged. Call this when the replica can safely vote again."""
@@ -199,11 +196,9 @@ class LogCompactor:
             # Sync the state first. A power failure can destroy an unsynced state, and we would need
             # the old segments to rebuild it.
             await asyncio.to_thread(self._state.sync)
-            # Archiving is slow. Keep it off the disk thread, where it would delay log writes.
-            old_segments = wal.segments_before(segment)
-            damage = await asyncio.to_thread(self.archive.add, old_segments, wal.binding)
-            if damage and self.intact.is_set():
-                self._note_damage(segment - 1, damage[0])
+            # Archiving syncs a file. Keep it off the disk thread, where it would delay log writes.
+            evidence = wal.evidence_before(segment)
+            await asyncio.to_thread(self.archive.add, evidence, segment - 1, wal.binding)
             await asyncio.get_running_loop().run_in_executor(
                 disk, wal.remove_before, segment, self.archive.path, retention_bytes
             )
