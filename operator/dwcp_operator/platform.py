@@ -28,6 +28,7 @@ from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_runtime.expiry import Validity
+from dwcp_runtime.progress import Progress
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +110,8 @@ class ServedBackup:
     origin: Origin | None = None
     problem: str = ""
     cluster_version: int = 1
+    progress: Progress | None = None
+    """How far the server has come with checking the backup."""
 
 
 class Platform(SecretStore, Protocol):

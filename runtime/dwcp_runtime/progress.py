@@ -46,7 +46,7 @@ def counted(
 
 
 def charged_s(waited_s: float, stalled_s: float) -> float:
-    """The part of a wait that counts towards its deadline. `stalled_s` is the last advance's age."""
+    """The part of a wait that counts towards its deadline, `stalled_s` after an advance."""
     return min(waited_s, max(stalled_s, waited_s - WORK_S_MAX))
 
 

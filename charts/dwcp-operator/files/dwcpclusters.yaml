@@ -3868,7 +3868,8 @@ spec:
                     default: false
                   stepDeadline:
                     description: 'How long an updated member may take until it votes again: 10s to 3600s.
-                      Default: "300s".'
+                      While it copies or checks its data, the time counts from its last progress. Default:
+                      "300s".'
                     type: string
                     default: 300s
                     pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
@@ -3966,7 +3967,8 @@ spec:
                 description: 'How long a member may fail to vote, or lag behind, before it is replaced.
                   The minimum is 30s. The value 0s means never; use it before long maintenance. A replacement
                   requires that the other members have a quorum. A member is replaced at once if its volume
-                  is lost, if its log cannot be repaired, or if it is proven to lie. Default: "1800s".'
+                  is lost, if its log cannot be repaired, or if it is proven to lie. While a member copies
+                  or checks its data, the time counts from its last progress. Default: "1800s".'
                 type: string
                 pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
                 maxLength: 18
@@ -6770,6 +6772,15 @@ spec:
               summary:
                 description: The cluster's health in a few words, such as "Healthy" or "1 member down".
                 type: string
+              progress:
+                description: 'Work that grows with the data, such as "demo-4 is copying the state: 1.2
+                  of 7.5 GiB, about 3 min left". If several members are at work, this is the one with
+                  the most left to do.'
+                type: string
+              lastProgress:
+                description: When such work last advanced. Absent if there is none.
+                type: string
+                format: date-time
               lastSeen:
                 description: When the operator last observed the cluster. This time is updated every 30
                   s. If it is older than 90 s, do not trust the status.
@@ -7389,7 +7400,8 @@ spec:
                       type: integer
                     failingSince:
                       description: When the member stopped voting or began to lag. spec.replaceAfter counts
-                        from this time. A long loss of the quorum normally clears this field.
+                        from this time, or from the member's last progress. A long loss of the quorum
+                        normally clears this field.
                       type: string
                       format: date-time
                     node:

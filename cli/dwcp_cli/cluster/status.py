@@ -114,6 +114,7 @@ def _print_status(tree: Mapping[str, Any]) -> None:
     store = tree.get("store")
     machine = tree.get("machine")
     for label, text in (
+        ("progress", tree.get("progress")),
         ("tolerates", tree.get("tolerates")),
         ("mode", tree.get("modeReason", "").replace(":", ",", 1)),
         ("store", _describe_store(store) if store else None),

@@ -61,6 +61,8 @@ ACCUSERS_LISTED_MAX: Final = 3
 """How many accusers of one member a status lists."""
 DISK_IS_FULL: Final = "the disk is full"
 """The reason that a member gives for not voting while it waits for disk space."""
+COPYING_STATE: Final = "copying the state"
+"""The task of a replica that fetches the state from others. It does not know the total."""
 FORGED_ANSWER: Final = "forged-answer"
 """The kind of evidence for a false answer to a client. It belongs to no view, so `view` is 0."""
 
@@ -310,6 +312,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
       `equivocation`). Null if this process did not see the epoch end.
     - `healthy`: this replica has committed recently, or is idle and could commit. Otherwise
       `illness` gives the reason.
+    - `progress`: the work that this replica must finish before it is ready
     - `commit_age_ms`: the time since an entry last became final in this process
     - `clock_skew_ms`: how far this replica's wall clock is ahead of the majority. A negative value
       means that it is behind.
@@ -373,6 +376,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     snapshot_index: int = 0
     state_transfer: int | None = None
     state_transfer_left: int = 0
+    progress: Progress | None = None
     revision: Count = 0
     store: StoreView | None = None
     room: RoomView | None = None

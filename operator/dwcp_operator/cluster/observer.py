@@ -34,6 +34,7 @@ from dwcp_operator.cluster.dns_check import DnsCheck
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.history import HistoryKeeper
 from dwcp_operator.cluster.keys import Keyring
+from dwcp_operator.cluster.long_work import WorkTracker
 from dwcp_operator.cluster.partition import QuorumSilence, quorum_silence
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
@@ -51,6 +52,7 @@ from dwcp_operator.plan.observation import (
 )
 from dwcp_operator.platform import Platform
 from dwcp_runtime.expiry import time_text
+from dwcp_runtime.progress import Progress
 from dwcp_runtime.waiting import wait_at_most
 
 LATE_PATIENCE_S: Final = 0.05
@@ -69,6 +71,7 @@ class _Shown(NamedTuple):
     genesis: GenesisSeen | None = None
     report: Report | None = None
     cause: Cause | None = None
+    progress: Progress | None = None
 
 
 def utc_now() -> str:
@@ -90,6 +93,7 @@ class Observer:
         self._http = http
         self._recent = RecentAnswers()
         self._dns = DnsCheck()
+        self._work = WorkTracker()
         self.history = HistoryKeeper(platform, genesis)
         self.identities: dict[str, Identity] = {}
         """The verified identities of replicas that were waiting to start or to join."""
@@ -188,6 +192,7 @@ class Observer:
         )
         trust = self._platform.state.cluster.spec.trust
         self.clock_ms = cluster_clock_ms(verified_reports(observed), len(members), trust)
+        observed = self._work.tracked(observed, backup.progress, trust, time.monotonic(), utc_now())
         return self.history.checked(observed)
 
     async def _observe_members(self) -> list[MemberObserved]:
@@ -311,12 +316,15 @@ class Observer:
         signed = self._genesis.signed
         identity: bytes | None = None
         report: Report | None = None
+        progress: Progress | None = None
         try:
             if probe is not None and signed is not None:
                 shown = await probe.identity(self._keyring.token(name), None)
                 self.identities[name] = shown
                 identity = shown.identity
-                report = _learner_report(await probe.status(signed.record, identity))
+                status = await probe.status(signed.record, identity)
+                report = _learner_report(status)
+                progress = status.progress
         except MemberError:
             report = None  # it waits for its invitation, or is still starting
         waits = _backs_off(member)
@@ -326,6 +334,7 @@ class Observer:
             running=member.running or waits,
             identity=identity,
             report=report,
+            progress=progress,
             failing_for_ms=self._silent_ms(name, answers=report is not None),
         )
 
@@ -364,9 +373,13 @@ class Observer:
         if isinstance(answer, str):
             self.problems[name] = answer
             return member
-        identity, genesis, report, cause = answer
         return replace(
-            member, identity=identity, genesis=genesis, report=report, cause=member.cause or cause
+            member,
+            identity=answer.identity,
+            genesis=answer.genesis,
+            report=answer.report,
+            cause=member.cause or answer.cause,
+            progress=answer.progress,
         )
 
     async def _answer(self, name: str) -> _Shown | str | None:
@@ -394,10 +407,13 @@ class Observer:
         if signed is not None and chain is not None:
             number = chain.current.member_named(name)
             known_key = None if number is None else chain.current.members[number].identity
-            report = await probe.report(signed.record, utc_now(), chain.current, self.history.query)
-            if report is not None:
+            report, progress = await probe.report_and_progress(
+                signed.record, utc_now(), chain.current, self.history.query
+            )
+            if report is not None or progress is not None:
                 await self._collect(probe)
-                return _Shown(known_key, GenesisSeen(signed.record.hash(), complete=True), report)
+                complete = GenesisSeen(signed.record.hash(), complete=True)
+                return _Shown(known_key, complete, report, progress=progress)
         member_genesis = await self.genesis_of(name)
         seen = None
         if member_genesis is not None:

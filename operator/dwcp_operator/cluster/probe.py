@@ -45,6 +45,7 @@ from dwcp.wire.records import (
 from dwcp.wire.signing import Signer
 from dwcp.wire.status import HistoryQuery, StatusView, counted_evidence, plain
 from dwcp_operator.plan.observation import EvidenceSeen, Report
+from dwcp_runtime.progress import Progress
 from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, NOTICE_PATH, put_signing_bytes
 from dwcp_runtime.wire.rekey import NextKey, next_key_fault, request_key
 
@@ -72,7 +73,13 @@ class Probe(MemberClient):
         The member's public key is taken from `record`, the newest known epoch record. If `record`
         is None, `genesis` is used. Raises MemberError.
         """
-        record = record or genesis
+        report, _ = await self.report_and_progress(genesis, now, record or genesis, query)
+        return report
+
+    async def report_and_progress(
+        self, genesis: EpochRecord, now: str, record: EpochRecord, query: HistoryQuery | None
+    ) -> tuple[Report | None, Progress | None]:
+        """Like `report`, but add the member's progress, which it also sends while it starts."""
         number = record.member_named(self.name)
         try:
             # If the replica is not in the record, we don't know its key. Ask anyway, because the
@@ -81,10 +88,10 @@ class Probe(MemberClient):
             key = NO_ADMIN if number is None else record.members[number].identity
             status = await self.status(genesis, key, query)
         except StartingError:
-            return None
+            return None, None
         if status.epoch == record.epoch and status.id != number:
             raise MemberError(f"{self.name} signed the status of member {status.id}")
-        return _report(status, now, query, record.epoch)
+        return _report(status, now, query, record.epoch), status.progress
 
     async def identity(self, token: bytes | None, known_key: bytes | None) -> Identity:
         """Fetch a new replica's identity, and authenticate it with `token` or `known_key`.

@@ -337,7 +337,7 @@ class Reconciler:
         trouble = await self._troubles.report_lasting(seen.desired.cluster, self._problems(seen))
         await self._write(seen, target, trouble)
         self._gauges.export_health(seen)
-        return self._delay_s(seen.steps)
+        return self._delay_s(seen)
 
     async def _warn_of_read_only(self, policy: Policy) -> None:
         with suppress(BadCluster):  # the status reports a missing key
@@ -508,7 +508,7 @@ class Reconciler:
         await self._observer.close()
         return with_failing(observed, *self._failure_times(observed), math.inf), self._genesis.chain
 
-    def _delay_s(self, steps: tuple[PlanStep, ...]) -> float:
+    def _delay_s(self, seen: Situation) -> float:
         """The delay until the next round: short while work remains, longer after each failure."""
         if self._is_drainable:
             return BUSY_S
@@ -522,7 +522,9 @@ class Reconciler:
             return CONFIRM_S
         if self._quorum_since is not None and self._check.result is None:
             return BUSY_S
-        return IDLE_S if all(_is_long_wait(step) for step in steps) else BUSY_S
+        if seen.observed.work.left_s > 2 * IDLE_S:
+            return IDLE_S  # frequent rounds would take processor time from the work
+        return IDLE_S if all(_is_long_wait(step) for step in seen.steps) else BUSY_S
 
     # --- status ----------------------------------------------------------------------------------
 
@@ -639,6 +641,7 @@ class Reconciler:
             now=now,
             monotonic_s=time.monotonic(),
             deadline_s=seen.desired.rolling.deadline_ms / 1000,
+            stalled_s=seen.observed.work.stalled_s,
             failure=grouped(seen.desired.cluster, self._executor.failures.values()),
         )
 
@@ -725,7 +728,8 @@ def _without_progress(status: ClusterStatus) -> ClusterStatus:
     members = tuple(member.model_copy(update=quiet) for member in status.members)
     sizes = {"size_bytes": 0, "data_bytes": 0, "retained_bytes": 0}
     store = status.store and status.store.model_copy(update=sizes)
-    return status.model_copy(update={"members": members, "store": store})
+    update = {"members": members, "store": store, "progress": None, "last_progress": None}
+    return status.model_copy(update=update)
 
 
 def _with_trouble(

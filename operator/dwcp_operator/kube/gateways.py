@@ -36,6 +36,7 @@ from dwcp_operator.resource.services import NAMES_MAX
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_runtime.addresses import join_address
+from dwcp_runtime.progress import charged_s
 
 
 def gateway_status(snapshot: KubeSnapshot) -> GatewayStatus | None:
@@ -105,10 +106,13 @@ class Gateways:
         is_current = status.get("observedGeneration", 0) >= generation
         return not is_current or counts != {deployment["spec"]["replicas"]}
 
-    def concerns(self, snapshot: KubeSnapshot, deadline_s: float) -> Iterator[Concern]:
+    def concerns(
+        self, snapshot: KubeSnapshot, deadline_s: float, stalled_s: float
+    ) -> Iterator[Concern]:
         """Report why gateways are not running.
 
         If no cause is known, wait `deadline_s` seconds before reporting that they are not ready.
+        Gateways need the members, so count from the members' last advance, `stalled_s` ago.
         """
         if not self.is_waiting(snapshot):
             self._waiting_since_s = None
@@ -120,7 +124,8 @@ class Gateways:
         causes = [cause for cause in causes if not cause.may_pass]
         for cause in dict.fromkeys(causes):
             yield Concern(cause.reason, f"Gateways: {cause.reason}", f"{name}: {cause.text}")
-        if not causes and time.monotonic() - self._waiting_since_s >= deadline_s:
+        waited_s = time.monotonic() - self._waiting_since_s
+        if not causes and charged_s(waited_s, stalled_s) >= deadline_s:
             logs = f"`kubectl logs deployment/{name} -n {snapshot.subject.namespace}`"
             message = f"not all gateways are ready: see {logs}"
             yield Concern(EventReason.GATEWAYS_NOT_READY, "Gateways not ready", message)

@@ -367,7 +367,8 @@ class KubePlatform:
         if cause is not None and not cause.may_pass:
             yield Concern(cause.reason, f"Restore: {cause.reason}", f"{name}: {cause.text}")
         if seen.begun and not seen.desired.paused:
-            yield from self._gateways.concerns(snapshot, seen.desired.rolling.deadline_ms / 1000)
+            deadline_s = seen.desired.rolling.deadline_ms / 1000
+            yield from self._gateways.concerns(snapshot, deadline_s, seen.observed.work.stalled_s)
 
     def waits(self, seen: Situation) -> Iterator[WaitFor]:
         """Report that the cluster is still waiting, if its gateways are not ready yet."""

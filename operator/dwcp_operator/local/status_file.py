@@ -67,5 +67,5 @@ def forget_health(layout: Layout, file: ClusterFile) -> None:
     status = read_status(layout)
     if status is not None:
         members = tuple(member.model_copy(update={"ready": False}) for member in status.members)
-        update = {"members": members, "conditions": (), "observed_generation": 0}
+        update = {"members": members, "conditions": (), "observed_generation": 0, "progress": None}
         write_status(layout, file, status.model_copy(update=update), {})

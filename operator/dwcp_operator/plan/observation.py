@@ -14,12 +14,14 @@ processes. These terms appear below:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
 from dwcp.wire.records import ModePolicy
 from dwcp.wire.status import DiskView, Divergence, HistoryQuery, LimitUse, LinkState, StoreView
+from dwcp_runtime.progress import Progress, charged_s
 
 _AUTO = ModePolicy(detect=True)
 
@@ -351,6 +353,9 @@ class MemberObserved:
     - `is_starting`: the platform is still preparing the process, or has only just started it.
     - `evicted`: the member is being stopped on purpose, for example by a node drain.
     - `is_remote`: another site runs the member, so only its report is known.
+    - `progress`: the work that the member says it must finish before it is ready.
+    - `stalled_s`: the time since such work last advanced. It limits `unready_for_ms` and
+      `failing_for_ms` (cluster/long_work.py).
     """
 
     name: str
@@ -383,6 +388,17 @@ class MemberObserved:
     is_starting: bool = False
     evicted: bool = False
     is_remote: bool = False
+    progress: Progress | None = None
+    stalled_s: float = math.inf
+
+    def charged_ms(self, waited_ms: int) -> int:
+        """The part of a wait for this member that counts towards a deadline."""
+        return round(1000 * charged_s(waited_ms / 1000, self.stalled_s))
+
+    @property
+    def answers(self) -> bool:
+        """Whether the member has sent a signed status, even if it is still starting."""
+        return self.running and (self.report is not None or self.progress is not None)
 
     @property
     def ready(self) -> bool:
@@ -419,6 +435,21 @@ class RequestResult:
     proves_quorum: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class LongWork:
+    """The work on a cluster that grows with its data.
+
+    - `stalled_s`: the time since the last advance. It keeps growing after the work has ended.
+    - `text`, `left_s`: the progress of the replica that has the most left to do, if any.
+    - `advanced_at`: the time of the last advance in RFC 3339, while work is under way.
+    """
+
+    stalled_s: float = math.inf
+    text: str | None = None
+    left_s: float = 0.0
+    advanced_at: str | None = None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
     """The observed state of a cluster. Members that are not listed do not exist yet.
@@ -453,6 +484,7 @@ class Observed:
     resting_zones: frozenset[str | None] = frozenset()
     lost_history: str | None = None
     protected: tuple[str, ...] = ()
+    work: LongWork = field(default_factory=LongWork)
 
     @property
     def begun(self) -> bool:

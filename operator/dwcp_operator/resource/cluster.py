@@ -273,7 +273,8 @@ class ClusterSpec(Model):
     """How long a member may fail to vote, or lag behind, before it is replaced. The minimum is 30s.
     The value 0s means never; use it before long maintenance. A replacement requires that the other
     members have a quorum. A member is replaced at once if its volume is lost, if its log cannot be
-    repaired, or if it is proven to lie."""
+    repaired, or if it is proven to lie. While a member copies or checks its data, the time counts
+    from its last progress."""
     hibernate: bool = False
     """Stop all members and keep their volumes. Set it to false to start them again."""
     request_timeout: Annotated[str, DURATION, checked(rules.REQUEST_TIMEOUT.problem)] = (
@@ -460,8 +461,8 @@ class MemberStatus(Model):
     disk: SkipJsonSchema[DiskStatus | None] = None
     """The member's size on disk, and its free space."""
     failing_since: Time | None = None
-    """When the member stopped voting or began to lag. spec.replaceAfter counts from this time. A
-    long loss of the quorum normally clears this field."""
+    """When the member stopped voting or began to lag. spec.replaceAfter counts from this time, or
+    from the member's last progress. A long loss of the quorum normally clears this field."""
     node: str | None = None
     """The node on which the member runs, or last ran."""
     zone: str | None = None
@@ -556,6 +557,11 @@ class ClusterStatus(Model):
     """Why this mode is active, such as "Datacenter: 1.1 ms to a quorum, below 4 ms"."""
     summary: str = ""
     """The cluster's health in a few words, such as "Healthy" or "1 member down"."""
+    progress: str | None = None
+    """Work that grows with the data, such as "demo-4 is copying the state: 1.2 of 7.5 GiB, about 3
+    min left". If several members are at work, this is the one with the most left to do."""
+    last_progress: Time | None = None
+    """When such work last advanced. Absent if there is none."""
     last_seen: Time | None = None
     """When the operator last observed the cluster. This time is updated every 30 s. If it is older
     than 90 s, do not trust the status."""

@@ -103,7 +103,8 @@ class Upgrade(Model):
     """If a member does not come back after an update, return all members to the last revision that
     worked. If false, the update stops there."""
     step_deadline: Annotated[str, DURATION, checked(rules.STEP_DEADLINE.problem)] = "300s"
-    """How long an updated member may take until it votes again: 10s to 3600s."""
+    """How long an updated member may take until it votes again: 10s to 3600s. While it copies or
+    checks its data, the time counts from its last progress."""
     settle_time: Annotated[str, DURATION, checked(rules.SETTLE_TIME.problem)] = "10s"
     """How long an updated member must be ready before the next one is updated, up to 600s. A new
     Pod has a new IP address, so allow enough time for DNS caches to expire: often 5 s or 30 s."""

@@ -72,6 +72,8 @@ def cluster_status(
             default=now,
         ),
         summary=summary(seen),
+        progress=seen.observed.work.text,
+        last_progress=seen.observed.work.advanced_at,
         epoch=agreed.epoch,
         term=agreed.view,
         leader=agreed.primary if has_leader else None,
@@ -138,7 +140,7 @@ def _role(seen: Situation, member: MemberObserved) -> Role:
     if not member.running:
         return "stopped"
     awaits_genesis = not (seen.begun or member.is_remote)
-    return "waiting" if awaits_genesis else "unknown"
+    return "waiting" if awaits_genesis or member.answers else "unknown"
 
 
 def _member(seen: Situation, member: MemberObserved, failing_since: str | None) -> MemberStatus:

@@ -49,11 +49,13 @@ from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 from dwcp_operator.status.impairments import SUMMARIES, Impairment, describe, find_impairments
 from dwcp_operator.status.limits import LimitReason, agreed_uses, judge_limits
 from dwcp_operator.status.phrases import (
-    activities,
     describe_disputes,
+    doing,
     grouped,
+    member_count,
     mode_reason,
     waiting,
+    with_node,
 )
 from dwcp_operator.status.volumes import disk_advice, volume_advice
 
@@ -379,17 +381,17 @@ def summary(seen: Situation) -> str:
 def _summary_while_available(seen: Situation, down: int) -> str:
     wanted_mode = seen.desired.mode.fixed
     if seen.agreed.faulty:
-        return f"{_members(len(seen.agreed.faulty))} convicted"
+        return f"{member_count(len(seen.agreed.faulty))} convicted"
     if cause := _causes(seen):
-        return f"{_members(down)} down: {cause.reason}" if down else f"Degraded: {cause.reason}"
+        return f"{member_count(down)} down: {cause.reason}" if down else f"Degraded: {cause.reason}"
     if down and seen.planned:
         return "Updating"
     explained = {name for found in seen.impairments if found.costs_votes for name in found.members}
     if unexplained := set(seen.missing) - explained:
-        alive = seen.agreed.heard.union(verified_reports(seen.observed))
+        alive = seen.agreed.heard.union(m.name for m in seen.observed.members if m.answers)
         are_down = len(seen.good) >= seen.quorum and unexplained.isdisjoint(alive)
         state = _DOWN if are_down else _NOT_VOTING
-        return f"{_members(len(unexplained))} {state}"
+        return f"{member_count(len(unexplained))} {state}"
     if explained:
         return SUMMARIES[seen.impairments[0].reason]
     if wanted_mode not in (None, seen.agreed.mode):
@@ -411,16 +413,12 @@ def _summary_while_available(seen: Situation, down: int) -> str:
 def _votes(seen: Situation) -> str:
     # If less than a quorum is reachable, show the number of reachable members. The number of voters
     # would mislead, because even healthy members stop voting without a quorum.
-    reachable = len(verified_reports(seen.observed))
+    reachable = sum(member.answers for member in seen.observed.members)
     if reachable < seen.quorum:
         return f"{reachable} of {seen.n} members are reachable"
     if seen.has_quorum and len(seen.good) < seen.quorum:
         return f"{len(seen.good)} of {seen.n} members are seen to vote"
     return f"{len(seen.good)} of {seen.n} members vote"
-
-
-def _members(count: int) -> str:
-    return "1 member" if count == 1 else f"{count} members"
 
 
 def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
@@ -492,6 +490,9 @@ def _advice_without_quorum(seen: Situation) -> str:
     # explanations, such as a problem with the network or a disk.
     if advice := disk_advice(seen.observed.members, seen.quorum):
         return advice
+    alive = [member for member in seen.observed.members if member.answers]
+    if len(alive) >= seen.quorum and sum(not m.progress for m in alive) < seen.quorum:
+        return "enough members run, so wait while they load their data: see the status's progress"
     answering = set(verified_reports(seen.observed))
     sound = seen.agreed.heard - seen.agreed.suspected.keys()
     if len(answering | sound) >= seen.quorum:
@@ -585,7 +586,7 @@ def _progressing(seen: Situation) -> Verdict:
     if not seen.hibernates:
         acts = [step for step in acts if not isinstance(step, steps.StopMember)]
     if acts:
-        return Verdict("True", _ACTION_REASONS[type(acts[0])], activities(acts))
+        return Verdict("True", _ACTION_REASONS[type(acts[0])], doing(acts, waits))
     if seen.hibernates:
         return Verdict("False", Reason.HIBERNATED, _HIBERNATED)
     if seen.inconsistency is not None:
@@ -679,12 +680,12 @@ def _degraded(seen: Situation) -> Verdict:
         restarted = seen.observed.member(who)
         if restarted.cause is not None:
             return Verdict(
-                "False", seen.planned, f"{_with_node(restarted)} waits: {restarted.cause.text}"
+                "False", seen.planned, f"{with_node(restarted)} waits: {restarted.cause.text}"
             )
         return Verdict("False", seen.planned, f"{who} is being restarted for a change")
     silent = [member for member in seen.observed.joining if _is_silent(seen, member)]
     if unready := [*map(seen.observed.member, missing), *silent]:
-        idle = ", ".join(member.name for member in unready if member.report)
+        idle = ", ".join(member.name for member in unready if member.answers)
         parts = [_unreachable(unready)]
         if idle:
             parts.append(f"running, but not voting now: {idle}")
@@ -705,15 +706,10 @@ def _is_rejoining(seen: Situation, member: MemberObserved) -> bool:
 
 def _unreachable(members: list[MemberObserved]) -> str:
     """Name the members that do not answer, with their nodes. Empty if all answer."""
-    names = ", ".join(_with_node(member) for member in members if member.report is None)
+    names = ", ".join(with_node(member) for member in members if not member.answers)
     if not names:
         return ""
     return "; ".join((f"unreachable: {names}", *volume_advice(members)))
-
-
-def _with_node(member: MemberObserved) -> str:
-    state = "" if member.node_state in (None, NodeState.READY) else f" is {member.node_state}"
-    return f"{member.name} (node {member.node}{state})" if member.node else member.name
 
 
 def _is_silent(seen: Situation, joining: MemberObserved) -> bool:
@@ -771,7 +767,7 @@ def _degraded_during_bootstrap(seen: Situation) -> Verdict:
     """Report members that never started. A new cluster needs all members to sign its genesis."""
     deadline_ms = seen.desired.rolling.deadline_ms
     late = [
-        _with_node(member)
+        with_node(member)
         for member in seen.observed.members
         if member.identity is None
         and (member.unready_for_ms >= deadline_ms or member.node_state is NodeState.NOT_READY)

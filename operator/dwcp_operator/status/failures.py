@@ -128,7 +128,7 @@ def with_failing(
         if since is None:
             members.append(member)
         else:
-            failing_for_ms = _ms_between(since, now, watched_s, after_s)
+            failing_for_ms = member.charged_ms(_ms_between(since, now, watched_s, after_s))
             members.append(replace(member, failing_for_ms=failing_for_ms))
     return replace(observed, members=tuple(members))
 

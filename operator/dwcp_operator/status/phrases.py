@@ -15,6 +15,7 @@ from typing import Final
 
 from dwcp.wire.records import ModePolicy
 from dwcp_operator.plan import steps
+from dwcp_operator.plan.observation import MemberObserved, NodeState
 from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 
 _ACTIVITIES: Final[dict[type[PlanStep], str]] = {
@@ -81,8 +82,25 @@ def waiting(waits: Iterable[WaitFor]) -> str:
     )
 
 
+def doing(actions: Iterable[PlanStep], waits: Iterable[WaitFor]) -> str:
+    """Describe the actions. An announcement is repeated while learners copy, so show that wait."""
+    news = [step for step in actions if not isinstance(step, steps.AnnounceMembers)]
+    return activities(news) or waiting(waits)
+
+
 _MEMBER: Final = "\0"
 """Stands in for a member's name while messages are compared."""
+
+
+def member_count(count: int) -> str:
+    """For example "2 members"."""
+    return "1 member" if count == 1 else f"{count} members"
+
+
+def with_node(member: MemberObserved) -> str:
+    """The member's name, with its node and what is wrong with that node."""
+    state = "" if member.node_state in (None, NodeState.READY) else f" is {member.node_state}"
+    return f"{member.name} (node {member.node}{state})" if member.node else member.name
 
 
 def listed(names: Sequence[str]) -> str:

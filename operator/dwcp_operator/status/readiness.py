@@ -7,6 +7,7 @@ resource is up to date. Otherwise a change is in progress.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Final
 
@@ -14,6 +15,7 @@ from dwcp_operator.plan.steps import WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, ConditionType, StatusCondition
 from dwcp_operator.status.conditions import Reason, Status, Verdict, condition
 from dwcp_operator.status.events import EventReason
+from dwcp_runtime.progress import charged_s
 
 HOLD_S: Final = 10.0
 """How long Ready stays True during a hiccup, such as a member that answers slowly."""
@@ -75,10 +77,12 @@ class Readiness:
         monotonic_s: float,
         deadline_s: float,
         failure: str = "",
+        stalled_s: float = math.inf,
     ) -> ClusterStatus:
         """Return the new status `after`, with Ready and Stalled added.
 
-        `failure` is the error of a step that will be retried.
+        `failure` is the error of a step that will be retried. `stalled_s` is the time since long
+        work last advanced: a repair may have to copy all data.
 
         The operator gets `deadline_s` seconds to fix a problem before Stalled becomes True. That
         period starts again when the spec changes, because the change may fix the problem. If only
@@ -92,6 +96,7 @@ class Readiness:
         problem = _problem(shown)
         unready_s = self._unready.update(generation, monotonic_s, holds=ready.status != "True")
         troubled_s = self._troubled.update(generation, monotonic_s, holds=problem is not None)
+        troubled_s = charged_s(troubled_s, stalled_s)
         stalled = _NOT_STALLED
         if (cause := inconsistency_in(after)) is not None:
             ready = Verdict("False", cause.reason, cause.message)

@@ -359,6 +359,7 @@ class Replica:
     def status(self) -> EngineStatus:
         """The status of this replica."""
         core = self._core
+        transfer = core.execution.transfer
         return EngineStatus(
             epoch=core.record.epoch,
             view=core.view.number,
@@ -384,8 +385,9 @@ class Replica:
             history_base=self._manager.past.history.base.index,
             saved=core.execution.saved,
             has_state=not core.execution.stateless,
-            transfer=None if core.execution.transfer is None else core.execution.transfer.index,
-            transfer_left=0 if core.execution.transfer is None else core.execution.transfer.left,
+            transfer=None if transfer is None else transfer.index,
+            transfer_left=0 if transfer is None else transfer.left,
+            transfer_bytes=0 if transfer is None else transfer.received_bytes,
             record=core.record,
             me=None if core.me == succession.NOBODY else core.me,
             sealed=core.phase.sealed,

@@ -60,6 +60,7 @@ class EngineStatus(Struct, frozen=True, kw_only=True):
     sealed: bool
     unchecked_bytes: int = 0
     read_index: int = 0
+    transfer_bytes: int = 0
 
     def shows_newest(self, applied: int) -> bool:
         """True if the state at `applied` may answer a linearizable read.

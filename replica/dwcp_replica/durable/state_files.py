@@ -46,7 +46,6 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import math
 import os
 import shutil
 import struct
@@ -67,6 +66,7 @@ from dwcp_replica.durable.files import NO_SPACE, disk_errors
 from dwcp_replica.durable.lmdb_file import DATA
 from dwcp_replica.durable.lmdb_records import MAP_BYTES, LmdbRecords
 from dwcp_runtime.files import make_directory, replace_file, sync_directory
+from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
 from dwcp_runtime.wire.state import StateRange
 
 CHECK_AT_START_S: Final = 0.25
@@ -109,6 +109,7 @@ class Scrubber:
     def __init__(self, records: LmdbRecords) -> None:
         self.damaged: list[StateRange] = []
         """The key ranges in which the records do not match their stored hashes."""
+        self.checked_bytes = 0
         self._records = records
         self._next: bytes | None = b""
 
@@ -128,7 +129,15 @@ class Scrubber:
                 actual = listing_of(view.records_in(range_))
                 if actual != view.listing(range_) or listing_hash(actual) != range_.listing:
                     self.damaged.append(range_)
+                self.checked_bytes += range_.size_bytes
                 self._next = range_.high
+
+    def check_all(self, on_progress: OnProgress) -> None:
+        """Check the remaining records. Raises lmdb.Error if the file is corrupt."""
+        total_bytes = sum(range_.size_bytes for range_ in self._records.ranges().table().ranges)
+        while not self.is_done:
+            self.check(1.0)
+            on_progress(Progress("checking the state", self.checked_bytes, total_bytes))
 
 
 class StateDirectory:
@@ -160,7 +169,11 @@ class StateDirectory:
 
     @classmethod
     def open(
-        cls, path: Path, map_bytes: int = MAP_BYTES, check_s: float = CHECK_AT_START_S
+        cls,
+        path: Path,
+        map_bytes: int = MAP_BYTES,
+        check_s: float = CHECK_AT_START_S,
+        on_progress: OnProgress = ignore_progress,
     ) -> StateDirectory:
         """Open the state as of its last sync. An unreadable file is replaced by an empty one.
 
@@ -177,7 +190,7 @@ class StateDirectory:
             raise DiskFailure(f"cannot open the state in {path}: {error}") from error
         try:
             directory.sync()
-            directory._check_at_start(check_s)
+            directory._check_at_start(check_s, on_progress)
         except DiskFull:
             directory.records.close()
             raise
@@ -185,12 +198,15 @@ class StateDirectory:
 
     # --- damage ----------------------------------------------------------------------------------
 
-    def _check_at_start(self, check_s: float) -> None:
+    def _check_at_start(self, check_s: float, on_progress: OnProgress) -> None:
         """Look for damaged records, and arrange to fetch them again from other members."""
         marker = self.path / _DAMAGED
         scrubber = self._scrubber
         try:
-            scrubber.check(math.inf if marker.exists() else check_s)
+            if marker.exists():
+                scrubber.check_all(on_progress)
+            else:
+                scrubber.check(check_s)
             if scrubber.damaged:  # a repair works only if LMDB's keys are still in order
                 self.records.check_order()
             elif marker.exists() and self.records.target is not None:

@@ -71,6 +71,7 @@ from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.records import View
 from dwcp_runtime.certificates import TlsFiles, renewing_context
 from dwcp_runtime.directory_watch import DirectoryWatch
+from dwcp_runtime.progress import Progress
 from dwcp_runtime.self_signed import temporary_context
 from dwcp_runtime.waiting import wait_at_most
 from dwcp_runtime.wire.backup import ResultMarks
@@ -116,6 +117,7 @@ class ReplicaProcess:
         self._stop = asyncio.Event()
         self._fault: LocalFault | None = None
         self._why_not_started: str | None = None
+        self._progress: Progress | None = None
         self._removed = False
         self._is_restoring = False
 
@@ -271,8 +273,11 @@ class ReplicaProcess:
             self._why_not_started = f"taking the state from {source}"
             self._is_restoring = True
             try:
-                await restore_backup.restore(directory, signed, source, self.config)
+                await restore_backup.restore(
+                    directory, signed, source, self.config, self._note_progress
+                )
             except restore_backup.RestoreError as error:
+                self._progress = None
                 self._why_not_started = f"the backup cannot be restored: {error}"
                 _log.error("restore-failed", extra={"detail": str(error)})
                 await wait_at_most(restore_backup.AGAIN_S, self._stop.wait())
@@ -281,6 +286,10 @@ class ReplicaProcess:
                 return False
         self._why_not_started = None
         return True
+
+    def _note_progress(self, progress: Progress) -> None:
+        """Can run in any thread."""
+        self._progress = progress
 
     async def _recover_once_there_is_room(self) -> RunningReplica | None:
         """Load the replica from disk, retrying while the disk is full.
@@ -306,7 +315,12 @@ class ReplicaProcess:
         genesis = self.record
         assert directory is not None, "opened"
         assert genesis is not None, "complete"
-        recovered = await asyncio.to_thread(recover, directory, genesis)
+        if self._why_not_started is None:  # a retry on a full disk is no progress
+            self._progress = Progress("reading the log", 0)
+        try:
+            recovered = await asyncio.to_thread(recover, directory, genesis, self._note_progress)
+        finally:
+            self._progress = None
         if recovered.damage is not None:
             self.metrics.wal_damage.labels(recovered.damage.kind).inc()
             level = logging.WARNING if recovered.damage.harmless else logging.CRITICAL
@@ -499,7 +513,7 @@ class ReplicaProcess:
             self.config, self.started_at, self.phase, self.readiness(), self.record, self.running
         )
         if self.running is None:
-            return status
+            return structs.replace(status, progress=self._progress)
         uses = limit_uses.for_status(self.running, self._api.connection_limits)
         status = structs.replace(status, limits=uses)
         if query is None:

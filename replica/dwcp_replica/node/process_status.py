@@ -279,6 +279,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "snapshot_index": running.compactor.snapshot_index,
         "state_transfer": status.transfer,
         "state_transfer_left": status.transfer_left,
+        "progress": running.progress(),
         "revision": running.store.revision,
         "store": running.store.key_store.quota.view(),
         "room": running.store.key_store.quota.room(

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.quorum import quorum
-from dwcp.wire.status import DISK_IS_FULL
+from dwcp.wire.status import COPYING_STATE, DISK_IS_FULL, Progress
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.standing import Standing
 from dwcp_replica.store.store import Store
@@ -60,6 +60,16 @@ class Readiness:
         if reached < needed:
             return f"connected to {reached} other members; a quorum needs {needed} others"
         return DISK_IS_FULL if self._engine.disk.is_full else None
+
+    def progress(self, executed_bytes: int) -> Progress | None:
+        """The work that this replica must finish before it is ready, if any."""
+        status = self._engine.status
+        if status.transfer is not None:
+            # Until the first part arrives, there may be nobody to copy from.
+            return Progress(COPYING_STATE, status.transfer_bytes) if status.transfer_bytes else None
+        if status.has_state and self._store.applied_index < self.replay_upto:
+            return Progress("replaying the log", executed_bytes)
+        return None
 
     def may_read(self, reads: Sequence[Read]) -> bool:
         """True if this member may answer these reads without the log."""

@@ -15,6 +15,7 @@ import logging
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Final
@@ -37,9 +38,11 @@ from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.backup.state import Importer
 from dwcp_runtime.certificates import TlsFiles, pinning_context
 from dwcp_runtime.files import PIECE_BYTES, pieces_of, replace_file
+from dwcp_runtime.progress import OnProgress, counted, ignore_progress
 from dwcp_runtime.wire.backup import BackupDamagedError, parts_of
 
 DONE: Final = "restored.json"
+TASK: Final = "restoring the backup"
 AGAIN_S: Final = 2.0
 READ_S_MAX: Final = 30.0
 
@@ -58,10 +61,14 @@ def is_due(directory: DataDirectory, signed: SignedGenesis) -> bool:
 
 
 async def restore(
-    directory: DataDirectory, signed: SignedGenesis, source: str, config: NodeConfig
+    directory: DataDirectory,
+    signed: SignedGenesis,
+    source: str,
+    config: NodeConfig,
+    on_progress: OnProgress,
 ) -> None:
     """Fetch and restore a backup. `source` is a path or an https URL. Raises RestoreError."""
-    pieces = read_source(source, config.restore_tls)
+    pieces = read_source(source, config.restore_tls, on_progress=on_progress)
     try:
         await asyncio.to_thread(_import_backup, directory, signed, pieces)
     except (BackupFaultError, BackupDamagedError) as error:
@@ -73,7 +80,12 @@ async def restore(
         ) from None
 
 
-def read_source(source: str, tls: Path | None, body: bytes | None = None) -> Iterator[bytes]:
+def read_source(
+    source: str,
+    tls: Path | None,
+    body: bytes | None = None,
+    on_progress: OnProgress = ignore_progress,
+) -> Iterator[bytes]:
     """Stream a file or a URL in chunks, so that the backup needs no room on the volume.
 
     With a `body`, the request is a POST.
@@ -81,7 +93,8 @@ def read_source(source: str, tls: Path | None, body: bytes | None = None) -> Ite
     Raises OSError or HTTPException if reading fails. Raises RestoreError for a URL without TLS.
     """
     if not source.startswith(("http://", "https://")):
-        yield from pieces_of(Path(source))
+        path = Path(source)
+        yield from counted(pieces_of(path), TASK, path.stat().st_size, on_progress)
         return
     if tls is None or source.startswith("http://"):
         raise RestoreError(f"{source} is refused: use an https URL with --restore-tls, or a file")
@@ -96,8 +109,8 @@ def read_source(source: str, tls: Path | None, body: bytes | None = None) -> Ite
         with connection.getresponse() as response:
             if response.status != 200:
                 raise OSError(f"HTTP Error {response.status}: {response.reason}")
-            while piece := response.read(PIECE_BYTES):
-                yield piece
+            pieces = iter(partial(response.read, PIECE_BYTES), b"")
+            yield from counted(pieces, TASK, response.length or 0, on_progress)
 
 
 def _import_backup(

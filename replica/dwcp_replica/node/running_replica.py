@@ -76,6 +76,7 @@ from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.machine import load_machine
 from dwcp_replica.store.store import Outcome
 from dwcp_runtime.certificates import TlsFiles
+from dwcp_runtime.progress import Progress
 from dwcp_runtime.waiting import monotonic_ms, wait_at_most
 from dwcp_runtime.wire.gossip import GossipMessage
 from dwcp_runtime.wire.peer import Forward, PeerMessage
@@ -310,6 +311,10 @@ class RunningReplica:
     def why_not_voting(self) -> str | None:
         """Explain why this replica is not voting. Returns None if it is voting."""
         return self.readiness.why_not_voting(self.mesh.reached)
+
+    def progress(self) -> Progress | None:
+        """The work that this replica must finish before it is ready, if any."""
+        return self.readiness.progress(self._recovered.checkpoints.executed_bytes)
 
     @property
     def damage(self) -> Damage | None:

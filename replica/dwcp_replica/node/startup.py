@@ -28,6 +28,7 @@ from dwcp_replica.node.engine.disk_writer import Journal
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.store import ForeignStateError, Store
+from dwcp_runtime.progress import OnProgress, ignore_progress
 from dwcp_runtime.wire.log import Entry
 
 _RANDOM: Final = SystemRandom()
@@ -76,7 +77,9 @@ class Recovered:
         self.state.close()
 
 
-def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
+def recover(
+    directory: DataDirectory, genesis: EpochRecord, on_progress: OnProgress = ignore_progress
+) -> Recovered:
     """Restore the core and the store. This call blocks. For its errors, see durable/faults.py."""
     keys = Keys(directory.signer, directory.former_keys, directory.next_signer)
     binding = wal_binding(genesis.cluster_id, directory.first_key)
@@ -94,7 +97,7 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
             journal = ClosedLog()
             writable = None
     try:
-        state = StateDirectory.open(directory.state_path)
+        state = StateDirectory.open(directory.state_path, on_progress=on_progress)
     except DiskFull:
         journal.close()
         raise

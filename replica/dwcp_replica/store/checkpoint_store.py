@@ -51,6 +51,8 @@ class CheckpointStore:
         self._stable = 0
         self.saved = store.applied_index
         """The index of the checkpoint from which a restart would continue."""
+        self.executed_bytes = 0
+        """The size of all entries that this process has executed."""
         self._backups: list[View] = []
         self._log_bytes = 0
         self._before = self._measure()
@@ -81,6 +83,7 @@ class CheckpointStore:
         """
         settings = self._store.record.settings
         self._log_bytes += body_bytes
+        self.executed_bytes += body_bytes
         before = self._before
         now = self._measure()
         # `before.pending_keys` holds the peak since the last checkpoint. If the peak was 1,000 and

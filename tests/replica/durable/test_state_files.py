@@ -26,6 +26,7 @@ from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.store.digest import HASH_EVERY
 from dwcp_replica.store.layout import event_key
+from dwcp_runtime.progress import Progress
 from support.durable.states import killed, read, written
 
 
@@ -136,6 +137,16 @@ def test_a_state_that_the_process_cannot_map_is_not_taken_for_damaged(tmp_path: 
     again = StateDirectory.open(directory.path)
     assert again.records.digest() == digest
     again.close()
+
+
+def test_a_full_check_reports_its_progress(tmp_path: Path) -> None:
+    directory = StateDirectory.open(tmp_path / "state")
+    written(directory, 0, 500)
+    directory.note_damage()
+    directory.close()
+    reports: list[Progress] = []
+    StateDirectory.open(directory.path, on_progress=reports.append).close()
+    assert reports[-1].done_bytes == reports[-1].total_bytes > 0
 
 
 def test_too_many_readers_are_not_taken_for_damage(tmp_path: Path) -> None:

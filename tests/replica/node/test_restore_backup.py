@@ -13,6 +13,7 @@ from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.node.restore_backup import restore
 from dwcp_replica.store.backup.state import Importer
+from dwcp_runtime.progress import Progress
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.backups.ledger import Ledger, save
 
@@ -28,6 +29,10 @@ async def test_a_volume_keeps_the_cluster_version_of_its_backup(tmp_path: Path) 
     config = NodeConfig(tmp_path / "member", "demo-0", "demo", "default", address, address)
     config.data.mkdir()
     directory = DataDirectory.open(config.data, name=config.name, cluster=config.cluster)
+    backup = save(tmp_path / "backup", parts)
+    reports: list[Progress] = []
     with closing(directory):
-        await restore(directory, genesis, str(save(tmp_path / "backup", parts)), config)
+        await restore(directory, genesis, str(backup), config, reports.append)
+    size_bytes = backup.stat().st_size
+    assert Progress("restoring the backup", size_bytes, size_bytes) in reports
     assert (config.data / f"cluster-version-{CLUSTER_VERSION}").exists()

@@ -91,8 +91,11 @@ class Execution:
 
         If this replaces a running transfer, we still avoid the members that sent invalid data.
         """
-        liars = () if self.transfer is None else self.transfer.liars
-        self.transfer = StateTransfer(checkpoint, liars)
+        old = self.transfer
+        if old is None:
+            self.transfer = StateTransfer(checkpoint)
+        else:
+            self.transfer = StateTransfer(checkpoint, old.liars, old.received_bytes)
 
     def regain_state(self) -> None:
         """Note that the state is usable again. This ends a transfer."""

@@ -49,7 +49,9 @@ class StateTransfer:
     - There is at most one open request to each member.
     """
 
-    def __init__(self, certificate: Certificate, liars: Iterable[int] = ()) -> None:
+    def __init__(
+        self, certificate: Certificate, liars: Iterable[int] = (), received_bytes: int = 0
+    ) -> None:
         self.certificate = certificate
         self.index = certificate.header.index
         self.walking = False
@@ -63,7 +65,8 @@ class StateTransfer:
         self.asked: dict[int, PartsRequest] = {}
         self.liars = set(liars)
         """The members that sent an invalid part."""
-        self.received_bytes = 0
+        self.received_bytes = received_bytes
+        """Includes the bytes of the unfinished transfers that this one has replaced."""
         self._unsaved_bytes = 0
 
     @property

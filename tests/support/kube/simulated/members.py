@@ -34,7 +34,7 @@ from dwcp.wire.records import (
     is_complete,
     scope_of,
 )
-from dwcp.wire.status import StatusView
+from dwcp.wire.status import Progress, StatusView
 from dwcp_operator.kube.objects.secrets import data_of
 from dwcp_runtime.wire.epochs import VoteSig
 from dwcp_runtime.wire.switch import AdminOrder
@@ -69,6 +69,8 @@ class Members:
         """What the restore Pod serves."""
         self.bugs: list[Exception] = []
         """The operator survives any exception in a request, so the test must ask for them."""
+        self.working: dict[str, Progress] = {}
+        """The replicas that are still loading their data."""
         self._running: dict[str, Disk] = {}
         self._announced: set[bytes] = set()
         self._order: AdminOrder | None = None
@@ -82,7 +84,8 @@ class Members:
 
     @property
     def voters(self) -> list[Disk]:
-        return [d for d in self.current if d.has_data and self._running.get(d.name) is d]
+        running = [disk for disk in self.current if self._running.get(disk.name) is disk]
+        return [disk for disk in running if disk.has_data and disk.name not in self.working]
 
     def is_quorum(self, disks: list[Disk]) -> bool:
         record = self.chain.current if self.chain else None
@@ -226,6 +229,8 @@ class Members:
             final_index=index,
             applied_index=index,
         )
+        if progress := self.working.get(disk.name):
+            status = replace(status, view=None, applied_index=0, progress=progress)
         body = msgspec.json.encode(status)
         signed = scope_of(chain.genesis, chain.genesis).signing_bytes("status", nonce + body)
         return 200, body, {"DWCP-Signature": base64.b64encode(disk.key.sign(signed)).decode()}
