@@ -62,6 +62,20 @@ class TextFormatter(logging.Formatter):
         return line
 
 
+def readable(line: str) -> str:
+    """Turn a line of a JSON log into one line for people. Any other line stays as it is."""
+    try:
+        fields = json.loads(line)
+    except (ValueError, RecursionError):
+        return line
+    if not isinstance(fields, dict) or "event" not in fields:
+        return line
+    hidden = ("ts", "level", "event", "replica")
+    details = ", ".join(f"{key} {value}" for key, value in fields.items() if key not in hidden)
+    text = f"{fields['event']}: {details}" if details else str(fields["event"])
+    return "".join(character if character.isprintable() else " " for character in text)
+
+
 def configure_logging(log_format: LogFormat = "json", **labels: str) -> None:
     """Log to stderr at level INFO and above. `labels` are added to every JSON line."""
     handler = logging.StreamHandler(sys.stderr)

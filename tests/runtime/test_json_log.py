@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from dwcp_runtime.json_log import JsonFormatter, TextFormatter
+from dwcp_runtime.json_log import JsonFormatter, TextFormatter, readable
 
 
 def _record(**extra: object) -> logging.LogRecord:
@@ -50,3 +50,10 @@ def test_the_text_format_shows_time_level_event_and_fields() -> None:
 def test_objects_that_a_library_attaches_are_left_out() -> None:
     line = json.loads(JsonFormatter().format(_record(name="kopf", settings=object(), attempt=2)))
     assert sorted(line) == ["attempt", "event", "level", "ts"]
+
+
+def test_commands_can_quote_a_log_without_json() -> None:
+    line = JsonFormatter(replica="demo-0").format(_record(detail="two\nlines"))
+    assert readable(line) == "view-entered: detail two lines"
+    for other in ("Traceback", "7", line[:20]):
+        assert readable(other) == other

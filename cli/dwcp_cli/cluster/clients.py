@@ -79,7 +79,7 @@ def add(
     admin: bool,
     audit: bool,
     data_dir: Path,
-    timeout_s: float,
+    timeout_s: float | None,
 ) -> None:
     """Add a client. It has only the rights that you grant with the options.
 
@@ -107,7 +107,7 @@ def add(
 @client.command()
 @click.argument("name")
 @CHANGE_OPTIONS
-def revoke(name: str, data_dir: Path, timeout_s: float) -> None:
+def revoke(name: str, data_dir: Path, timeout_s: float | None) -> None:
     """Revoke a client. From the next epoch on, no member accepts its key."""
     from dwcp_operator.local.changes import RevokeClient
 
@@ -117,7 +117,7 @@ def revoke(name: str, data_dir: Path, timeout_s: float) -> None:
 @client.command("rotate-key")
 @click.argument("name")
 @CHANGE_OPTIONS
-def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
+def rotate_key(name: str, data_dir: Path, timeout_s: float | None) -> None:
     """Give a client a new signing key, and revoke the old key. The rights stay the same."""
     from dwcp_operator.local.changes import RotateClientKey
 
@@ -146,7 +146,7 @@ def export(name: str, directory: Path, data_dir: Path) -> None:
 
 
 def _change(
-    data_dir: Path, change: Callable[[Layout], ClusterChange], timeout_s: float
+    data_dir: Path, change: Callable[[Layout], ClusterChange], timeout_s: float | None
 ) -> EpochRecord:
     """Make a change, and print the clients of the new epoch."""
     record = make_record(data_dir, change, timeout_s)

@@ -35,7 +35,9 @@ from dwcp_cli.common.exit_codes import (
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
 from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show
+from dwcp_cli.common.progress import progress_line
 from dwcp_runtime.addresses import split_address
+from dwcp_runtime.progress import STALL_S
 
 if TYPE_CHECKING:
     from dwcp_operator.local.layout import Layout, SupervisorLock, Update
@@ -85,7 +87,7 @@ def _address_or_off(text: str) -> str:
 @click.option(
     "--dry-run", is_flag=True, help="Only check the manifest, and show what would change."
 )
-@timeout_option(60.0, "How long to wait for the cluster to become available.", min_s=0.001)
+@timeout_option(None, "How long to wait for the cluster to become available.", min_s=0.001)
 @click.option(
     "--gateway",
     "gateway_port",
@@ -113,7 +115,7 @@ def up(
     create: bool,
     detach: bool,
     dry_run: bool,
-    timeout_s: float,
+    timeout_s: float | None,
     gateway_port: int | None,
     metrics_address: str | None,
 ) -> None:
@@ -204,7 +206,7 @@ def _check_request(wanted: DWCPCluster, data_dir: Path, metrics_address: str | N
             click.echo(f"Warning: {warning}", err=True)
 
 
-def _run_in_foreground(layout: Layout, lock: SupervisorLock, timeout_s: float) -> None:
+def _run_in_foreground(layout: Layout, lock: SupervisorLock, timeout_s: float | None) -> None:
     from dwcp_operator.local.control import run_here
     from dwcp_operator.local.errors import LocalError
 
@@ -251,7 +253,7 @@ def _change_running(
     file: Path | None,
     wanted: DWCPCluster,
     data_dir: Path,
-    timeout_s: float,
+    timeout_s: float | None,
     gateway_port: int | None,
     metrics_address: str | None,
     *,
@@ -264,7 +266,7 @@ def _change_running(
 
     if metrics_address is not None:
         with exit_on(EXIT_REFUSED, LocalError):
-            move_server(Layout(data_dir.absolute()), metrics_address, timeout_s)
+            move_server(Layout(data_dir.absolute()), metrics_address, timeout_s or STALL_S)
     if file is not None:
         if is_port_named and gateway_port is None:
             _move_gateway(data_dir, None)
@@ -279,7 +281,7 @@ def _change_running(
 
 
 def _apply(
-    file: Path, wanted: DWCPCluster, data_dir: Path, timeout_s: float, new_port: int | None
+    file: Path, wanted: DWCPCluster, data_dir: Path, timeout_s: float | None, new_port: int | None
 ) -> None:
     """Apply the manifest to the running cluster. If `new_port` is set, move the gateway there."""
     from dwcp_operator.local.control import wait_gateway, waits_for_sites
@@ -293,8 +295,8 @@ def _apply(
         check_gateway_port(layout, new_port)
         old_port = running_port(layout)
         apply(layout, wanted, partial(_announce, data_dir))
-        with if_interrupted(CHANGE_CONTINUES):
-            status = wait_applied(layout, timeout_s, _print_event)
+        with if_interrupted(CHANGE_CONTINUES), progress_line() as show_progress:
+            status = wait_applied(layout, timeout_s, _print_event, show_progress)
     if new_port is not None:
         # Open the port only after the manifest is applied. Otherwise the gateway's callers would
         # briefly get the rights from the old manifest.
@@ -418,7 +420,7 @@ def read_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
 
 
 def _detach(
-    layout: Layout, lock: SupervisorLock, timeout_s: float, gateway_port: int | None
+    layout: Layout, lock: SupervisorLock, timeout_s: float | None, gateway_port: int | None
 ) -> None:
     """Start the supervisor in the background, and wait until the cluster is available."""
     from dwcp_operator.local.control import start_detached, waits_for_sites
@@ -428,7 +430,9 @@ def _detach(
     supervisor = start_detached(layout, lock)
     lock.release()  # the supervisor has inherited the lock
     try:
-        status = wait_started(layout, supervisor, timeout_s, partial(click.echo, err=True))
+        with progress_line() as show_progress:
+            emit = partial(click.echo, err=True)
+            status = wait_started(layout, supervisor, timeout_s, emit, show_progress)
     except LocalError as error:
         fail(EXIT_REFUSED, error)
     except KeyboardInterrupt:

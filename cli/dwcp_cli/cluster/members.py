@@ -21,6 +21,7 @@ from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted
 from dwcp_cli.common.options import data_option, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, say, show
+from dwcp_cli.common.progress import progress_line
 
 if TYPE_CHECKING:
     from dwcp_operator.cluster.changes import ClusterChange
@@ -30,14 +31,14 @@ MODE: Final = click.argument(
     "mode", type=click.Choice(["Auto", *get_args(Mode)], case_sensitive=False)
 )
 DATA: Final = data_option()
-TIMEOUT: Final = timeout_option(120.0, "How long to wait. The change continues after a timeout.")
+TIMEOUT: Final = timeout_option(None, "How long to wait. The change continues after a timeout.")
 CHANGE_OPTIONS: Final = stacked(DATA, TIMEOUT, RESULT)
 
 
 @click.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @CHANGE_OPTIONS
-def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
+def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float | None) -> None:
     """Remove members permanently. Their signing keys are erased. Their names are never reused."""
     from dwcp_operator.cluster.changes import RemoveMembers
 
@@ -47,7 +48,7 @@ def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 @click.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @CHANGE_OPTIONS
-def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
+def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float | None) -> None:
     """Replace members with new ones, for example after a disk failure."""
     from dwcp_operator.cluster.changes import ReplaceMembers
 
@@ -57,7 +58,7 @@ def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 @click.command("rotate-key")
 @click.argument("name")
 @CHANGE_OPTIONS
-def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
+def rotate_key(name: str, data_dir: Path, timeout_s: float | None) -> None:
     """Give a member a new signing key.
 
     The old key is erased after a quorum of members has switched to the new configuration.
@@ -69,7 +70,7 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
 
 @click.command("rotate-admin-key")
 @CHANGE_OPTIONS
-def rotate_admin_key(data_dir: Path, timeout_s: float) -> None:
+def rotate_admin_key(data_dir: Path, timeout_s: float | None) -> None:
     """Replace the admin key. From the next epoch on, the old key has no effect."""
     from dwcp_operator.local.changes import RotateAdminKey
 
@@ -86,7 +87,7 @@ def rotate_admin_key(data_dir: Path, timeout_s: float) -> None:
     "--replicas", required=True, type=click.IntRange(min=1), help="The new number of members."
 )
 @CHANGE_OPTIONS
-def scale(replicas: int, data_dir: Path, timeout_s: float) -> None:
+def scale(replicas: int, data_dir: Path, timeout_s: float | None) -> None:
     """Change the number of members (4 to 13). If spec.trust is Crash, choose 1, 3 or 5."""
     from dwcp_operator.cluster.changes import Scale
 
@@ -96,7 +97,7 @@ def scale(replicas: int, data_dir: Path, timeout_s: float) -> None:
 @click.command()
 @MODE
 @CHANGE_OPTIONS
-def mode(mode: str, data_dir: Path, timeout_s: float) -> None:
+def mode(mode: str, data_dir: Path, timeout_s: float | None) -> None:
     """Set spec.mode, which selects the consensus protocol.
 
     Datacenter and Hybrid run Raft. Internet runs PBFT. Auto lets the members choose.
@@ -108,7 +109,7 @@ def mode(mode: str, data_dir: Path, timeout_s: float) -> None:
 
 @click.command()
 @CHANGE_OPTIONS
-def restart(data_dir: Path, timeout_s: float) -> None:
+def restart(data_dir: Path, timeout_s: float | None) -> None:
     """Restart the members on this machine, for instance after an upgrade of dwcp.
 
     Members restart one at a time, and only while the other members have a quorum. The leader
@@ -120,30 +121,31 @@ def restart(data_dir: Path, timeout_s: float) -> None:
     from dwcp_operator.local.layout import open_layout
     from dwcp_operator.local.optional_cel import check_cel
 
-    with local_cluster(data_dir) as layout:
+    with local_cluster(data_dir) as layout, progress_line() as show_progress:
         if warning := check_cel(data_dir, open_layout(data_dir).manifest):
             click.echo(f"Warning: {warning}", err=True)
-        now = upgrade.restart(layout, timeout_s, say)
+        now = upgrade.restart(layout, timeout_s, say, show_progress)
     show(now.status, Restart().result(now))
 
 
-def _make(data_dir: Path, change: ClusterChange, timeout_s: float) -> None:
+def _make(data_dir: Path, change: ClusterChange, timeout_s: float | None) -> None:
     """Make a change, wait until it is done, and print the result."""
     from dwcp_operator.local.changes import make
 
-    with local_cluster(data_dir) as layout:
-        now = make(layout, change, timeout_s, say)
+    with local_cluster(data_dir) as layout, progress_line() as show_progress:
+        now = make(layout, change, timeout_s, say, show_progress)
     show(now.status, change.result(now))
 
 
 def make_record(
-    data_dir: Path, change: Callable[[Layout], ClusterChange], timeout_s: float
+    data_dir: Path, change: Callable[[Layout], ClusterChange], timeout_s: float | None
 ) -> EpochRecord:
     """Change keys or clients, wait until that is done, and return the newest epoch record."""
     from dwcp_operator.local import changes, control
 
-    with local_cluster(data_dir) as layout:
-        changes.make(layout, change(layout), timeout_s, partial(click.echo, err=True))
+    with local_cluster(data_dir) as layout, progress_line() as show_progress:
+        emit = partial(click.echo, err=True)
+        changes.make(layout, change(layout), timeout_s, emit, show_progress)
         return control.newest_record(layout)
 
 

@@ -31,6 +31,7 @@ from dwcp_cli.common.exit_codes import (
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
+from dwcp_cli.common.progress import progress_line
 from dwcp_cli.common.trust import ACCEPT_UNPROVEN, GENESIS_HASH, MACHINES, exit_on_backup_errors
 
 if TYPE_CHECKING:
@@ -190,7 +191,8 @@ def _start(layout: Layout, stop: Stop) -> None:
     from dwcp_operator.local.control import waits_for_sites
     from dwcp_operator.local.gateway import requested_port
 
-    status = recovery.start(layout, stop, partial(click.echo, err=True))
+    with progress_line() as show_progress:
+        status = recovery.start(layout, stop, partial(click.echo, err=True), show_progress)
     print_up(layout, status)
     if layout.genesis.exists():  # a site has none until the other sites agree
         print_new_genesis(layout.root)

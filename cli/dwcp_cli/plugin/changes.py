@@ -17,6 +17,7 @@ from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_REFUSED
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import stacked, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
+from dwcp_cli.common.progress import progress_line
 from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError, Object
 from dwcp_operator.cluster.changes import (
@@ -38,9 +39,11 @@ from dwcp_operator.cluster.changes import (
 )
 from dwcp_operator.cluster.freshness import status_to_show, why_stale
 
+STALL_S: Final = 600.0
+"""Longer than on a host, because a Pod may have to wait for a node, a volume and an image."""
 _WAITING: Final = stacked(
     click.option("--no-wait", is_flag=True, help="Return as soon as the request is saved."),
-    timeout_option(600.0, "How long to wait. The operator continues after a timeout."),
+    timeout_option(None, "How long to wait. The operator continues after a timeout."),
     RESULT,
 )
 
@@ -48,12 +51,12 @@ _WAITING: Final = stacked(
 @click.command()
 @on_cluster
 @_WAITING
-def restart(cluster: KubeCluster, *, no_wait: bool, timeout_s: float) -> None:
+def restart(cluster: KubeCluster, *, no_wait: bool, timeout_s: float | None) -> None:
     """Restart the members one at a time, and only while the other members have a quorum.
 
     The leader restarts last, after handing over its leadership.
     """
-    _make(cluster, Restart(), None if no_wait else timeout_s)
+    _make(cluster, Restart(), timeout_s, no_wait=no_wait)
 
 
 @click.command()
@@ -61,39 +64,39 @@ def restart(cluster: KubeCluster, *, no_wait: bool, timeout_s: float) -> None:
 @click.argument("members", nargs=-1, required=True, metavar="MEMBER...")
 @_WAITING
 def replace(
-    cluster: KubeCluster, members: tuple[str, ...], *, no_wait: bool, timeout_s: float
+    cluster: KubeCluster, members: tuple[str, ...], *, no_wait: bool, timeout_s: float | None
 ) -> None:
     """Replace members with new ones, for example after a disk failure."""
-    _make(cluster, ReplaceMembers(members), None if no_wait else timeout_s)
+    _make(cluster, ReplaceMembers(members), timeout_s, no_wait=no_wait)
 
 
 @click.command("hand-over")
 @on_cluster
 @_WAITING
-def hand_over(cluster: KubeCluster, *, no_wait: bool, timeout_s: float) -> None:
+def hand_over(cluster: KubeCluster, *, no_wait: bool, timeout_s: float | None) -> None:
     """Make another member the leader, and restart the old leader."""
-    _make(cluster, MoveLeader(), None if no_wait else timeout_s)
+    _make(cluster, MoveLeader(), timeout_s, no_wait=no_wait)
 
 
 @click.command()
 @on_cluster
 @MODE
 @_WAITING
-def mode(cluster: KubeCluster, mode: str, *, no_wait: bool, timeout_s: float) -> None:
+def mode(cluster: KubeCluster, mode: str, *, no_wait: bool, timeout_s: float | None) -> None:
     """Set spec.mode, which selects the consensus protocol.
 
     Datacenter and Hybrid run Raft. Internet runs PBFT. Auto lets the members choose.
     """
-    _make(cluster, SetMode(mode), None if no_wait else timeout_s)
+    _make(cluster, SetMode(mode), timeout_s, no_wait=no_wait)
 
 
 @click.command()
 @click.argument("state", type=click.Choice(["on", "off"]))
 @on_cluster
 @_WAITING
-def hibernate(cluster: KubeCluster, state: str, *, no_wait: bool, timeout_s: float) -> None:
+def hibernate(cluster: KubeCluster, state: str, *, no_wait: bool, timeout_s: float | None) -> None:
     """Stop all members and keep their volumes (on), or start them again (off)."""
-    _make(cluster, Hibernate(state == "on"), None if no_wait else timeout_s)
+    _make(cluster, Hibernate(state == "on"), timeout_s, no_wait=no_wait)
 
 
 @click.command()
@@ -104,7 +107,12 @@ def hibernate(cluster: KubeCluster, state: str, *, no_wait: bool, timeout_s: flo
 )
 @_WAITING
 def backup(
-    cluster: KubeCluster, claim: str | None, like: str | None, *, no_wait: bool, timeout_s: float
+    cluster: KubeCluster,
+    claim: str | None,
+    like: str | None,
+    *,
+    no_wait: bool,
+    timeout_s: float | None,
 ) -> None:
     """Create a DWCPBackup that takes one full backup now.
 
@@ -171,12 +179,14 @@ def save(cluster: KubeCluster, change: ClusterChange) -> Resource:
         raise KubeError(EXIT_REFUSED, cell_text(str(error))) from None
 
 
-def _make(cluster: KubeCluster, change: ClusterChange, timeout_s: float | None) -> None:
-    """Save a change, and wait until it is done. If `timeout_s` is None, do not wait."""
+def _make(
+    cluster: KubeCluster, change: ClusterChange, timeout_s: float | None, *, no_wait: bool
+) -> None:
+    """Save a change, and wait until it is done."""
     before = save(cluster, change)
     is_done = partial(change.is_done, before)
     see = "see " + cluster.command_line(f"dwcp status {cluster.name}")
-    if timeout_s is None:
+    if no_wait:
         _warn_if_stale(cluster)
         status = status_to_show(cluster.raw, cluster.kubectl.answered_at_s)
         show(status, f"The change is requested: {see}.")
@@ -192,7 +202,12 @@ def _warn_if_stale(cluster: KubeCluster) -> None:
 
 
 def _follow(
-    cluster: KubeCluster, path: str, is_done: IsDone, timeout_s: float, see: str, condition: str
+    cluster: KubeCluster,
+    path: str,
+    is_done: IsDone,
+    timeout_s: float | None,
+    see: str,
+    condition: str,
 ) -> Resource:
     """Poll a resource until `is_done` returns True.
 
@@ -207,7 +222,16 @@ def _follow(
         return Resource(raw, why_stale(raw, cluster.kubectl.answered_at_s))
 
     try:
-        with if_interrupted(f"The operator continues: {see}."):
-            return wait_until(is_done, read, timeout_s, report, see, condition)
+        with if_interrupted(f"The operator continues: {see}."), progress_line() as line:
+            return wait_until(
+                is_done,
+                read,
+                timeout_s,
+                report,
+                see,
+                condition,
+                show_progress=line,
+                stall_s=STALL_S,
+            )
     except ChangeError as error:
         raise KubeError(EXIT_REFUSED, cell_text(str(error))) from None

@@ -17,10 +17,12 @@ from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import if_interrupted, uninterrupted
 from dwcp_cli.common.options import timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
+from dwcp_cli.common.progress import progress_line
 from dwcp_cli.common.trust import GENESIS_HASH
+from dwcp_cli.plugin.changes import STALL_S
 from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError, Object
-from dwcp_operator.cluster.changes import POLL_S, Resource
+from dwcp_operator.cluster.changes import POLL_S, Resource, StatusDeadline
 from dwcp_operator.cluster.freshness import why_stale
 from dwcp_operator.resource.cluster import HAND_OVER_ANNOTATION, REMOVE_MEMBERS_ANNOTATION
 from dwcp_operator.resource.manifest import ManifestError, load_manifest
@@ -63,7 +65,7 @@ from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, RecoveryRequest,
     help="Only for a site: its manifest, with the new cluster's policy. Only the policy is used.",
 )
 @GENESIS_HASH
-@timeout_option(1800.0, "How long to wait for the preview, and then for the new cluster.")
+@timeout_option(None, "How long to wait for the preview, and then for the new cluster.")
 @RESULT
 def recover(
     cluster: KubeCluster,
@@ -75,7 +77,7 @@ def recover(
     store: str,
     file: Path | None,
     genesis: bytes | None,
-    timeout_s: float,
+    timeout_s: float | None,
 ) -> None:
     """Recover a cluster that has lost its quorum for good, or whose data is inconsistent.
 
@@ -166,7 +168,7 @@ def _replacement(old: object, new: object) -> object:
 
 
 def _ask(
-    cluster: KubeCluster, request: RecoveryRequest, policy: Object | None, timeout_s: float
+    cluster: KubeCluster, request: RecoveryRequest, policy: Object | None, timeout_s: float | None
 ) -> None:
     _clear_last_answer(cluster, timeout_s)
     if policy is None:
@@ -175,7 +177,7 @@ def _ask(
         _annotate(cluster, request.text, policy=policy)
 
 
-def _share(cluster: KubeCluster, request: RecoveryRequest, timeout_s: float) -> None:
+def _share(cluster: KubeCluster, request: RecoveryRequest, timeout_s: float | None) -> None:
     """Wait until a site's backup is written, and leave the site stopped."""
     answers = _answers(cluster, request, timeout_s)
     shown = next((answer for answer in answers if answer["phase"] == "Shared"), None)
@@ -194,7 +196,9 @@ def _share(cluster: KubeCluster, request: RecoveryRequest, timeout_s: float) -> 
     show(shown, "\n".join(lines))
 
 
-def _agree(cluster: KubeCluster, request: RecoveryRequest, timeout_s: float, *, yes: bool) -> None:
+def _agree(
+    cluster: KubeCluster, request: RecoveryRequest, timeout_s: float | None, *, yes: bool
+) -> None:
     """Return once the operator has acted on the user's consent."""
     answers = _answers(cluster, request, timeout_s)
     shown = next((answer for answer in answers if "preview" in answer), None)
@@ -212,7 +216,7 @@ def _agree(cluster: KubeCluster, request: RecoveryRequest, timeout_s: float, *, 
             raise KubeError(EXIT_REFUSED, "the result has changed: run the command again to see it")
 
 
-def _clear_last_answer(cluster: KubeCluster, timeout_s: float) -> None:
+def _clear_last_answer(cluster: KubeCluster, timeout_s: float | None) -> None:
     """Wait until an earlier refusal or failure is gone, so that the operator decides again."""
     for now in _poll(cluster, timeout_s):
         answer = now.status.get("recovery")
@@ -224,7 +228,9 @@ def _clear_last_answer(cluster: KubeCluster, timeout_s: float) -> None:
             _annotate(cluster, None)
 
 
-def _answers(cluster: KubeCluster, request: RecoveryRequest, timeout_s: float) -> Iterator[Object]:
+def _answers(
+    cluster: KubeCluster, request: RecoveryRequest, timeout_s: float | None
+) -> Iterator[Object]:
     """Yield `status.recovery` again and again, until the operator has passed its commit point."""
     for now in _poll(cluster, timeout_s):
         if _is_accepted(now, request):
@@ -258,7 +264,7 @@ def _withdraw(
         click.echo("The request is withdrawn. The volumes are unchanged.", err=True)
 
 
-def _finish(cluster: KubeCluster, timeout_s: float) -> Object:
+def _finish(cluster: KubeCluster, timeout_s: float | None) -> Object:
     """Wait until the new cluster is ready or needs other sites, and return its status."""
     # These requests were meant for the old members, whose names the new members use again.
     obsolete = (RECOVER_ANNOTATION, REMOVE_MEMBERS_ANNOTATION, HAND_OVER_ANNOTATION)
@@ -282,24 +288,28 @@ def _annotate(cluster: KubeCluster, value: str | None, **fields: object) -> None
     cluster.patch({"metadata": {"annotations": {RECOVER_ANNOTATION: value}}, "spec": spec})
 
 
-def _poll(cluster: KubeCluster, timeout_s: float) -> Iterator[Resource]:
+def _poll(cluster: KubeCluster, timeout_s: float | None) -> Iterator[Resource]:
     """Yield the resource again and again, and report progress. Raises KubeError at the timeout."""
-    deadline_s = time.monotonic() + timeout_s
-    reported = _progress(Resource(cluster.raw))
-    while time.monotonic() < deadline_s:
-        raw = cluster.read()
-        now = Resource(raw, why_stale(raw, cluster.kubectl.answered_at_s))
-        yield now
-        progress = _progress(now)
-        if progress and progress != reported:
-            reported = progress
-            say(cell_text(progress))
-        time.sleep(POLL_S)
+    deadline = StatusDeadline(timeout_s, time.monotonic(), STALL_S)
+    reported = _step(Resource(cluster.raw))
+    with progress_line() as show_progress:
+        while deadline.left_s(time.monotonic()) > 0:
+            raw = cluster.read()
+            now = Resource(raw, why_stale(raw, cluster.kubectl.answered_at_s))
+            deadline.follow(now.status, time.monotonic())
+            show_progress("")  # the caller may print, or ask a question
+            yield now
+            step = _step(now)
+            if step and step != reported:
+                reported = step
+                say(cell_text(step))
+            show_progress(now.status.get("progress", ""))
+            time.sleep(POLL_S)
     see = cluster.plugin_command("status")
-    raise KubeError(EXIT_REFUSED, f"the operator was not done within {timeout_s:g} s: see {see}")
+    raise KubeError(EXIT_REFUSED, f"the operator was not done {deadline.reason}: see {see}")
 
 
-def _progress(now: Resource) -> str:
+def _step(now: Resource) -> str:
     if now.why_stale:
         return now.why_stale
     if answer := now.status.get("recovery"):

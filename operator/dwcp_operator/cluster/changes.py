@@ -33,6 +33,7 @@ from dwcp_operator.resource.cluster import (
     ROTATE_KEYS_ANNOTATION,
 )
 from dwcp_operator.status.conditions import Reason
+from dwcp_runtime.progress import STALL_S, Deadline, ignore_progress
 
 Tree = dict[str, Any]
 Emit = Callable[[str], None]
@@ -457,30 +458,58 @@ def _is_rotating(now: Resource) -> bool:
 # --- waiting -------------------------------------------------------------------------------------
 
 
+class StatusDeadline(Deadline):
+    """A deadline that finds the advances in the status of a DWCPCluster or a DWCPBackup."""
+
+    def __init__(self, timeout_s: float | None, now_s: float, stall_s: float = STALL_S) -> None:
+        super().__init__(timeout_s, now_s, stall_s)
+        self._reached: set[tuple[str, object]] = set()
+
+    def follow(self, status: Tree, now_s: float) -> None:
+        """Advance if the status shows something new. A return to an earlier state is no advance."""
+        milestones = {
+            # A cluster's text also changes while work is repeated. A backup's text does not.
+            ("work", status.get("lastProgress") or status.get("progress")),
+            ("recovery", status.get("recovery", {}).get("message")),
+            ("restarted", status.get("upgrade", {}).get("updated")),
+            ("members", tuple(status.get("membership", {}).get("names", ()))),
+        }
+        if not milestones <= self._reached:
+            self._reached |= milestones
+            self.advance(now_s)
+
+
 def wait_until(
     is_done: IsDone,
     read: Callable[[], Resource],
-    timeout_s: float,
+    timeout_s: float | None,
     emit: Emit,
     see: str,
     condition: str = "Progressing",
+    *,
+    show_progress: Emit = ignore_progress,
+    stall_s: float = STALL_S,
 ) -> Resource:
     """Poll a resource until its status is up to date and `is_done` returns true.
 
-    `emit` is called with the message of `condition` every few seconds, and whenever the message
-    changes. `see` is a hint that tells the user where to look after a timeout. Raises ChangeError.
+    `emit` gets the message of `condition` whenever it changes. The message is repeated every few
+    seconds, unless there is progress to show. Without `timeout_s`, the wait fails after `stall_s`
+    without an advance. `see` tells the user where to look then. Raises ChangeError.
     """
     began_s = time.monotonic()
-    report_s = 0.0
+    deadline = StatusDeadline(timeout_s, began_s, stall_s)
+    report_s = began_s
     last = ""
-    timed_out = f"the change was not complete within {timeout_s:g} s, but continues: {see}"
+    timed_out = f"the change was not complete {deadline.reason}, but continues: {see}"
     problem = timed_out
-    while (spent_s := time.monotonic() - began_s) < timeout_s:
+    while deadline.left_s(now_s := time.monotonic()) > 0:
         now = read()
         _check_unpaused(now)
+        deadline.follow(now.status, now_s)
         if now.why_stale:  # keep waiting, because the operator may come back
             if now.why_stale != last:
                 last = now.why_stale
+                show_progress("")
                 emit(last)
             problem = f"the change is saved, but {now.why_stale}"
         elif now.status.get("observedGeneration", 0) >= now.raw["metadata"]["generation"]:
@@ -491,21 +520,26 @@ def wait_until(
             if now.inconsistency and is_stopped:
                 raise ChangeError(f"the change is saved, but not complete. {now.inconsistency}")
             step = now.condition(condition)
-            is_due = step["message"] != last or spent_s >= report_s
+            progress = now.status.get("progress", "")
+            is_due = step["message"] != last or (now_s >= report_s and not progress)
             if is_due and step["reason"] not in ("", Reason.SETTLED):
                 last = step["message"]
-                report_s = spent_s + PROGRESS_S
-                emit(f"{last} ({_time_left(now, spent_s, timeout_s)})")
+                report_s = now_s + PROGRESS_S
+                show_progress("")
+                emit(f"{last} ({_time_left(now, now_s - began_s, timeout_s)})")
+            show_progress(progress)
         time.sleep(POLL_S)
     raise ChangeError(problem)
 
 
-def _time_left(now: Resource, spent_s: float, timeout_s: float) -> str:
-    """Describe the remaining time: an estimate for a rolling restart, otherwise the timeout."""
+def _time_left(now: Resource, spent_s: float, timeout_s: float | None) -> str:
+    """An estimate for a rolling restart, the rest of the user's timeout, or the time spent."""
     upgrade = now.status.get("upgrade", {})
     count = len(now.own_members)
     restarts = upgrade.get("stable", {}).get("restart") != now.annotations.get(RESTART_ANNOTATION)
     # Subtract one, because the most recently restarted member may not be voting yet.
     if restarts and (done := upgrade.get("updated", 0) - 1) > 0:
         return f"{done} of {count} members done, about {spent_s * (count / done - 1):.0f} s left"
+    if timeout_s is None:
+        return f"{spent_s:.0f} s so far"
     return f"timeout in {timeout_s - spent_s:.0f} s"

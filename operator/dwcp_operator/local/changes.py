@@ -52,6 +52,7 @@ from dwcp_operator.local.status_file import read_status
 from dwcp_operator.resource.access import replacement_request, rotation_annotation
 from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION, DWCPCluster
 from dwcp_operator.resource.rules import FIRST_CLIENT
+from dwcp_runtime.progress import ignore_progress
 
 
 def read(layout: Layout) -> Resource:
@@ -95,16 +96,28 @@ def _sentence(error: Mapping[str, Any]) -> str:
     return f"{where}{message}" if message.startswith(".") else f"{where}{value} {message}"
 
 
-def make(layout: Layout, change: ClusterChange, timeout_s: float, emit: Emit) -> Resource:
+def make(
+    layout: Layout,
+    change: ClusterChange,
+    timeout_s: float | None,
+    emit: Emit,
+    show_progress: Emit = ignore_progress,
+) -> Resource:
     """Save a change, and wait until it is done."""
     before = save(layout, change)
-    return follow(layout, partial(change.is_done, before), timeout_s, emit)
+    return follow(layout, partial(change.is_done, before), timeout_s, emit, show_progress)
 
 
-def follow(layout: Layout, is_done: IsDone, timeout_s: float, emit: Emit) -> Resource:
+def follow(
+    layout: Layout,
+    is_done: IsDone,
+    timeout_s: float | None,
+    emit: Emit,
+    show_progress: Emit = ignore_progress,
+) -> Resource:
     """Wait until the supervisor has read the manifest and `is_done` returns true.
 
-    `emit` is called with progress messages.
+    `emit` is called with each step, and `show_progress` with the progress of long work.
     """
     if find_outdated(read_supervisor(layout)) is not None:
         raise StartFailedError(
@@ -119,7 +132,7 @@ def follow(layout: Layout, is_done: IsDone, timeout_s: float, emit: Emit) -> Res
 
     see = f"see `dwcp status {layout.flag}` and {layout.supervisor_log}"
     try:
-        return wait_until(is_done, supervised, timeout_s, emit, see)
+        return wait_until(is_done, supervised, timeout_s, emit, see, show_progress=show_progress)
     except ChangeError as error:
         raise StartFailedError(str(error)) from None
 

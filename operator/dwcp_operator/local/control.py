@@ -12,6 +12,7 @@ The `HistoryWentBack` alarm means that the members have lost log entries.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import subprocess
 import sys
@@ -35,7 +36,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.net.http import open_session
 from dwcp.trust_sources import stored_geneses
 from dwcp.wire.records import EpochRecord
-from dwcp_operator.cluster.changes import PROGRESS_S, Emit
+from dwcp_operator.cluster.changes import PROGRESS_S, Emit, StatusDeadline
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.reconciler import Reconciler
@@ -74,6 +75,8 @@ from dwcp_operator.status.conditions import Reason
 from dwcp_operator.status.readiness import inconsistency_in, unusable
 from dwcp_runtime.files import PUBLIC, replace_file
 from dwcp_runtime.gitignore import ignore_key_file
+from dwcp_runtime.json_log import readable
+from dwcp_runtime.progress import PLAIN_LINE_S, ignore_progress
 
 DOWN_S_MAX: Final = 10.0
 GATEWAY_S_MAX: Final = 20.0
@@ -283,18 +286,30 @@ def check_machine(path: Path, wanted: DWCPCluster) -> None:
 class _Start:
     """Decides when a command can stop waiting for a cluster to start, and describes the wait."""
 
-    def __init__(self, timeout_s: float) -> None:
-        self.deadline = time.monotonic() + timeout_s
+    def __init__(self, timeout_s: float | None) -> None:
+        self._deadline = StatusDeadline(timeout_s, time.monotonic())
         self._timeout_s = timeout_s
         self._stragglers_until: float | None = None
         self._inconsistent_until: float | None = None
         self._status: ClusterStatus | None = None
+
+    @property
+    def deadline(self) -> float:
+        """When the wait ends, unless the members advance before then."""
+        now = time.monotonic()
+        return now + self._deadline.left_s(now)
+
+    @property
+    def long_work(self) -> str:
+        """The progress of work that grows with the data, or ""."""
+        return (self._status.progress or "") if self._status else ""
 
     def is_complete(self, status: ClusterStatus | None) -> bool:
         """True if the cluster has started, or if waiting longer would not help."""
         self._status = status
         if status is None:
             return False
+        self._deadline.follow(status.manifest(), time.monotonic())
         cause = inconsistency_in(status)
         if cause is not None:
             may_be_over = cause.reason == InconsistencyReason.HISTORY_WENT_BACK
@@ -330,11 +345,12 @@ class _Start:
         return now >= self._inconsistent_until
 
     def progress(self) -> str:
-        """Say which members are not ready yet, and how much time remains."""
+        """Say which members are not ready yet, and how much of the user's timeout remains."""
         status = self._status
         left_s = max(0, self.deadline - time.monotonic())
         line = f"waiting for {'all members' if has_quorum(status) else 'a quorum'}"
-        line += f" ({left_s:.0f} s left)"
+        if self._timeout_s is not None:
+            line += f" ({left_s:.0f} s left)"
         if status is None:
             return line
         for condition in status.conditions:
@@ -352,7 +368,9 @@ class _Start:
 
     def too_slow(self, layout: Layout, *, stops: bool) -> str:
         """Describe the timeout, and what happens to the cluster."""
-        what = f"the cluster was not available within {self._timeout_s:g} s"
+        what = f"the cluster was not available {self._deadline.reason}"
+        if self.long_work:
+            what += f" ({self.long_work})"
         if stops:
             return f"{what} and was stopped"
         return f"{what}. It keeps running: see `dwcp status {layout.flag}`"
@@ -375,11 +393,15 @@ def _is_new(layout: Layout) -> bool:
 
 
 async def run_here(
-    layout: Layout, *, emit: Emit, on_available: Callable[[ClusterStatus], None], timeout_s: float
+    layout: Layout,
+    *,
+    emit: Emit,
+    on_available: Callable[[ClusterStatus], None],
+    timeout_s: float | None,
 ) -> None:
     """Run the supervisor in this process, until a signal stops it.
 
-    Raises StartFailedError if a new cluster does not start within `timeout_s`.
+    Raises StartFailedError if a new cluster does not start in time.
     """
     available = asyncio.Event()
     start = _Start(timeout_s)
@@ -402,6 +424,7 @@ async def run_here(
     supervisor = Supervisor(layout, emit=log, on_status=on_status)
     run = asyncio.create_task(supervisor.run())
     waits = asyncio.create_task(available.wait())
+    printed_s = -math.inf
     try:
         while (left_s := start.deadline - time.monotonic()) > 0:
             done, _ = await asyncio.wait(
@@ -409,7 +432,9 @@ async def run_here(
             )
             if done or available.is_set():
                 break
-            emit(start.progress())
+            if not start.long_work or time.monotonic() - printed_s >= PLAIN_LINE_S:
+                printed_s = time.monotonic()
+                emit(start.long_work or start.progress())
         if not available.is_set() and not run.done():
             stops = _is_new(layout)
             problem = _with_logs(layout, start.too_slow(layout, stops=stops), supervisor=False)
@@ -449,8 +474,9 @@ def start_detached(layout: Layout, lock: SupervisorLock) -> subprocess.Popen[byt
 def wait_available(
     layout: Layout,
     supervisor: subprocess.Popen[bytes] | None,
-    timeout_s: float,
+    timeout_s: float | None,
     emit: Emit = lambda _: None,
+    show_progress: Emit = ignore_progress,
     *,
     is_temporary: bool = False,
 ) -> ClusterStatus:
@@ -469,7 +495,8 @@ def wait_available(
                 advice = f"The cluster keeps running: stop it with `dwcp down {layout.flag}`"
                 raise StartFailedError(f"{cause.reason}: {cause.message}\n{advice}")
             return status
-        if time.monotonic() >= report_at:
+        show_progress(start.long_work)
+        if time.monotonic() >= report_at and not start.long_work:
             report_at = time.monotonic() + PROGRESS_S
             emit(start.progress())
         if supervisor is not None and supervisor.poll() is not None:
@@ -515,9 +542,11 @@ def wait_next_gateway(layout: Layout, old: psutil.Process, port: int, timeout_s:
 def _with_logs(layout: Layout, what: str, *, supervisor: bool) -> str:
     lines = [f"{what}; the last lines of the logs:"]
     if supervisor:
-        lines += [f"  supervisor: {line}" for line in last_lines(layout.supervisor_log, 20)]
+        lines += [
+            f"  supervisor: {readable(line)}" for line in last_lines(layout.supervisor_log, 20)
+        ]
     for path in sorted((layout.root / "logs").glob("*.log")):
-        lines += [f"  {path.stem}: {line[:300]}" for line in last_lines(path, 2)]
+        lines += [f"  {path.stem}: {readable(line)[:300]}" for line in last_lines(path, 2)]
     lines.append(f"All of them are in {layout.root}.")
     return "\n".join(lines)
 

@@ -24,6 +24,7 @@ from dwcp_operator.plan.backoff import (
     stuck_cause,
 )
 from dwcp_operator.plan.observation import Cause
+from dwcp_runtime.json_log import readable
 
 STEADY_S: Final = 30.0
 """A member's restart backoff is reset after it has been ready for this long."""
@@ -91,7 +92,7 @@ class MemberProcesses:
                 if code == EXIT_FAULT:
                     run.cause = disk_cause("\n".join(last_lines(self._layout.log(name), 20)))
                 for line in last_lines(self._layout.log(name), 3):
-                    self._emit(f"{name} said: {line[:400]}")
+                    self._emit(f"{name} said: {readable(line)[:400]}")
         return run
 
     def note_ready(self, name: str, *, ready: bool) -> None:

@@ -79,7 +79,6 @@ from dwcp_runtime.wire.volume import MIB, Shares
 CHECK_AGAIN_S: Final = 1.0
 DOUBT_S_MAX: Final = 60.0
 STOP_S_MAX: Final = 30.0
-START_S_MAX: Final = 120.0
 CONTINUES: Final = (
     "an earlier recovery is unfinished. It continues with the data that it chose. If the members "
     "sign a genesis but cannot load that data, recover again, and name other data with --backup"
@@ -493,7 +492,7 @@ def stopped(layout: Layout) -> Iterator[Stop]:
         lock.release()
 
 
-def start(layout: Layout, stop: Stop, emit: Emit) -> ClusterStatus:
+def start(layout: Layout, stop: Stop, emit: Emit, show_progress: Emit) -> ClusterStatus:
     """Start the new cluster, and wait until it serves requests. Raises LocalError."""
     supervisor = None
     if stop.is_service:
@@ -503,4 +502,4 @@ def start(layout: Layout, stop: Stop, emit: Emit) -> ClusterStatus:
             lock = SupervisorLock.take(layout)
             supervisor = control.start_detached(layout, lock)
             lock.release()  # the supervisor has inherited the lock
-    return control.wait_available(layout, supervisor, START_S_MAX, emit)
+    return control.wait_available(layout, supervisor, None, emit, show_progress)

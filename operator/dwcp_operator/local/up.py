@@ -35,6 +35,7 @@ from dwcp_operator.plan.differences import describe_allowance
 from dwcp_operator.resource.cluster import ClusterSpec, ClusterStatus, DWCPCluster
 from dwcp_operator.resource.sites import HOW_TO, policy_line
 from dwcp_operator.status.readiness import inconsistency_in
+from dwcp_runtime.progress import STALL_S, ignore_progress
 
 _DEFAULT_DIRECTORY: Final = Path(".dwcp")
 _PROBLEMS: Final = (("Available", "False"), ("Degraded", "True"))
@@ -136,12 +137,16 @@ async def _read_only_warning(data_dir: Path, policy: Policy) -> str | None:
 
 
 def wait_started(
-    layout: Layout, supervisor: subprocess.Popen[bytes], timeout_s: float, emit: Emit
+    layout: Layout,
+    supervisor: subprocess.Popen[bytes],
+    timeout_s: float | None,
+    emit: Emit,
+    show_progress: Emit = ignore_progress,
 ) -> ClusterStatus:
     """Wait until a new supervisor has started the cluster. Raises LocalError."""
-    status = control.wait_available(layout, supervisor, timeout_s, emit)
+    status = control.wait_available(layout, supervisor, timeout_s, emit, show_progress)
     # An earlier supervisor that was killed may have left its gateway running.
-    control.wait_stale_gateway_gone(layout, timeout_s)
+    control.wait_stale_gateway_gone(layout, timeout_s or STALL_S)
     return status
 
 
@@ -151,10 +156,14 @@ def cancel_start(layout: Layout, supervisor: subprocess.Popen[bytes]) -> None:
     control.down(layout)
 
 
-def wait_applied(layout: Layout, timeout_s: float, emit: Emit) -> ClusterStatus:
+def wait_applied(
+    layout: Layout, timeout_s: float | None, emit: Emit, show_progress: Emit = ignore_progress
+) -> ClusterStatus:
     """Wait until the running supervisor has applied the stored manifest. Raises LocalError."""
-    applied = changes.follow(layout, lambda resource: resource.is_applied, timeout_s, emit)
-    control.wait_stale_gateway_gone(layout, timeout_s)
+    applied = changes.follow(
+        layout, lambda resource: resource.is_applied, timeout_s, emit, show_progress
+    )
+    control.wait_stale_gateway_gone(layout, timeout_s or STALL_S)
     return ClusterStatus.model_validate(applied.status)
 
 

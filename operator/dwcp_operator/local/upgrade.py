@@ -40,12 +40,15 @@ from dwcp_operator.local.processes import (
 )
 from dwcp_replica.durable.datadir import check_version
 from dwcp_replica.durable.faults import ForeignDirectory
+from dwcp_runtime.progress import STALL_S, ignore_progress
 
 SERVICE: Final = "DWCP_SERVICE"
 """This environment variable is 1 if the supervisor runs under a service manager like systemd."""
 
 
-def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
+def restart(
+    layout: Layout, timeout_s: float | None, emit: Emit, show_progress: Emit = ignore_progress
+) -> Resource:
     """Restart a running cluster with the installed version of DWCP. Raises LocalError."""
     try:
         for member in open_layout(layout.root).file.members:
@@ -65,15 +68,15 @@ def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
     if supervisor is not None:
         emit("upgrading the supervisor")
         replace = _replace_service if is_foreground else _replace_supervisor
-        replace(layout, supervisor, time.monotonic() + timeout_s)
-    now = changes.follow(layout, is_done, timeout_s, emit)
+        replace(layout, supervisor, time.monotonic() + (timeout_s or STALL_S))
+    now = changes.follow(layout, is_done, timeout_s, emit, show_progress)
     # Upgrade the gateway last, because old members may not understand a new gateway's requests.
     gateway = find_outdated(read_process(layout.gateway_file))
     if gateway is not None:
         emit("upgrading the gateway")
         port = port_of(gateway)
         terminate(gateway)  # the supervisor starts it again
-        control.wait_next_gateway(layout, gateway, port, timeout_s)
+        control.wait_next_gateway(layout, gateway, port, timeout_s or STALL_S)
     return now
 
 

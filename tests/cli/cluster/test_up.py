@@ -314,6 +314,7 @@ def test_a_failed_start_shows_the_logs(cluster: Local, monkeypatch: pytest.Monke
         control.wait_available(layout, supervisor, 1, progress.append)
     assert "quickstart-1 stopped (exit code 78)" in str(failed.value)
     assert "lost-identity" in str(failed.value)
+    assert '"event"' not in str(failed.value)
     assert re.search(r"\d s left.*not ready: .*quickstart-1, quickstart-2", progress[-1])
     assert cluster.pids()["quickstart-0"] is not None, "the members that can serve reads stay up"
     cluster.here("down")

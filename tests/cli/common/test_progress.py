@@ -8,7 +8,8 @@ from contextlib import redirect_stderr
 
 import pytest
 
-from dwcp_cli.common.progress import progress
+from dwcp_cli.common.progress import progress, progress_line
+from support.kube.simulated.platform import Clock
 
 
 @pytest.mark.slow
@@ -26,7 +27,19 @@ def test_the_time_left_is_shown_on_a_terminal() -> None:
     assert re.search(rb"waiting: at most 5\d\d s left", shown)
 
 
-def test_no_progress_is_written_to_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
+def test_quick_work_writes_nothing_to_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
     with progress("waiting"):
         pass
     assert capsys.readouterr() == ("", "")
+
+
+def test_a_pipe_gets_a_plain_line_every_half_minute(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Clock()
+    monkeypatch.setattr("dwcp_cli.common.progress.time", clock)
+    with progress_line() as show:
+        for second in range(70):
+            show(f"copying: {second}")
+            clock.now_s += 1
+    assert capsys.readouterr() == ("", "copying: 30\ncopying: 60\n")

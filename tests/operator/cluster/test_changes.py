@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from dwcp_operator.cluster import changes
 from dwcp_operator.cluster.actions import offers_of
 from dwcp_operator.cluster.changes import (
     ChangeError,
@@ -17,8 +18,10 @@ from dwcp_operator.cluster.changes import (
     RotateKey,
     Scale,
     SetMode,
+    StatusDeadline,
     annotation,
     patched,
+    wait_until,
 )
 from dwcp_operator.resource.cluster import (
     PAUSED_ANNOTATION,
@@ -26,6 +29,7 @@ from dwcp_operator.resource.cluster import (
     RESTART_ANNOTATION,
     ROTATE_KEYS_ANNOTATION,
 )
+from support.kube.simulated.platform import Clock
 
 IDLE = Resource(
     {
@@ -112,3 +116,34 @@ def test_the_console_offers_a_site_only_what_it_may_do_alone() -> None:
     offers = offers_of(Resource(patched(now.raw, {"spec": {"policy": {}}})))
     assert [(one.kind, one.choices) for one in offers if not one.refusal] == [("replace", ("b",))]
     assert not any(one.refusal for one in offers_of(IDLE))
+
+
+def test_only_a_new_state_postpones_the_deadline() -> None:
+    deadline = StatusDeadline(None, 0, stall_s=10)
+    deadline.follow({"lastProgress": "first", "progress": "2 GiB"}, 5)
+    deadline.follow({"lastProgress": "first", "progress": "1 GiB"}, 9)
+    assert deadline.left_s(15) == 0
+    for now_s, updated in ((20, 1), (25, 2), (30, 1), (33, 2)):
+        deadline.follow({"upgrade": {"updated": updated}}, now_s)
+    assert deadline.left_s(35) == 0
+
+
+def test_a_wait_shows_progress_and_ends_when_it_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock()
+    monkeypatch.setattr(changes, "time", clock)
+    monkeypatch.setattr(changes, "POLL_S", 0)
+    amounts = iter(range(50))
+    step = {"type": "Progressing", "status": "True", "reason": "Copying", "message": "waiting"}
+
+    def read() -> Resource:
+        clock.now_s += 30
+        progress = f"{next(amounts, 50)} MiB"
+        status = {"observedGeneration": 1, "conditions": [step], "progress": progress}
+        return Resource(IDLE.raw | {"status": status})
+
+    lines: list[str] = []
+    shown: list[str] = []
+    with pytest.raises(ChangeError, match="after 120 s without progress"):
+        wait_until(lambda _: False, read, None, lines.append, "", show_progress=shown.append)
+    assert shown[-1] == "50 MiB"
+    assert lines == ["waiting (0 s so far)"]
