@@ -59,6 +59,10 @@ class StateTree(Protocol):
         """True if the state at the checkpoint with this log index can be sent to peers."""
         ...
 
+    def keep_for(self, peer: int, index: int) -> None:
+        """Try to keep the state at this checkpoint while the peer goes on fetching it."""
+        ...
+
     def shown(self, index: int) -> RangeReader:
         """Return a reader for the state at a checkpoint. `holds(index)` must be True."""
         ...

@@ -9,8 +9,8 @@ consensus engine runs the transfer through the `StateTree` interface, which this
 
 The state consists of key-value pairs, called *records*. A *view* is a read-only snapshot of the
 records at a saved checkpoint, and transfers are served from views. Views occupy disk space, so only
-VIEWS_MAX of them are kept. If a view closes during a transfer, the fetching replica continues with
-a newer checkpoint, and fetches only the parts that differ.
+the newest ones are kept, and one for each replica that is fetching. If a view closes during a
+transfer, that replica continues with a newer checkpoint, and fetches only the parts that differ.
 """
 
 from __future__ import annotations
@@ -27,6 +27,17 @@ from dwcp_runtime.wire.state import StateRange
 from dwcp_runtime.wire.volume import checkpoint_bytes
 
 VIEWS_MAX: Final = 4
+"""The number of newest views that are kept even if nobody fetches from them."""
+IDLE_SAVES_MAX: Final = 16
+"""A replica loses its older view if it fetches nothing while this many checkpoints are saved."""
+
+
+@dataclass(slots=True)
+class _Fetcher:
+    """Another replica that copies the checkpoint at `index`."""
+
+    index: int
+    idle_saves: int = 0
 
 
 @dataclass(slots=True)
@@ -47,6 +58,7 @@ class CheckpointStore:
         self._store = store
         self._records = store.storage
         self._views: dict[int, View] = {}
+        self._fetchers: dict[int, _Fetcher] = {}
         self._sealed: list[int] = []
         self._stable = 0
         self.saved = store.applied_index
@@ -192,8 +204,14 @@ class CheckpointStore:
         if (same := self._views.pop(index, None)) is not None:
             same.close()
         self._views[index] = self._records.view()
+        in_use = set()
+        for fetcher in self._fetchers.values():
+            fetcher.idle_saves += 1
+            if fetcher.idle_saves < IDLE_SAVES_MAX:
+                in_use.add(fetcher.index)
         for old in sorted(self._views)[:-VIEWS_MAX]:
-            self._views.pop(old).close()
+            if old not in in_use:
+                self._views.pop(old).close()
 
     # --- StateTree -------------------------------------------------------------------------------
 
@@ -223,6 +241,10 @@ class CheckpointStore:
         """True if other replicas can fetch the checkpoint at this index."""
         view = self._views.get(index)
         return view is not None and view.is_open
+
+    def keep_for(self, peer: int, index: int) -> None:
+        """Keep the view of this checkpoint open while the peer goes on fetching from it."""
+        self._fetchers[peer] = _Fetcher(index)
 
     def shown(self, index: int) -> RangeReader:
         """Return the view of the checkpoint at this index. Check `holds` first."""

@@ -34,15 +34,36 @@ from dwcp_replica.consensus.effects import (
 KEPT_BYTES_MAX: Final = 32 * 1024 * 1024
 """The maximum total size of the old entries that are spared for slower members."""
 BEHIND_WINDOWS_MAX: Final = 4
-"""If execution lags by more windows than this, a state transfer is faster than executing the log.
+"""If execution lags by more windows than this, fetching a small state is faster than executing.
 
 A *window* is the number of entries between PBFT's low and high water marks.
 """
+BEHIND_INTERVALS_MAX: Final = 4
+"""The like limit on bytes during a state transfer, as a multiple of those between checkpoints."""
+STATE_PER_BACKLOG_BYTE: Final = 64
+BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
+"""A large state takes long to fetch, so more entries may wait: this part of it, up to this size."""
+ENTRY_OVERHEAD_BYTES: Final = 1024
+"""About the memory that an entry needs besides its body."""
 
 
 def is_far_behind(core: Core) -> bool:
     """True if execution, or a state transfer, cannot keep up with the other members."""
-    return core.log.last - state_index(core) > BEHIND_WINDOWS_MAX * core.checkpoints.window
+    index = state_index(core)
+    entries = core.log.last - index
+    body_bytes = core.log.bytes_after(index)
+    are_many = entries > BEHIND_WINDOWS_MAX * core.checkpoints.window
+    are_large = body_bytes > BEHIND_INTERVALS_MAX * core.checkpoints.interval_bytes
+    if are_many or (are_large and core.execution.transfer is not None):
+        return body_bytes + entries * ENTRY_OVERHEAD_BYTES > backlog_bytes_max(core)
+    return False
+
+
+def backlog_bytes_max(core: Core) -> int:
+    """The size of waiting entries up to which executing them is better than a new transfer."""
+    ranges = core.execution.state.own().table().ranges
+    state_bytes = sum(range_.size_bytes for range_ in ranges)
+    return min(state_bytes // STATE_PER_BACKLOG_BYTE, BACKLOG_BYTES_MAX)
 
 
 def state_index(core: Core) -> int:

@@ -140,7 +140,7 @@ def set_stable(core: Core, certificate: Certificate) -> None:
     core.checkpoints.forget_compared_states()
     # If this replica has lost its state or is far behind, copy the state at the new checkpoint.
     lost = core.execution.stateless and core.execution.transfer is None
-    if (collection.is_far_behind(core) or lost) and core.execution.shows_state:
+    if core.execution.shows_state and (lost or collection.is_far_behind(core)):
         stamp_ms = core.log.stamp_at(header.index)
         body = core.log.body_at(header.index)
         state_transfer.begin(core, certificate, stamp_ms, body)

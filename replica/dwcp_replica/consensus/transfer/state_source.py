@@ -54,6 +54,9 @@ def on_fetch_state(core: Core, sender: int, message: FetchState) -> None:
         return
     if not core.execution.state.holds(index):
         return
+    # A large state takes many checkpoints to fetch. If the peer had to follow each of them,
+    # scattered writes could change the ranges faster than it can fetch them again.
+    core.execution.state.keep_for(sender, index)
     state = core.execution.state.shown(index)
     count = len(state.table().ranges)
     numbers = [page_span(number).start for number in message.pages]

@@ -384,6 +384,7 @@ def test_a_transfer_moves_to_newer_checkpoints_until_it_completes(
     monkeypatch.setattr("dwcp_replica.consensus.transfer.state_source.PARTS_AT_ONCE", 1)
     monkeypatch.setattr(state_transfer, "PARTS_AT_ONCE", 1)
     monkeypatch.setattr("dwcp_replica.store.checkpoint_store.VIEWS_MAX", 1)
+    monkeypatch.setattr("dwcp_replica.store.checkpoint_store.IDLE_SAVES_MAX", 0)
     monkeypatch.setattr("dwcp_replica.store.digest.RANGE_SIZE_MAX", 12_000)
     monkeypatch.setattr("dwcp_replica.consensus.state_ranges.PAGE_RANGES", 2)
     talk = left_behind(keys=1200)
