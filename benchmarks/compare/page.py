@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from compare import edits_page, regions_page
+from compare import edits_page, regions_page, sizing_page
 from compare.tables import Run, head, row, source, values
 from dwcp_sim.page import rewritten
 
@@ -33,7 +33,7 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
     blocks: dict[str, dict[str, Iterable[str]]] = {
         PERFORMANCE: {name: lines(run) if run else () for name, lines in shown.items()},
         "README.md": {"figures": _summary(run, runs.get("regions")) if run else ()},
-        "docs/reference/sizing.md": {"cpu": _cpu(runs)},
+        "docs/reference/sizing.md": {"cpu": _cpu(runs), "tasks": sizing_page.tasks(runs)},
         "benchmarks/README.md": {"results": _results(runs)},
         edits_page.PAGE: {"edits": edits_page.section(runs["edits"]) if "edits" in runs else ()},
     }
@@ -166,6 +166,8 @@ def _cpu(runs: Runs) -> Iterator[str]:
 
 def _results(runs: Runs) -> Iterator[str]:
     for part, run in runs.items():
+        if part in sizing_page.PARTS:
+            continue
         keys = f", puts on {run['keys']:,} keys" if "keys" in run else ""
         yield from (f"**{part}** ([data](results/{part}.json); {source(run)}{keys})", "")
         yield from head("what", "measured")
