@@ -26,6 +26,7 @@ import lmdb
 
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
+from dwcp_replica.durable.lmdb_keys import KeyReader
 from dwcp_replica.durable.lmdb_table import LmdbTable
 from dwcp_replica.store.digest import LISTING
 from dwcp_runtime.wire.state import StateRange
@@ -99,6 +100,7 @@ class LmdbFile:
         self.meta_db = LmdbTable(self.env, b"meta")
         self._map_bytes = self.env.info()["map_size"]
         self.page_bytes: int = self.env.stat()["psize"]
+        self.key_reader = KeyReader(self.directory / DATA, b"records", self.page_bytes)
         self.read = self.env.begin()
         """A read transaction that sees the state after the last complete write."""
 
@@ -205,6 +207,7 @@ class LmdbFile:
         self.close_views()
         self.read.abort()
         self.env.close()
+        self.key_reader.close()
 
     def close_views(self) -> None:
         """Close all snapshots."""

@@ -320,19 +320,22 @@ class KeyRecords:
                 # has grown since we cached it, so extend the cached gap to include this record.
                 between = (key, high) if order.get("reverse") else (low, key + b"\0")
                 self._gaps.mark(*between, is_gap=True)
-            gap_low, gap_high = self._gap_around(key)
+            gap_low, gap_high = self._gap_around(key, **order)
             if order.get("reverse"):
                 high = gap_low
             else:
                 low = gap_high
 
-    def _gap_around(self, hidden: bytes) -> tuple[bytes, bytes]:
+    def _gap_around(self, hidden: bytes, *, reverse: bool = False) -> tuple[bytes, bytes]:
         low, high, is_gap = self._gaps.around(hidden)
         if not is_gap:
             start = _KEY_STARTS[hidden[:1]]
             pending = self._pending
-            earlier = self._scan_stored(low, hidden, reverse=True)
-            low = next((key + b"\0" for key, _ in earlier if key[start:] not in pending), low)
+            if reverse:
+                earlier = self._scan_stored(low, hidden, reverse=True)
+                low = next((key + b"\0" for key, _ in earlier if key[start:] not in pending), low)
+            else:
+                low = hidden  # finding the real start would read all values up to there
             later = self._records.keys(hidden, high)
             high = next((key for key in later if key[start:] not in pending), high)
             self._gaps.mark(low, high, is_gap=True)
