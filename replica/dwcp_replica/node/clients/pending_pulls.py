@@ -231,7 +231,7 @@ class PendingPulls:
         """
         self._seen_revision = self._store.revision
         written = self._store.key_store.keys.take_written()  # None after a state transfer
-        if not self._waiting or written == set():
+        if not self._waiting or written == []:
             return
         keys = sorted(written or ())
         new = set(self._arrived)

@@ -27,6 +27,8 @@ from dwcp_replica.store.records import ReadableRecords
 
 KEY_WEIGHT: Final = 256
 """A key's *weight* estimates the time to read the key. It is the key's length plus this number."""
+REFRESHED_BLOCKS_MAX: Final = 64
+"""How many blocks one scan counts. Starting a scan costs more than counting a block."""
 _END: Final = after(LIVE)
 
 
@@ -67,25 +69,36 @@ class KeyIndex:
     def refresh(self, start: bytes = LIVE, end: bytes = _END) -> bool:
         """Recount the first stale block that begins in [start, end).
 
-        An oversized block is split, and only its first part is counted. Returns False if no stale
+        An oversized block is split, and only its first parts are counted. Returns False if no stale
         block was found.
         """
         low = next(self._stale.irange(start), end)
         if low >= end:
             return False
         at = bisect_left(self._bounds, low)
+        bounds = [low]
+        counts = []
+        weights = []
         count = 0
         weight = 0
         for key in self._records.keys(low, self._bounds[at + 1]):
             if weight >= self._block_weight:
-                self._split(at, key)
-                break
+                if key >= end or len(bounds) == REFRESHED_BLOCKS_MAX:
+                    self._split(at, key)
+                    break
+                bounds.append(key)
+                counts.append(count)
+                weights.append(weight)
+                count = 0
+                weight = 0
             count += 1
             weight += KEY_WEIGHT + len(key)
         self._stale.remove(low)
-        self._counts[at] = count
-        self._weights[at] = weight
-        self._drop_if_empty(at)
+        self._bounds[at : at + 1] = bounds
+        self._counts[at : at + 1] = [*counts, count]
+        self._weights[at : at + 1] = [*weights, weight]
+        if self._is_needless(at):
+            self._drop(at, at + 1)
         return True
 
     def added(self, key: bytes) -> None:
@@ -100,13 +113,20 @@ class KeyIndex:
         """Record that these keys were deleted."""
         keys = sorted(keys)
         start = 0
+        # Dropping a block moves all later blocks. So neighbors are dropped together.
+        emptied: list[range] = []
         while start < len(keys):
             at = bisect_right(self._bounds, keys[start]) - 1
             end = bisect_left(keys, self._bounds[at + 1], start)
             self._counts[at] -= end - start
             self._weights[at] -= KEY_WEIGHT * (end - start) + sum(map(len, keys[start:end]))
-            self._drop_if_empty(at)
+            if self._is_needless(at):
+                is_neighbor = bool(emptied) and emptied[-1].stop == at
+                first = emptied.pop().start if is_neighbor else at
+                emptied.append(range(first, at + 1))
             start = end
+        for blocks in reversed(emptied):
+            self._drop(blocks.start, blocks.stop)
 
     def restored(self, keys: Iterable[bytes]) -> None:
         """Mark the blocks of these keys as stale, after changes to the keys were undone.
@@ -125,9 +145,12 @@ class KeyIndex:
         self._weights.insert(at + 1, 0)
         self._stale.add(key)
 
-    def _drop_if_empty(self, at: int) -> None:
-        if at and not self._counts[at] and self._bounds[at] not in self._stale:
-            del self._bounds[at], self._counts[at], self._weights[at]
+    def _is_needless(self, at: int) -> bool:
+        return at > 0 and not self._counts[at] and self._bounds[at] not in self._stale
+
+    def _drop(self, start: int, stop: int) -> None:
+        for column in (self._bounds, self._counts, self._weights):
+            del column[start:stop]
 
     def _walk(self, low: bytes, high: bytes) -> int:
         return len(list(self._records.keys(low, high))) if low < high else 0

@@ -84,6 +84,8 @@ from dwcp_replica.store.undo import UndoRecords
 
 PUT_DONE: Final = PutResponse()
 """The result of a put that returns no previous value. It counts as 0 bytes in an answer."""
+_COPIED_KEYS_MAX: Final = 8192
+"""A large delete updates the index in parts, because a second copy of all keys is slow to make."""
 
 _decode_live = decoder(Live)
 _decode_dead = decoder(Tip)
@@ -130,14 +132,15 @@ class Mvcc:
         self._event_log = EventLog(self.records)
         self._stored = records
         self.index = KeyIndex(self.records, limits.block_weight)
-        self._written: set[bytes] | None = None
+        self._written: list[bytes] | None = None
         self.recent = RecentWrites(head.revision)
         self.changed: list[TrailChange] = []
         """The changes of the current operation. The audit trail takes them after each operation."""
 
-    def take_written(self) -> set[bytes] | None:
+    def take_written(self) -> list[bytes] | None:
         """The keys that may have changed since the last call, or None at the first call."""
-        written, self._written = self._written, set()
+        written = self._written
+        self._written = []
         return written
 
     @property
@@ -403,7 +406,8 @@ class Mvcc:
                 self._require_mutable(key)
         revision = self.head.revision + 1
         self.records.delete_later(keys, (revision, self._sub))
-        self.index.removed([LIVE + key for key in keys])
+        for start in range(0, len(keys), _COPIED_KEYS_MAX):
+            self.index.removed([LIVE + key for key in keys[start : start + _COPIED_KEYS_MAX]])
         self.head.add_change(encode(keys))
         self._sub += len(keys)
         if self._sub <= AUDITED_KEYS_MAX:
@@ -413,7 +417,7 @@ class Mvcc:
                 TrailChange(revision, "delete", keys[0], 0, keys[-1] + b"\0", len(keys))
             )
         if self._written is not None:
-            self._written.update(keys)
+            self._written.extend(keys)
         for key in keys[-WRITES_MAX:]:
             self.recent.add(revision, key)
 
@@ -462,7 +466,7 @@ class Mvcc:
         self._sub += 1
         self.changed.append(TrailChange(revision, "delete" if now is None else "put", key, lease))
         if self._written is not None:
-            self._written.add(key)
+            self._written.append(key)
         self.recent.add(revision, key)
 
     def _dead(self, key: bytes) -> Tip | None:

@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+from typing import SupportsIndex
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -80,3 +82,26 @@ def test_after_a_restart_a_count_reads_only_its_own_range() -> None:
     assert counter.count(keys[2000], keys[2100]) == 100
     assert 100 <= sum(counter._counts) < 150, "a second count must not walk the range again"
     assert counter.count(LIVE, after(LIVE)) == 5000
+
+
+class CountingList(list[int]):
+    deletions = 0
+
+    def __delitem__(self, where: SupportsIndex | slice) -> None:
+        self.deletions += 1
+        super().__delitem__(where)
+
+
+def test_a_large_delete_moves_the_later_blocks_once_for_each_interval() -> None:
+    records = MemoryRecords()
+    keys = [LIVE + b"%04d" % number for number in range(3000)]
+    records.update(dict.fromkeys(keys, b""))
+    counter = index.KeyIndex(records, KeyLimits().block_weight)
+    assert counter.count(LIVE, after(LIVE)) == 3000
+    counts = CountingList(counter._counts)
+    counter._counts = counts
+    deleted = keys[100:1100] + keys[1500:2500]
+    records.update(dict.fromkeys(deleted))
+    counter.removed(deleted)
+    assert counts.deletions == 2
+    assert counter.count(keys[50], keys[2600]) == 550
