@@ -405,6 +405,13 @@ URGENT_SLICES_MAX: Final = 32
 
 This makes room for new writes sooner.
 """
+FEW_URGENT_SLICES_VERSION: Final = 2
+FEW_URGENT_SLICES_MAX: Final = 4
+URGENT_ROOM_BYTES: Final = 16 * 1024**2
+"""From this cluster version on, an entry processes fewer slices, and only one if this much is free.
+
+Reading the values of 32 slices from the disk would stop all writes for seconds.
+"""
 COMPACT_AHEAD_PART: Final = 64
 COMPACT_AHEAD_BYTES_MAX: Final = 32 * 1024
 """When a request forces a compaction, extra space is freed for the next few small requests."""

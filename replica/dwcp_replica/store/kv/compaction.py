@@ -34,6 +34,8 @@ from dwcp.wire.constants import (
     COMPACT_AHEAD_BYTES_MAX,
     COMPACT_AHEAD_PART,
     EVENTS_PER_SLICE,
+    FEW_URGENT_SLICES_MAX,
+    FEW_URGENT_SLICES_VERSION,
     IDLE_EVENTS_PER_SLICE,
     RETENTION_MARKS_MAX,
     RETENTION_STEPS,
@@ -48,10 +50,11 @@ from dwcp_replica.store.kv.quota import Quota
 class Compactor:
     """Compacts the history of `keys`."""
 
-    def __init__(self, keys: Mvcc, quota: Quota, settings: Settings) -> None:
+    def __init__(self, keys: Mvcc, quota: Quota, settings: Settings, version: int) -> None:
         self._keys = keys
         self._quota = quota
         self._settings = settings
+        self._has_few_slices = version >= FEW_URGENT_SLICES_VERSION
 
     @property
     def has_work(self) -> bool:
@@ -71,10 +74,7 @@ class Compactor:
         """
         keys = self._keys
         head = self._keys.head
-        for _ in range(URGENT_SLICES_MAX):
-            keys.records.advance(is_short=not (is_idle or self._quota.is_nearly_full))
-            if not (keys.records.has_work and self._quota.is_nearly_full):
-                break
+        self._continue_deletes(is_idle=is_idle)
         if (revision := self._scheduled(now_ms)) > head.compacted:
             head.compact(revision)
         if self._needs_mark(now_ms):
@@ -88,6 +88,16 @@ class Compactor:
                 head.end_revision()
             head.compact(keys.revision_that_frees(self._excess_bytes, EVENTS_PER_SLICE))
         keys.collect(IDLE_EVENTS_PER_SLICE if is_idle else EVENTS_PER_SLICE)
+
+    def _continue_deletes(self, *, is_idle: bool) -> None:
+        records = self._keys.records
+        quota = self._quota
+        for _ in range(FEW_URGENT_SLICES_MAX if self._has_few_slices else URGENT_SLICES_MAX):
+            records.advance(is_short=not (is_idle or quota.is_nearly_full))
+            if not (records.has_work and quota.is_nearly_full):
+                return
+            if self._has_few_slices and not quota.is_about_to_refuse:
+                return
 
     def make_room(self) -> None:
         """Free as much history as the last request has added, if the history is too large."""

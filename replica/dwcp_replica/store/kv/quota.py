@@ -35,6 +35,7 @@ from dwcp.wire.constants import (
     QUOTA_EXCESS_BYTES,
     RECOVERED_SIXTEENTHS,
     SIXTEENTHS,
+    URGENT_ROOM_BYTES,
 )
 from dwcp.wire.operations import Failure
 from dwcp.wire.records import Settings
@@ -151,6 +152,11 @@ class Quota:
     def is_nearly_full(self) -> bool:
         """True if the data exceeds 14/16 of the quota. Always False in a cluster of sites."""
         return self.data_bytes > self._used_bytes_max(is_full=True)
+
+    @property
+    def is_about_to_refuse(self) -> bool:
+        """True if the data is at its limit, or if the next few entries could take it there."""
+        return self.data_bytes + URGENT_ROOM_BYTES > self._used_bytes_max(is_full=self.head.full)
 
     def update_alarm(self) -> None:
         """Raise or clear the NOSPACE alarm according to the current size."""

@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from msgspec import structs
 
 from dwcp.wire.audit import SITE_OWNER
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
 from dwcp.wire.operations import DocumentRequest
 from dwcp.wire.records import EpochRecord, Settings
@@ -84,14 +85,16 @@ class Tables:
         """
         sites = sites_of(record)
         self.leases.enter(record)
-        self.set_settings(record.settings, sites)
+        self.set_settings(record.settings, sites, record.version)
         self.access.enter(record)
 
-    def set_settings(self, settings: Settings, sites: Sites | None = None) -> None:
+    def set_settings(
+        self, settings: Settings, sites: Sites | None = None, version: int = CLUSTER_VERSION
+    ) -> None:
         """Switch to new settings, without changing the replicated state."""
         self.keys.append_only = tuple(prefix.encode() for prefix in settings.append_only)
         self.quota = Quota(self.keys, self.records, settings, sites)
-        self.compactor = Compactor(self.keys, self.quota, settings)
+        self.compactor = Compactor(self.keys, self.quota, settings, version)
 
     def mark(self) -> None:
         """Set a savepoint. End it with `keep` or `undo`. Savepoints can be nested."""

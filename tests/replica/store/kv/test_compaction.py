@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from dwcp.wire.constants import (
     EVENTS_PER_SLICE,
@@ -153,3 +154,20 @@ def test_a_restarted_member_compacts_at_the_same_places(keep_ms: int) -> None:
         assert restarted.store.digest() == steady.store.digest()
         restarted.store = Store(restarted.genesis, records=restarted.store.storage)
     assert steady.compacted > 50
+
+
+@pytest.mark.parametrize(
+    ("version", "room_bytes", "slices"), [(1, 100 * MIB, 32), (2, 100 * MIB, 1), (2, MIB, 4)]
+)
+def test_a_nearly_full_store_weighs_few_deleted_values_in_one_entry(
+    version: int, room_bytes: int, slices: int
+) -> None:
+    value_bytes = 20_000
+    limits = KeyLimits(at_once_keys_max=1, slice_bytes_max=value_bytes)
+    log = SmallStore(limits, quota_bytes=8192 * MIB)
+    log.store.enter(replace(log.store.record, version=version))
+    log.run(*(PutRequest(b"%d" % number, bytes(value_bytes)) for number in range(40)))
+    assert log.quota.resize_machine(7680 * MIB - room_bytes) is None
+    log.run(DeleteRangeRequest(b"\0", b"\0"))
+    assert log.run(PUT) == (PutResponse(),)
+    assert log.store.key_store.keys.records.weighed_bytes // value_bytes == slices
