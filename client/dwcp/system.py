@@ -77,6 +77,17 @@ def sync_file(fd: int) -> None:
         os.fsync(fd)
 
 
+def is_only_user(fd: int) -> bool:
+    """True if we know that this deleted file is not open anywhere else."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            # Linux grants a write lease only if there is no other open file description.
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+            return True
+    return False
+
+
 def sync_data(fd: int) -> None:
     """Like `sync_file`, but the file's timestamps may be lost. Raises OSError."""
     if sys.platform == "linux":

@@ -21,7 +21,6 @@ from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from shlex import quote
-from tempfile import TemporaryDirectory
 from typing import Final
 
 import click
@@ -73,6 +72,7 @@ from dwcp_operator.backups.runs import repeat, save_failure, save_result
 from dwcp_operator.backups.storage import is_bucket, open_storage
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.gitignore import ignore_backups
+from dwcp_runtime.large_files import scratch_directory
 from dwcp_runtime.os_errors import explain
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
@@ -226,8 +226,8 @@ def create(
         """Take one backup, and return the exit code."""
         attempt = None
         try:
-            with TemporaryDirectory() as scratch:
-                attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), series, warn)
+            with scratch_directory() as scratch:
+                attempt = Attempt(data_dir, permit_file, catalog, scratch, series, warn)
                 row = attempt.run(policy, timeout_s, stopped, _print_removed)
         except (NotTakenError, BadCluster, BackupError, OSError) as error:
             print_error(error)
@@ -579,11 +579,11 @@ def serve(
     with (
         exit_on(EXIT_REFUSED, OSError, AdminError),
         exit_on_backup_errors(),
-        TemporaryDirectory() as scratch,
+        scratch_directory() as scratch,
     ):
         key = encryption.read_key(key_file)
         sources = Sources(trusted, warn, key, at, revision, tls, accepts_unproven=accepts_unproven)
-        file = Path(scratch, "backup")
+        file = scratch / "backup"
         files = TlsFiles.in_directory(tls)
         # Do not look for a member's files, because the volume may have lost them all.
         is_for_backups = bool(genesis or at or compare or accepts_loss)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import sys
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 
 from dwcp.errors import BadCluster
@@ -18,6 +17,7 @@ from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import NotTakenError
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.storage import DirectoryStorage
+from dwcp_runtime.large_files import scratch_directory
 from dwcp_runtime.os_errors import explain
 
 TIMEOUT_S: Final = 60.0
@@ -29,8 +29,8 @@ def main() -> None:
     catalog = Catalog(DirectoryStorage(target), None)
     warn = logging.getLogger(__name__).warning
     try:
-        with TemporaryDirectory() as scratch:
-            attempt = Attempt(data_dir, None, catalog, Path(scratch), "", warn)
+        with scratch_directory() as scratch:
+            attempt = Attempt(data_dir, None, catalog, scratch, "", warn)
             attempt.run(BackupPolicy(incremental=0, keep=None, keep_days=0), TIMEOUT_S)
     except (AdminError, BackupError, BadCluster, NotTakenError, OSError) as error:
         sys.exit(explain(error))

@@ -22,7 +22,6 @@ from typing import Final, NamedTuple
 import aiohttp
 import msgspec
 
-from dwcp import system
 from dwcp.identity import Ed25519Signer
 from dwcp.net.ask import as_answered
 from dwcp.net.member_client import MemberClient, MemberError, ask_statuses, clients_of, is_quorum
@@ -30,6 +29,7 @@ from dwcp.net.tls import Trust, pinned
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import agreed_highest, down_max, liars
 from dwcp.wire.records import EpochRecord, Member
+from dwcp_runtime.large_files import PacedWriter, remove_gradually
 from dwcp_runtime.wire.backup import Permit, Versions
 from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
 
@@ -173,15 +173,15 @@ class Downloader:
         method = "POST" if body else "GET"
         url = f"/dwcp/v1/backup{what}"
         headers = {PERMIT_HEADER: base64.b64encode(self.permit).decode()}
+        remove_gradually(path)
         with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:  # noqa: ASYNC230
+            writer = PacedWriter(file)
             try:
                 await client.request(
-                    method, url, body, headers=headers, bytes_max=bytes_max, sink=file.write
+                    method, url, body, headers=headers, bytes_max=bytes_max, sink=writer.write
                 )
             except MemberError as error:
                 raise NotTakenError(str(error)) from None
-            file.flush()
-            system.sync_file(file.fileno())
 
 
 class Survey(NamedTuple):

@@ -43,6 +43,7 @@ from dwcp_replica.store.backup.documents import Holding, document_parts, invento
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.backup.state import batch_of, proves_final
 from dwcp_runtime.files import pieces_of
+from dwcp_runtime.large_files import PacedWriter
 from dwcp_runtime.wire.backup import (
     BackupDamagedError,
     BackupEnd,
@@ -108,12 +109,13 @@ def write(
     path: Path, log_file: Path, marks: ResultMarks, documents: Sequence[BackupPart], end: LogEnd
 ) -> None:
     """Write the backup, copying only the entries from the checked `log_file`. Raises OSError."""
-    with path.open("wb") as out:
+    with path.open("wb") as file:
+        out = PacedWriter(file)
         out.write(framed(BackupEpochs(PackedRecords(), marks)))
         for part in parts_of(pieces_of(log_file)):
             if isinstance(part, BackupEntries) and part.entries:
                 out.write(framed(part))
-        out.writelines(map(framed, (*documents, end.proof)))
+        out.write_all(map(framed, (*documents, end.proof)))
 
 
 @dataclass(frozen=True, slots=True)

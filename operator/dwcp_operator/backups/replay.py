@@ -44,6 +44,7 @@ from dwcp_replica.store.backup.documents import holdings_of, time_of
 from dwcp_replica.store.backup.errors import BackupFaultError, UncheckableError
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_replica.store.backup.state import Importer, batch_of
+from dwcp_runtime.large_files import PacedWriter
 from dwcp_runtime.wire.backup import (
     BackupDamagedError,
     BackupEnd,
@@ -234,7 +235,7 @@ class Replay:
         self._trusted = trusted
         self._at_ms = at_ms
         self._cut = None if at_ms is None else TimeCut(at_ms)
-        self._out = out
+        self._out = None if out is None else PacedWriter(out)
         self._ends_s = ends_s
         self.end = BackupEnd(None)
         self._reached = False

@@ -15,13 +15,11 @@ remove another source's data.
 from __future__ import annotations
 
 import shlex
-import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from dwcp.keys import key_range
 from dwcp.trusted_history import TrustedHistory
@@ -39,6 +37,7 @@ from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
 from dwcp_replica.node.stopped_member import is_volume
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.files import pieces_of, replacing
+from dwcp_runtime.large_files import remove_gradually, scratch_directory
 from dwcp_runtime.wire.backup import framed
 
 
@@ -145,8 +144,8 @@ class Sources:
     def _left_behind(self, backup: Verified, file: Path, volumes: Sequence[str]) -> Iterator[Loss]:
         """Describe the data that the volumes have and the backup lacks."""
         try:
-            with TemporaryDirectory() as scratch:
-                own_file = Path(scratch, "own")
+            with scratch_directory() as scratch:
+                own_file = scratch / "own"
                 own = self._recover_volumes(volumes, own_file)
                 branch = self.find_branch(backup, file, own.origin, own_file)
         except BackupError as error:
@@ -181,13 +180,14 @@ class Sources:
                 for loss in verified.losses:
                     if loss not in verified.importer.losses:
                         self.warn(f"{name}: {loss.text}")
-                copy = shutil.copyfile(draft, draft.with_name(f"source-{len(copies)}"))
+                copy = draft.with_name(f"source-{len(copies)}")
+                copy.hardlink_to(draft)  # the next source replaces the draft with a new file
                 copies.append((name, verified.origin, copy))
                 yield name, verified
 
-        with TemporaryDirectory() as scratch, ExitStack() as stack:
-            draft = Path(scratch, "draft")
-            newest = Path(scratch, "newest")
+        with scratch_directory() as scratch, ExitStack() as stack:
+            draft = scratch / "draft"
+            newest = scratch / "newest"
             best = keep_newest(read_all(draft), draft, newest)
             assert best is not None, "there are several sources"
             for name, origin, copy in copies:
@@ -196,7 +196,7 @@ class Sources:
                         f"compared with {name}, the longest backup {branch}: leave out the "
                         "backups of the history that you do not want"
                     )
-                copy.unlink()
+                remove_gradually(copy)
             sources = replace(self, trusted=self.trusted.for_cluster(best.importer.record(0)))
             replay = stack.enter_context(sources._replay(path))
             replay.take("the newest source", pieces_of(newest))

@@ -20,6 +20,7 @@ from dwcp_operator.backups import bucket_access
 from dwcp_operator.backups.download import SUFFIX
 from dwcp_operator.resource.clouds import AUTHORITY_VARIABLE, cloud_of
 from dwcp_runtime.files import PIECE_BYTES, make_directory, pieces_of, replacing
+from dwcp_runtime.large_files import PacedWriter, remove_gradually
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, ObjectStore
@@ -68,13 +69,13 @@ class DirectoryStorage:
         path = self._path / name
         for old in path.parent.glob(f"*{path.suffix}.*.tmp"):
             if old.stat().st_mtime < time.time() - DAY_S:
-                old.unlink(missing_ok=True)
+                remove_gradually(old)
         with replacing(path) as file:
-            file.writelines(pieces)
+            PacedWriter(file).write_all(pieces)
 
     def delete(self, name: str) -> None:
         """Delete a file."""
-        (self._path / name).unlink(missing_ok=True)
+        remove_gradually(self._path / name)
 
 
 class Bucket:

@@ -16,7 +16,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 
 from dwcp.trust_sources import SHARED_VERIFIER
@@ -42,6 +41,7 @@ from dwcp_replica.node.stopped_member import is_retired, volumes_in
 from dwcp_replica.store.backup.documents import DocumentImporter
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.backup.loss import Loss
+from dwcp_runtime.large_files import scratch_directory
 
 ENTRY_S_MAX: Final = 60.0
 
@@ -122,8 +122,8 @@ class Volumes:
     @contextmanager
     def _read(self, trusted: TrustedHistory) -> Iterator[tuple[Contents, EditPool]]:
         try:
-            with TemporaryDirectory() as scratch, closing(StatePool()) as states:
-                contents = Contents(self._sources(), trusted, states, Path(scratch))
+            with scratch_directory() as scratch, closing(StatePool()) as states:
+                contents = Contents(self._sources(), trusted, states, scratch)
                 documents = DocumentImporter(contents.chain, SHARED_VERIFIER)
                 documents.follow_epochs()
                 edits = EditPool(contents.volumes, documents.rules)

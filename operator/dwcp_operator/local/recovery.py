@@ -74,6 +74,7 @@ from dwcp_operator.status.cluster_status import available_reason
 from dwcp_operator.status.readiness import inconsistency_in
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.files import pieces_of, replacing
+from dwcp_runtime.large_files import PacedWriter
 from dwcp_runtime.wire.volume import MIB, Shares
 
 CHECK_AGAIN_S: Final = 1.0
@@ -169,7 +170,7 @@ def _replace_new_members(layout: Layout, draft: Path) -> Stop:
     with stopped(layout) as stop, changing(layout):
         if _awaits_signatures(layout):
             with replacing(draft) as copy:
-                copy.writelines(pieces_of(layout.backup))
+                PacedWriter(copy).write_all(pieces_of(layout.backup))
             origin = msgspec.msgpack.decode(layout.origin.read_bytes(), type=Origin)
             switch.stage(layout, open_layout(layout.root).manifest, origin, dropped_keys=())
             switch.commit(layout)

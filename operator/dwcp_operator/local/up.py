@@ -20,7 +20,6 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 
 from dwcp.errors import BadCluster
@@ -35,6 +34,7 @@ from dwcp_operator.plan.differences import describe_allowance
 from dwcp_operator.resource.cluster import ClusterSpec, ClusterStatus, DWCPCluster
 from dwcp_operator.resource.sites import HOW_TO, policy_line
 from dwcp_operator.status.readiness import inconsistency_in
+from dwcp_runtime.large_files import scratch_directory
 from dwcp_runtime.progress import STALL_S, ignore_progress
 
 _DEFAULT_DIRECTORY: Final = Path(".dwcp")
@@ -74,8 +74,8 @@ def dry_run(data_dir: Path, wanted: DWCPCluster) -> Update:
     if wanted.spec.restore is not None:
         from dwcp_operator.local.restore import check_backup  # slow to import
 
-        with TemporaryDirectory() as scratch:
-            check_backup(wanted.spec, Path(scratch, "backup"))
+        with scratch_directory() as scratch:
+            check_backup(wanted.spec, scratch / "backup")
     if wanted.spec.site is None:
         change = f"create a cluster with {wanted.spec.replicas} members in {data_dir}"
     else:

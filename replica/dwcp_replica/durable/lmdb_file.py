@@ -8,27 +8,28 @@ makes it atomic:
     undo_write     restore the remembered header pages and size
 
 Undoing needs the old data pages to be intact. So we keep a read transaction open during the write,
-which stops LMDB from reusing those pages. Nothing is synced here; state_files.py does that.
+which stops LMDB from reusing those pages. A member's file is synced by state_files.py.
 """
 
 from __future__ import annotations
 
-import errno
 import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 import lmdb
 
+from dwcp import system
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.lmdb_keys import KeyReader
 from dwcp_replica.durable.lmdb_table import LmdbTable
 from dwcp_replica.store.digest import LISTING
+from dwcp_runtime.large_files import STEP_BYTES, NoRoomError, check_room, free_gradually
 from dwcp_runtime.wire.state import StateRange
 
 DATA: Final = "data.mdb"
@@ -76,8 +77,8 @@ class LmdbFile:
 
     def __init__(self, directory: Path, map_bytes: int) -> None:
         self.directory = directory
-        self.is_temporary = False
-        """True if the file has been unlinked. Such a file cannot be reopened."""
+        self._temporary: BinaryIO | None = None
+        """The file, if it has been unlinked. Such a file cannot be reopened."""
         self._open(map_bytes)
         self._views: list[LmdbView] = []
         self._copying = threading.Lock()
@@ -115,14 +116,21 @@ class LmdbFile:
         pages = self.records_db.pages(self.read) + self.nodes_db.pages(self.read)
         return pages * self.page_bytes
 
+    def make_temporary(self) -> None:
+        """Prepare for the deletion of the directory. The file then lives until `close`."""
+        self._temporary = (self.directory / DATA).open("r+b")
+
     def begin_write(self) -> None:
         """Remember how to undo the coming write. Raises DiskFailure.
 
         If an earlier write is unfinished, we keep that write's undo point. `undo_write` then undoes
         both writes.
         """
-        if self.is_temporary:
+        if self._temporary is not None:
             self._undo = _UndoPoint(b"", self.used_bytes)
+            if self.used_bytes >= STEP_BYTES:  # see large_files.py
+                system.sync_data(self._temporary.fileno())
+                check_room(self.directory.parent)
         elif self._undo is None:
             with _file_errors(), (self.directory / DATA).open("rb") as file:
                 header = file.read(2 * self.page_bytes)
@@ -153,8 +161,10 @@ class LmdbFile:
         undo = self._undo
         if undo is None:
             return
-        if self.is_temporary:
-            raise OSError(errno.ENOSPC, "no room for the state in the temporary directory")
+        if self._temporary is not None:
+            raise NoRoomError(
+                f"no room for the state in {self.directory.parent}: free some space, or set TMPDIR"
+            )
         self._undo = None
         with self._copying, _file_errors():
             self.close()
@@ -208,6 +218,9 @@ class LmdbFile:
         self.read.abort()
         self.env.close()
         self.key_reader.close()
+        if self._temporary is not None and not self._temporary.closed:
+            free_gradually(self._temporary)
+            self._temporary.close()
 
     def close_views(self) -> None:
         """Close all snapshots."""

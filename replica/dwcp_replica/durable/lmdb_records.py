@@ -24,7 +24,6 @@ from functools import partial
 from itertools import chain, islice, pairwise
 from operator import itemgetter
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final, NoReturn, Protocol, Self
 
 import lmdb
@@ -39,6 +38,7 @@ from dwcp_replica.durable.overlay import Overlay
 from dwcp_replica.store.digest import RANGE, RangeDigest, load_table
 from dwcp_replica.store.layout import EVENT, after
 from dwcp_replica.store.records import Target, check_record, check_records
+from dwcp_runtime.large_files import scratch_directory
 
 MAP_BYTES: Final = 32 * 1024**3
 """The initial address space. It needs no memory or disk space, and doubles when it is full."""
@@ -165,9 +165,9 @@ class LmdbRecords:
         Undoing a commit requires reopening the file, which is impossible here. So a failed commit
         raises OSError.
         """
-        with TemporaryDirectory() as scratch:
-            records = cls(Path(scratch))
-        records._file.is_temporary = True
+        with scratch_directory() as scratch:
+            records = cls(scratch)
+            records._file.make_temporary()
         return records
 
     def _load_table(self) -> RangeTable:

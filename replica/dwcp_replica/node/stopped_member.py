@@ -12,7 +12,6 @@ import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 
 import msgspec
@@ -29,6 +28,7 @@ from dwcp_replica.durable.salvage import log_pieces, state_pieces, within_one_bi
 from dwcp_replica.durable.state_files import restore_header
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_runtime.files import pieces_of
+from dwcp_runtime.large_files import scratch_directory
 
 DOCUMENT_FILES: Final = ("documents.db", "documents.db-wal")
 _STATE_FILE: Final = "state/live/data.mdb"
@@ -131,14 +131,14 @@ def _segment(path: Path) -> Iterator[Piece]:
 
 def _state(path: Path) -> Iterator[Piece]:
     state = path.parent.parent
-    with TemporaryDirectory() as scratch:
-        live = Path(scratch, path.parent.name)
+    with scratch_directory() as scratch:
+        live = scratch / path.parent.name
         live.mkdir()
         shutil.copyfile(path, live / path.name)
         # Undo an unsynced commit, as a member does at startup. If that fails, read on.
         with suppress(OSError, struct.error):
-            shutil.copyfile(_regular(state, state / "header"), Path(scratch, "header"))
-            restore_header(Path(scratch))
+            shutil.copyfile(_regular(state, state / "header"), scratch / "header")
+            restore_header(scratch)
         yield from state_pieces(live)
 
 
