@@ -47,7 +47,7 @@ from dwcp_cli.common.options import (
     timeout_option,
 )
 from dwcp_cli.common.output import RESULT, row_text, say, show, warn
-from dwcp_cli.common.progress import progress
+from dwcp_cli.common.progress import byte_progress
 from dwcp_cli.common.trust import (
     ACCEPT_UNPROVEN,
     ANCHOR,
@@ -68,7 +68,13 @@ from dwcp_operator.backups.errors import (
     BackupError,
     RefutedBackupError,
 )
-from dwcp_operator.backups.runs import repeat, save_failure, save_result
+from dwcp_operator.backups.runs import (
+    TimeLimitError,
+    repeat,
+    save_failure,
+    save_result,
+    time_limited,
+)
 from dwcp_operator.backups.storage import is_bucket, open_storage
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.gitignore import ignore_backups
@@ -175,7 +181,9 @@ def keygen(file: Path) -> None:
 @click.option("--permit", "permit_file", type=click.Path(path_type=Path, exists=True), hidden=True)
 @click.option("--result", type=click.Path(path_type=Path), hidden=True)
 @timeout_option(
-    60.0, "How long to keep trying. With --volumes: the time limit for replaying one log entry."
+    None,
+    "The time limit for one backup. By default, a backup continues while it makes progress. With "
+    "--volumes: the time limit for replaying one log entry, by default 60s.",
 )
 @RESULT
 @exit_on_admin_errors()
@@ -193,12 +201,12 @@ def create(
     skip_commands_from: int | None,
     permit_file: Path | None,
     result: Path | None,
-    timeout_s: float,
+    timeout_s: float | None,
 ) -> None:
     """Take a backup of a cluster, and check it."""
     from dwcp_operator.backups.attempt import Attempt, BackupPolicy
     from dwcp_operator.backups.local_deadline import note_interval
-    from dwcp_operator.backups.volumes import Volumes
+    from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
 
     if volumes is None and until is not None:
         raise click.UsageError("--until needs --volumes")
@@ -210,8 +218,9 @@ def create(
     if volumes is not None:
         # Only the Kubernetes operator combines --volumes and --permit.
         is_for_resource = permit_file is not None
+        entry_s_max = timeout_s or ENTRY_S_MAX
         stopped = Volumes(
-            volumes, until, timeout_s, "--until", warn, skip_commands_from, is_for_resource
+            volumes, until, entry_s_max, "--until", warn, skip_commands_from, is_for_resource
         )
     if not re.fullmatch("[a-z0-9.-]{0,63}", series):
         raise click.UsageError("--series: use up to 63 lower-case letters, digits, dots or dashes")
@@ -226,10 +235,13 @@ def create(
         """Take one backup, and return the exit code."""
         attempt = None
         try:
-            with scratch_directory() as scratch:
-                attempt = Attempt(data_dir, permit_file, catalog, scratch, series, warn)
+            with byte_progress() as on_progress, scratch_directory() as scratch:
+                if stopped is not None:
+                    stopped.on_progress = on_progress
+                report = time_limited(on_progress, None if stopped else timeout_s)
+                attempt = Attempt(data_dir, permit_file, catalog, scratch, series, warn, report)
                 row = attempt.run(policy, timeout_s, stopped, _print_removed)
-        except (NotTakenError, BadCluster, BackupError, OSError) as error:
+        except (NotTakenError, TimeLimitError, BadCluster, BackupError, OSError) as error:
             print_error(error)
             save_failure(result, error)
             return _exit_code(error, has_found_cluster=attempt is not None)
@@ -323,8 +335,10 @@ def verify(
     from dwcp_operator.backups.verification import is_excused, judge_all, judge_recent, verify_all
 
     trusted = load_trusted(genesis, anchor, data_dir, _TRUST_ADVICE).with_machines(machines)
-    with exit_on(EXIT_REFUSED, BackupError, OSError):
-        verification = verify_all(source, encryption.read_key(key_file), trusted, _show)
+    with exit_on(EXIT_REFUSED, BackupError, OSError), byte_progress() as on_progress:
+        verification = verify_all(
+            source, encryption.read_key(key_file), trusted, _show, on_progress
+        )
     for error in verification.errors:
         if isinstance(error, RefutedBackupError):
             click.echo(f"{explain(error)}.", err=True)
@@ -380,9 +394,15 @@ def export(
     trusted = load_trusted(genesis, anchor, data_dir, _TRUST_ADVICE).with_machines(machines)
     if file.exists():
         fail(EXIT_REFUSED, f"{file} exists: name a new file with --to")
-    with exit_on(EXIT_REFUSED, OSError, AdminError), exit_on_backup_errors():
+    with (
+        exit_on(EXIT_REFUSED, OSError, AdminError),
+        exit_on_backup_errors(),
+        byte_progress() as on_progress,
+    ):
         key = encryption.read_key(key_file)
-        sources = Sources(trusted, warn, key, at, accepts_unproven=accepts_unproven)
+        sources = Sources(
+            trusted, warn, key, at, accepts_unproven=accepts_unproven, on_progress=on_progress
+        )
         verified = sources.assemble(names, file)
         ignore_backups(file.parent)
     _show(verified.row(str(file), file.stat().st_size))
@@ -445,10 +465,12 @@ def restore(
     with (
         exit_on(EXIT_REFUSED, OSError, AdminError),
         exit_on_backup_errors(),
-        progress("checking the backup"),
+        byte_progress() as on_progress,
     ):
         key = encryption.read_key(key_file)
-        sources = Sources(trusted, warn, key, at, accepts_unproven=accepts_unproven)
+        sources = Sources(
+            trusted, warn, key, at, accepts_unproven=accepts_unproven, on_progress=on_progress
+        )
         verified = prepare_restore(sources, source, new_dir, wanted)
     when = time_text(verified.wall_ms / 1000)
     if verified.finding.is_proven:

@@ -35,7 +35,7 @@ from dwcp_cli.common.exit_codes import (
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
 from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show
-from dwcp_cli.common.progress import progress_line
+from dwcp_cli.common.progress import byte_progress, progress_line
 from dwcp_runtime.addresses import split_address
 from dwcp_runtime.progress import STALL_S
 
@@ -242,7 +242,8 @@ def _prepare(wanted: DWCPCluster | None, data_dir: Path) -> tuple[Layout, Superv
     # parsed --data, but that cluster may have started since then.
     refuse_copy(data_dir)
     try:
-        return prepare(data_dir, wanted, partial(_announce, data_dir))
+        with byte_progress() as on_progress:
+            return prepare(data_dir, wanted, partial(_announce, data_dir), on_progress)
     except AlreadyRunningError:
         raise
     except (LocalError, NoFreePortsError) as error:

@@ -9,7 +9,7 @@ loss. The implementation is in dwcp_operator/local/recovery.py.
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -31,8 +31,9 @@ from dwcp_cli.common.exit_codes import (
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
-from dwcp_cli.common.progress import progress_line
+from dwcp_cli.common.progress import byte_progress, progress_line
 from dwcp_cli.common.trust import ACCEPT_UNPROVEN, GENESIS_HASH, MACHINES, exit_on_backup_errors
+from dwcp_runtime.progress import OnProgress, Progress
 
 if TYPE_CHECKING:
     from dwcp_operator.backups.replay import Verified
@@ -40,6 +41,25 @@ if TYPE_CHECKING:
     from dwcp_operator.local.recovery import Stop
     from dwcp_operator.local.site_recovery import SharedBackup
     from dwcp_operator.resource.cluster import DWCPCluster
+
+
+class _ReadingLine:
+    """A progress line that can make way for a question, and comes back with the next report."""
+
+    def __init__(self) -> None:
+        self._shown = ExitStack()
+        self._on_progress: OnProgress | None = None
+
+    def report(self, progress: Progress) -> None:
+        """Show the progress."""
+        if self._on_progress is None:
+            self._on_progress = self._shown.enter_context(byte_progress())
+        self._on_progress(progress)
+
+    def close(self) -> None:
+        """Erase the line."""
+        self._shown.close()
+        self._on_progress = None
 
 
 @click.command()
@@ -111,15 +131,17 @@ def recover(
         exit_on(EXIT_NO_ANSWER, recovery.QuorumAliveError),
         if_interrupted("To continue, run the same command again."),
         switch.claim(layout) as draft,
+        closing(_ReadingLine()) as line,
     ):
         request = recovery.Request(
-            consents=partial(_consents, yes=yes),
+            consents=partial(_consents, line, yes=yes),
             warn=cache(warn),  # the volumes may be read twice, but each warning is shown once
             backups=backups,
             key=read_key(key_file),
             machines=machines,
             accepts_unproven=accepts_unproven,
             entry_s_max=timeout_s,
+            on_progress=line.report,
         )
         click.echo("Reading what is left of the cluster.", err=True)
         if not site_recovery.is_site(layout, request):
@@ -127,11 +149,14 @@ def recover(
                 raise click.UsageError("-f and --genesis are only for a cluster with sites")
             stop = recovery.replace_cluster(layout, draft, request)
         elif layout.genesis.exists() and not backups:
-            _print_shared(layout, site_recovery.share_backup(layout, draft, request))
+            shared = site_recovery.share_backup(layout, draft, request)
+            line.close()
+            _print_shared(layout, shared)
             return
         else:
             site = site_recovery.SiteRequest(wanted, genesis, emit=cache(_print_note))
             stop = site_recovery.replace_site(layout, draft, request, site)
+        line.close()
         say(f"The old volumes are kept in {data_dir / layout.former.name}.")
         warn(OLD_EXPORTS_WARNING)
         _start(layout, stop)
@@ -172,9 +197,10 @@ def _print_shared(layout: Layout, shared: SharedBackup) -> None:
     show(verified.row(str(shared.file), shared.file.stat().st_size), "\n".join(lines))
 
 
-def _consents(verified: Verified, *, yes: bool) -> bool:
+def _consents(line: _ReadingLine, verified: Verified, *, yes: bool) -> bool:
     from dwcp_operator.backups.catalog import time_text
 
+    line.close()
     for file in verified.files:
         _print_note(f"Backup: {file}")
     when = time_text(verified.wall_ms / 1000)

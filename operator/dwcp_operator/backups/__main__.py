@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import sys
 from pathlib import Path
-from typing import Final
 
 from dwcp.errors import BadCluster
 from dwcp_operator.admin.errors import AdminError
@@ -20,8 +19,6 @@ from dwcp_operator.backups.storage import DirectoryStorage
 from dwcp_runtime.large_files import scratch_directory
 from dwcp_runtime.os_errors import explain
 
-TIMEOUT_S: Final = 60.0
-
 
 def main() -> None:
     """Take the backup. On an error, print it and exit with 1."""
@@ -31,7 +28,7 @@ def main() -> None:
     try:
         with scratch_directory() as scratch:
             attempt = Attempt(data_dir, None, catalog, scratch, "", warn)
-            attempt.run(BackupPolicy(incremental=0, keep=None, keep_days=0), TIMEOUT_S)
+            attempt.run(BackupPolicy(incremental=0, keep=None, keep_days=0), timeout_s=None)
     except (AdminError, BackupError, BadCluster, NotTakenError, OSError) as error:
         sys.exit(explain(error))
 

@@ -63,17 +63,18 @@ from dwcp_operator.resource.sites import inside_url
 from dwcp_replica.store.backup.documents import LOST_DOCUMENTS
 from dwcp_runtime.expiry import time_text
 from dwcp_runtime.files import pieces_of, replace_file
+from dwcp_runtime.progress import OnProgress, Progress, ProgressMeter, counted, ignore_progress
 from dwcp_runtime.wire.backup import PART_BYTES_MAX, Permit, ResultMarks, Versions, framed
 
 _USE_VOLUMES: Final = "If the members cannot run, back up their volumes (`backup create --volumes`)"
 OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX
 """Room for the epoch records and the certificates."""
 RETRY_S: Final = 1.0
-CHAIN_S_MAX: Final = 300.0
-"""The time limit for testing a chain. Each MiB of the store's quota adds 1 s.
-
-If the test takes longer, we take a full backup instead.
-"""
+RETRIES_S_MAX: Final = 60.0
+"""By default, we give up if our retries have got no further for this long."""
+EXPECTED_BYTES_PER_S: Final = 256 * 1024
+SLOW_S_MAX: Final = 60.0
+"""A sender that falls this far behind the expected speed may be a liar who holds up the backup."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +91,35 @@ class BackupPolicy:
         return bool(self.keep or self.keep_days)
 
 
+class Reporter:
+    """Passes on an attempt's progress, and decides when a sender is too slow."""
+
+    def __init__(self, on_progress: OnProgress) -> None:
+        self.meter = ProgressMeter(time.monotonic())
+        self._on_progress = on_progress
+        self._dropped: set[str] = set()
+
+    def report(self, progress: Progress) -> None:
+        """Note and show the progress."""
+        self.meter.update(progress, time.monotonic())
+        self._on_progress(progress)
+
+    def for_download(self, sender: str, total_bytes: int, liars_max: int) -> OnProgress:
+        """A callback that raises NotTakenError if another member should get its turn."""
+        began_s = time.monotonic()
+
+        def report(progress: Progress) -> None:
+            self.report(replace(progress, total_bytes=total_bytes))
+            behind_s = time.monotonic() - began_s - progress.done_bytes / EXPECTED_BYTES_PER_S
+            # If more members are slow than can lie, then our link is slow, and we have to wait.
+            may_drop = sender not in self._dropped and len(self._dropped) < liars_max
+            if behind_s > SLOW_S_MAX and may_drop:
+                self._dropped.add(sender)
+                raise NotTakenError(f"{sender} sends too slowly")
+
+        return report
+
+
 class Attempt:
     """One attempt to back up the cluster in `data_dir`."""
 
@@ -101,8 +131,10 @@ class Attempt:
         scratch: Path,
         series: str,
         warn: Warn,
+        on_progress: OnProgress = ignore_progress,
     ) -> None:
         self._began_s = time.monotonic()
+        self._reporter = Reporter(on_progress)
         known = load_chain(data_dir, warn)
         self._genesis = known.genesis
         self._name = self._genesis.cluster + (f"_{series}" if series else "")
@@ -118,6 +150,7 @@ class Attempt:
         self.file = scratch / "download"
         self._record = self._genesis
         self._quota_bytes = known.current.settings.quota_bytes
+        self._size_bytes = 0
         self._stored_index = 0
         self._has_quorum = True
         self._deletes = False
@@ -138,7 +171,7 @@ class Attempt:
     def run(
         self,
         policy: BackupPolicy,
-        timeout_s: float,
+        timeout_s: float | None,
         volumes: Volumes | None = None,
         on_removed: Callable[[str], None] = lambda _url: None,
     ) -> dict[str, object]:
@@ -266,7 +299,7 @@ class Attempt:
         except OSError as error:
             self._warnings.append(f"the next backup must read its whole chain: {error}")
 
-    def _take_tested(self, policy: BackupPolicy, timeout_s: float) -> dict[str, object]:
+    def _take_tested(self, policy: BackupPolicy, timeout_s: float | None) -> dict[str, object]:
         incremental = policy.incremental
         chains = self._catalog.chains(self._name)
         # Discard the tip first. If the test fails, later attempts must not extend this chain
@@ -304,21 +337,24 @@ class Attempt:
             digest = digest_of(pieces_of(self.file))
             self._save_tip(ChainTip.after_test(chain.stem, number, digest, verified, time.time()))
 
-    def download(self, timeout_s: float) -> Verified:
+    def download(self, timeout_s: float | None) -> Verified:
         """Download and verify a full backup, and leave it in `self.file`.
 
         The backup is not added to the storage. Raises the same errors as `run`.
         """
-        ends_s = time.monotonic() + timeout_s
         while True:
             try:
                 return self._fetch(None)
             except NotTakenError:
-                if time.monotonic() >= ends_s:
+                if timeout_s is None:
+                    left_s = RETRIES_S_MAX - self._reporter.meter.stalled_s(time.monotonic())
+                else:
+                    left_s = self._began_s + timeout_s - time.monotonic()
+                if left_s <= RETRY_S:
                     raise
                 time.sleep(RETRY_S)
 
-    def _full(self, timeout_s: float) -> dict[str, object]:
+    def _full(self, timeout_s: float | None) -> dict[str, object]:
         verified = self.download(timeout_s)
         self._retention.check_download()
         return self._store(self._catalog.next_name(self._name, time.time()), verified)
@@ -332,7 +368,7 @@ class Attempt:
         return verified.row(self._catalog.storage.url(name), self.file.stat().st_size)
 
     def _add(self, name: str, index: int) -> None:
-        self._catalog.add(name, self.file)
+        self._catalog.add(name, self.file, self._reporter.report)
         self._stored_index = index
         if not self._has_quorum:  # only warn, because a failing cluster needs its backup most
             self._is_complete = False
@@ -386,7 +422,10 @@ class Attempt:
         """Check a download, and add the documents in `files` to it. Raises BackupError."""
         document_lists = replay.document_lists
         used_bytes = replay.importer.used_bytes
-        replay.take(sender.name, pieces_of(self.file))
+        task = f"checking the backup from {sender.name}"
+        size_bytes = self.file.stat().st_size
+        pieces = counted(pieces_of(self.file), task, size_bytes, self._reporter.report)
+        replay.take(sender.name, pieces)
         # A liar can send a valid but old backup, which would lack the latest writes.
         if replay.index < index_min or replay.is_cut:
             raise BackupError(f"{sender.name}: it lacks the entries after {replay.index}")
@@ -398,8 +437,7 @@ class Attempt:
             raise BackupError(f"{sender.name}: it is much larger than its content")
         self._add_documents(replay, files)
         if self._deletes:
-            ends_s = time.monotonic() + self._chain_s_max
-            self._retention.compare(replay, chain, self._trusted, ends_s)
+            self._retention.compare(replay, chain, self._trusted, self._reporter.report)
         verified = replay.finish()
         # Check that the members who signed the backup are still in the cluster, because a former
         # member's key may have leaked. Skip this check for the clients who signed document edits.
@@ -419,15 +457,9 @@ class Attempt:
         documents.insert(parts, self.file)
         replay.take("the members' documents", map(framed, (*parts, replay.end)))
 
-    @property
-    def _chain_s_max(self) -> float:
-        return CHAIN_S_MAX + self._quota_bytes / 1024**2
-
     def _replay(self, chain: Chain | None) -> Replay:
-        if chain is None:
-            return Replay(self._trusted)
-        ends_s = self._began_s + self._chain_s_max
-        return Replay(self._trusted, ends_s=ends_s).read(self._catalog, chain)
+        replay = Replay(self._trusted, on_progress=self._reporter.report)
+        return replay if chain is None else replay.read(self._catalog, chain)
 
     async def _follow(self) -> RecordChain:
         """Fetch and verify the newest epoch records. Later checks rely on these records."""
@@ -484,6 +516,7 @@ class Attempt:
                 raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
             survey = early or await download.members_of(http, records, self._trust)
             self._has_quorum = survey.has_quorum
+            self._size_bytes = survey.size_bytes
             # The store can be larger than its quota, if the quota was lowered.
             self._quota_bytes = max(record.settings.quota_bytes, survey.size_bytes)
             senders = [sources[member] for member in survey.members if member in sources]
@@ -509,11 +542,15 @@ class Attempt:
         return {member: replace(member, client=inside_url(member.client)) for member in own}
 
     async def _download(self, member: Member, after: int | None) -> None:
+        total_bytes = self._size_bytes if after is None else 0
+        liars_max = liars(len(self._record.members), self._record.trust)
+        on_progress = self._reporter.for_download(member.name, total_bytes, liars_max)
         async with http_session() as http:
-            await self._downloader(http).backup(member, self.file, after, self._quota_bytes)
+            downloader = Downloader(http, self._permit, self._trust, on_progress=on_progress)
+            await downloader.backup(member, self.file, after, self._quota_bytes)
 
     def _downloader(self, http: aiohttp.ClientSession) -> Downloader:
-        return Downloader(http, self._permit, self._trust)
+        return Downloader(http, self._permit, self._trust, on_progress=self._reporter.report)
 
     def _prune(self, policy: BackupPolicy, on_removed: Callable[[str], None]) -> None:
         try:

@@ -29,6 +29,7 @@ from dwcp_operator.backups.encryption import decrypt, encrypt
 from dwcp_operator.backups.errors import ETCD_SNAPSHOT_ADVICE, BackupError
 from dwcp_operator.backups.storage import DAY_S, DirectoryStorage, Storage, StoredFile, open_storage
 from dwcp_runtime.files import pieces_of
+from dwcp_runtime.progress import OnProgress, counted, ignore_progress
 from dwcp_runtime.wire.backup import BackupDamagedError, BackupHead, parts_of
 
 _NAME: Final = re.compile(rf"(.+?)(?:\.(?!0000)([0-9]{{4}}))?{re.escape(SUFFIX)}")
@@ -147,14 +148,17 @@ class Catalog:
                 return head.genesis
         return None
 
-    def add(self, name: str, path: Path) -> None:
+    def add(self, name: str, path: Path, on_progress: OnProgress = ignore_progress) -> None:
         """Encrypt and store a file, then read it back to check it."""
-        self.storage.write(name, encrypt(pieces_of(path), self.key))
+        size_bytes = path.stat().st_size
+        pieces = counted(pieces_of(path), "storing the backup", size_bytes, on_progress)
+        self.storage.write(name, encrypt(pieces, self.key))
         try:
-            intact = digest_of(self.read(name)) == digest_of(pieces_of(path))
+            stored = counted(self.read(name), "reading the backup back", size_bytes, on_progress)
+            intact = _is_content_of(path, stored)
         except BackupError:
             intact = False
-        except OSError:
+        except BaseException:
             with suppress(OSError):
                 # Delete the unchecked file. Otherwise it would count towards the number of backups
                 # to keep, and each retry would push out a good backup.
@@ -199,6 +203,11 @@ class Catalog:
             spared = _longest_of_each_day(whole, cluster)[-keep:]
             old = [chain for chain in old if chain not in spared]
         return [file.name for chain in old for file in reversed(chain.files.values())]
+
+
+def _is_content_of(path: Path, pieces: Iterable[bytes]) -> bool:
+    with path.open("rb") as file:
+        return all(file.read(len(piece)) == piece for piece in pieces) and not file.read(1)
 
 
 def _longest_of_each_day(chains: list[Chain], cluster: str) -> list[Chain]:

@@ -30,6 +30,7 @@ from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import agreed_highest, down_max, liars
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_runtime.large_files import PacedWriter, remove_gradually
+from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
 from dwcp_runtime.wire.backup import Permit, Versions
 from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
 
@@ -66,6 +67,7 @@ class Downloader:
     """Extra room in a download for the recent log, the configuration history and certificates."""
     all_s_max: float = 3600.0
     """The total time limit for downloading from all members, in case many of them are slow."""
+    on_progress: OnProgress = ignore_progress
 
     async def backup(
         self,
@@ -170,15 +172,22 @@ class Downloader:
         client = MemberClient(
             self.http, member.name, member.client, self.trust(member), PAUSE_S_MAX
         )
+        content = "the documents" if what.startswith("/") else "the backup"
+        task = f"downloading {content} from {member.name}"
         method = "POST" if body else "GET"
         url = f"/dwcp/v1/backup{what}"
         headers = {PERMIT_HEADER: base64.b64encode(self.permit).decode()}
         remove_gradually(path)
         with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:  # noqa: ASYNC230
             writer = PacedWriter(file)
+
+            def write(piece: bytes) -> None:
+                writer.write(piece)
+                self.on_progress(Progress(task, file.tell()))
+
             try:
                 await client.request(
-                    method, url, body, headers=headers, bytes_max=bytes_max, sink=writer.write
+                    method, url, body, headers=headers, bytes_max=bytes_max, sink=write
                 )
             except MemberError as error:
                 raise NotTakenError(str(error)) from None

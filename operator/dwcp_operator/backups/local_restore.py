@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 import yaml
 from msgspec.structs import asdict
 
@@ -29,14 +30,22 @@ from dwcp_operator.backups.sources import Sources
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource import applicability
 from dwcp_operator.resource.applicability import Environment
-from dwcp_operator.resource.cluster import API_VERSION, APPLIED_ANNOTATION, KIND, DWCPCluster
+from dwcp_operator.resource.cluster import (
+    API_VERSION,
+    APPLIED_ANNOTATION,
+    KIND,
+    ClusterSpec,
+    DWCPCluster,
+)
 from dwcp_operator.resource.pods import MachineSpec
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_replica.store.machine import UnnamedMachineError
 from dwcp_runtime.files import replace_file
 from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
+from dwcp_runtime.wire.volume import MIB, Shares
 
 BACKUP_FILE: Final = "restored.dwcpbackup"
+_ORIGIN_FILE: Final = "origin.msgpack"
 _SCRATCH: Final = f"{BACKUP_FILE}.partial"
 
 
@@ -78,6 +87,7 @@ def prepare_restore(
                 sources.warn(warning)
         if (problem := restore_problem(verified.origin, spec)) is not None:
             raise BackupError(f"{problem}. Make this change in a manifest, and pass it with -f")
+        check_room_for_members(new_dir, verified, spec, spec.replicas)
         metadata: dict[str, Any] = {"name": cluster, "namespace": namespace}
         if wanted is None:
             sources.warn(missing_settings(record))
@@ -88,6 +98,22 @@ def prepare_restore(
         tree = {"metadata": metadata, "spec": spec.without_defaults()}
         commit(draft, verified, sources.trusted, tree, new_dir / "manifest.yaml")
     return verified
+
+
+def check_room_for_members(root: Path, verified: Verified, spec: ClusterSpec, count: int) -> None:
+    """Raise BackupError if the volumes of `count` new members would not fit on the disk."""
+    # The pages of the documents' database may be only half full.
+    data_bytes = verified.state_bytes + 2 * verified.origin.documents_bytes
+    disk = shutil.disk_usage(root)
+    shares = Shares.of(spec.quota_bytes, disk.total)
+    count = max(1, count)  # a site has no members until it has a policy
+    margin_bytes = shares.log_bytes + shares.reserve_bytes  # with less, members refuse puts
+    needed_bytes = count * (data_bytes + shares.spare_bytes) + margin_bytes
+    if disk.free < needed_bytes:
+        raise BackupError(
+            f"the new members need about {needed_bytes // MIB} MiB, and the disk of {root} "
+            f"has {disk.free // MIB} MiB free: make room, but keep the old volumes"
+        )
 
 
 def _check_manifest(wanted: DWCPCluster, warn: Callable[[str], None]) -> None:
@@ -116,6 +142,8 @@ def commit(
     tree["spec"]["bootstrap"] = bootstrap_of(file, verified, trusted)
     ignore_data_directory(file.parent)
     draft.replace(file)
+    # With this file, `dwcp up` does not repeat our trial restore.
+    replace_file(file.with_name(_ORIGIN_FILE), msgspec.msgpack.encode(verified.origin))
     text = yaml.safe_dump({"apiVersion": API_VERSION, "kind": KIND, **tree}, sort_keys=False)
     replace_file(manifest, text.encode())
 

@@ -21,12 +21,16 @@ from dwcp.trusted_history import Finding, TrustedHistory, Verdict
 from dwcp.wire.records import Origin
 from dwcp_operator.backups.catalog import Catalog, Chain
 from dwcp_operator.backups.replay import Replay, Verified
+from dwcp_runtime.progress import OnProgress, ignore_progress
 
 
 class Predecessors:
     """The trusted cluster and its predecessors, for the backups in one location."""
 
-    def __init__(self, trusted: TrustedHistory, catalog: Catalog) -> None:
+    def __init__(
+        self, trusted: TrustedHistory, catalog: Catalog, on_progress: OnProgress = ignore_progress
+    ) -> None:
+        self._on_progress = on_progress
         self._trusted = trusted
         self._catalog = catalog
 
@@ -60,7 +64,13 @@ class Predecessors:
         # The same last entry is not enough, because former members could sign another state for it.
         # The digest depends on the first revision, so repeat that restore exactly.
         trusted = self.trusted_for(chain)
-        replay = Replay(trusted, at_ms, starts_cluster=True, revision=origin.revision)
+        replay = Replay(
+            trusted,
+            at_ms,
+            starts_cluster=True,
+            revision=origin.revision,
+            on_progress=self._on_progress,
+        )
         repeated = replay.read(self._catalog, chain).finish()
         if msgspec.structs.replace(repeated.origin, loss=origin.loss) != origin:
             return False

@@ -20,8 +20,6 @@ If several organizations share a cluster, each organization is called a *site*.
 
 from __future__ import annotations
 
-import math
-import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -44,7 +42,9 @@ from dwcp_replica.store.backup.documents import holdings_of, time_of
 from dwcp_replica.store.backup.errors import BackupFaultError, UncheckableError
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_replica.store.backup.state import Importer, batch_of
+from dwcp_runtime.files import pieces_of
 from dwcp_runtime.large_files import PacedWriter
+from dwcp_runtime.progress import OnProgress, Progress, counted, ignore_progress
 from dwcp_runtime.wire.backup import (
     BackupDamagedError,
     BackupEnd,
@@ -73,6 +73,7 @@ class Verified:
     - `losses`: what may be missing.
     - `finding`: whether the backup is proven genuine, based on the user's trusted records.
     - `files`: the stored backups that a recovery has chosen.
+    - `state_bytes`: the size of the restored state on a member's disk.
     """
 
     origin: Origin
@@ -86,6 +87,7 @@ class Verified:
     importer: Importer = field(compare=False)
     end: BackupEnd = field(compare=False)
     files: tuple[str, ...] = field(default=(), compare=False)
+    state_bytes: int = field(default=0, compare=False)
 
     @property
     def warning(self) -> str:
@@ -207,8 +209,7 @@ class Replay:
     the result. The store's revision then jumps ahead, so that the new cluster does not reuse the
     old cluster's revisions. The caller can propose the new number in `revision`.
 
-    Methods raise BackupError if the data is invalid, or if the monotonic clock has passed `ends_s`.
-    After an error, the object cannot be used again.
+    Methods raise BackupError if the data is invalid. The object cannot be used after that.
     """
 
     def __init__(
@@ -216,14 +217,15 @@ class Replay:
         trusted: TrustedHistory,
         at_ms: int | None = None,
         out: BinaryIO | None = None,
-        ends_s: float = math.inf,
         *,
         starts_cluster: bool = False,
         revision: int | None = None,
+        on_progress: OnProgress = ignore_progress,
     ) -> None:
         # The restored state is not encrypted, so keep it in a file that cannot outlive the process.
         records = LmdbRecords.temporary()
         weakref.finalize(self, records.close)
+        self._records = records
 
         def jump(last: int) -> int:
             return first_revision(last, revision) if starts_cluster else last + 1
@@ -236,7 +238,7 @@ class Replay:
         self._at_ms = at_ms
         self._cut = None if at_ms is None else TimeCut(at_ms)
         self._out = None if out is None else PacedWriter(out)
-        self._ends_s = ends_s
+        self._on_progress = on_progress
         self.end = BackupEnd(None)
         self._reached = False
         self.is_cut = False
@@ -252,11 +254,22 @@ class Replay:
 
     def read(self, catalog: Catalog, chain: Chain) -> Self:
         """Restore the files of a chain, up to the file that covers `at_ms`."""
+        task = f"checking {chain.stem}"
+        total_bytes = chain.size_bytes
+        done_bytes = 0
+
+        def pieces_in(name: str) -> Iterator[bytes]:
+            nonlocal done_bytes
+            for piece in catalog.read(name):
+                done_bytes += len(piece)
+                self._on_progress(Progress(task, done_bytes, total_bytes))
+                yield piece
+
         for number in range(max(chain.files) + 1):
             if (file := chain.files.get(number)) is None:
                 url = catalog.storage.url(chain.name(number))
                 raise BackupError(f"{url} is missing, and the later backups of its chain need it")
-            self.take_stored(catalog.storage.url(file.name), catalog.read(file.name))
+            self.take_stored(catalog.storage.url(file.name), pieces_in(file.name))
             if self._reached:
                 return self
         if self._at_ms is not None:
@@ -280,6 +293,12 @@ class Replay:
             raise BackupError(f"{label}: {error}") from None
         except (BackupFaultError, BackupDamagedError) as error:
             raise RefutedBackupError(f"{label}: {error}") from None
+
+    def take_file(self, label: str, file: Path) -> None:
+        """Like `take`, but read an unencrypted file, and report the progress."""
+        size_bytes = file.stat().st_size
+        pieces = counted(pieces_of(file), f"checking {label}", size_bytes, self._on_progress)
+        self.take(label, pieces)
 
     def take_part(self, part: BackupPart) -> None:
         """Restore one part of a file. Also raises BackupFaultError."""
@@ -305,11 +324,10 @@ class Replay:
             importer.signers.judge(self._trusted),
             importer,
             self.end,
+            state_bytes=self._records.used_bytes + self._records.held_bytes,
         )
 
     def _select(self, part: BackupPart) -> Iterator[BackupPart]:
-        if time.monotonic() > self._ends_s:
-            raise BackupError("its chain takes too long to verify: take full backups more often")
         if self._cut is not None and not isinstance(part, BackupEntries | BackupEpochs):
             yield from self._leave_out(self._cut.take_undecided())
         match part:

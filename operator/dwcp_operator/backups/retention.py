@@ -38,6 +38,7 @@ from dwcp_operator.backups.continuity import Fingerprint, find_break, remembers
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay
 from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
+from dwcp_runtime.progress import OnProgress
 
 _LINEAGE_SUFFIX: Final = ".lineage"
 _OTHER_SERIES: Final = (
@@ -100,7 +101,11 @@ class Retention:
             raise self._refusal("the cluster's history went back", chain)
 
     def compare(
-        self, download: Replay, extends: Chain | None, trusted: TrustedHistory, ends_s: float
+        self,
+        download: Replay,
+        extends: Chain | None,
+        trusted: TrustedHistory,
+        on_progress: OnProgress,
     ) -> None:
         """Compare a download with the stored chains, before its trial restore is finished."""
         newer = download.importer
@@ -110,7 +115,7 @@ class Retention:
             if extends is not None and chain.stem == extends.stem:
                 if own := self._load(chain):
                     found.continued |= own.continued
-            elif lineage := self._lineage(chain, trusted, ends_s):
+            elif lineage := self._lineage(chain, trusted, on_progress):
                 if problem := find_break(lineage.fingerprint, newer):
                     found.breaks[name] = problem
                 elif remembers(newer.flush(), lineage.fingerprint.store):
@@ -208,7 +213,9 @@ class Retention:
             save_note(self._catalog, chain.stem + _LINEAGE_SUFFIX, lineage)
         return lineage
 
-    def _lineage(self, chain: Chain, trusted: TrustedHistory, ends_s: float) -> Lineage | None:
+    def _lineage(
+        self, chain: Chain, trusted: TrustedHistory, on_progress: OnProgress
+    ) -> Lineage | None:
         """The chain's current lineage. None if the chain is unreadable or from another cluster."""
         is_foreign = self._catalog.genesis(chain) not in (None, self._genesis)
         if is_foreign or chain.stem in self._unreadable:
@@ -222,7 +229,7 @@ class Retention:
         machines = trusted.machines(self._genesis)
         only_genesis = TrustedHistory(self._genesis.hash(), machines=machines)
         try:
-            older = Replay(only_genesis, ends_s=ends_s).read(self._catalog, chain)
+            older = Replay(only_genesis, on_progress=on_progress).read(self._catalog, chain)
         except (BackupError, OSError) as error:
             self._unreadable[chain.stem] = str(error)
             return None

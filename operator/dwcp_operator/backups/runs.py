@@ -13,11 +13,30 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from dwcp_runtime.os_errors import explain
+from dwcp_runtime.progress import OnProgress, Progress
 
 GRACE_S_MAX: Final = 12 * 3600
 RETRY_S_MAX: Final = 60
 ERROR_LENGTH_MAX: Final = 3000
 """The result becomes a Pod's termination message, which Kubernetes limits to 4,096 bytes."""
+
+
+class TimeLimitError(Exception):
+    """A run has taken longer than the user allows."""
+
+
+def time_limited(on_progress: OnProgress, timeout_s: float | None) -> OnProgress:
+    """Wrap a callback, so that it stops the work with TimeLimitError after `timeout_s`."""
+    began_s = time.monotonic()
+
+    def report(progress: Progress) -> None:
+        if timeout_s is not None and time.monotonic() - began_s > timeout_s:
+            raise TimeLimitError(
+                f"stopped after {timeout_s:g} s, while {progress.task}: raise --timeout, or omit it"
+            )
+        on_progress(progress)
+
+    return report
 
 
 def repeat(run: Callable[[], bool], every_s: float) -> NoReturn:

@@ -31,6 +31,7 @@ from dwcp_operator.backups.storage import open_storage
 from dwcp_replica.durable.pieces import Piece
 from dwcp_replica.node.stopped_member import pieces_on, signers_on
 from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
+from dwcp_runtime.progress import OnProgress, ignore_progress
 from dwcp_runtime.wire.backup import PART_BYTES_MAX
 
 _NEEDS_CONSENT: Final = (
@@ -91,17 +92,19 @@ def prepare_site_backup(
     joined = dataclasses.replace(sources, revision=None).recover(compare, names, file)
     if sources.trusted.genesis is None:
         check_took_part(joined.importer.documents.chain, site_key)
-    common = common_start(file, joined, sources.trusted, sources.revision or 0)
+    common = common_start(file, joined, sources.trusted, sources.revision or 0, sources.on_progress)
     origin = msgspec.structs.replace(common.origin, loss=common.accepted_loss)
     return origin, f"the data ends at {time_text(joined.wall_ms / 1000)}; {joined.loss}"
 
 
-def share_backup(file: Path, target: str, key: bytes | None) -> str:
+def share_backup(
+    file: Path, target: str, key: bytes | None, on_progress: OnProgress = ignore_progress
+) -> str:
     """Store `file` for the other sites, and return its name. `target` is LOCATION/SERIES."""
     location, _, series = target.rpartition("/")
     catalog = Catalog(open_storage(location), key)
     name = catalog.next_name(series, time.time())
-    catalog.add(name, file)
+    catalog.add(name, file, on_progress)
     return name
 
 

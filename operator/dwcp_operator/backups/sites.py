@@ -17,17 +17,23 @@ from dwcp_operator.backups.first_revision import shared_revision
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.plan.site import own_list
 from dwcp_runtime.files import pieces_of
+from dwcp_runtime.progress import OnProgress, counted, ignore_progress
 
 
 def common_start(
-    file: Path, joined: Verified, trusted: TrustedHistory, revision_min: int
+    file: Path,
+    joined: Verified,
+    trusted: TrustedHistory,
+    revision_min: int,
+    on_progress: OnProgress = ignore_progress,
 ) -> Verified:
     """Read the joined backup in `file` again, without anything that only this site knows."""
     revision = max(shared_revision(joined.revision, joined.wall_ms / 1000), revision_min)
     machines = trusted.machines(joined.importer.record(0))
     only_genesis = TrustedHistory(joined.origin.genesis, machines=machines)
     replay = Replay(only_genesis, starts_cluster=True, revision=revision)
-    replay.take_stored("the joined backups", pieces_of(file))
+    pieces = counted(pieces_of(file), "checking the result", file.stat().st_size, on_progress)
+    replay.take_stored("the joined backups", pieces)
     return replay.finish()
 
 

@@ -36,8 +36,9 @@ from dwcp_operator.backups.replay import Replay, Verified, keep_newest
 from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
 from dwcp_replica.node.stopped_member import is_volume
 from dwcp_replica.store.backup.loss import Loss
-from dwcp_runtime.files import pieces_of, replacing
+from dwcp_runtime.files import replacing
 from dwcp_runtime.large_files import remove_gradually, scratch_directory
+from dwcp_runtime.progress import OnProgress, ignore_progress
 from dwcp_runtime.wire.backup import framed
 
 
@@ -72,6 +73,7 @@ class Sources:
     tls: Path | None = None
     accepts_unproven: bool = False
     entry_s_max: float = ENTRY_S_MAX
+    on_progress: OnProgress = ignore_progress
 
     def assemble(self, names: Sequence[str], path: Path) -> Verified:
         """Write one verified, unencrypted backup. Raises AdminError, BackupError, OSError."""
@@ -120,10 +122,10 @@ class Sources:
         # Read both files again, because a finished restore has dropped the history of the keys.
         machines = self.trusted.machines(longer.importer.record(0))
         only_genesis = TrustedHistory(longer.origin.genesis, machines=machines)
-        older = Replay(only_genesis)
-        older.take("the shorter backup", pieces_of(shorter_file))
-        newer = Replay(only_genesis)
-        newer.take("the longer backup", pieces_of(longer_file))
+        older = Replay(only_genesis, on_progress=self.on_progress)
+        older.take_file("the shorter backup", shorter_file)
+        newer = Replay(only_genesis, on_progress=self.on_progress)
+        newer.take_file("the longer backup", longer_file)
         problem = break_in_store(older.importer.flush(), newer.importer.flush())
         return None if problem is None else f"is from another history ({problem})"
 
@@ -165,7 +167,15 @@ class Sources:
         return self._volumes(names).recover(self.trusted, output)
 
     def _volumes(self, names: Sequence[str]) -> Volumes:
-        return Volumes(names, None, self.entry_s_max, "--until", self.warn, tls=self.tls)
+        return Volumes(
+            names,
+            None,
+            self.entry_s_max,
+            "--until",
+            self.warn,
+            tls=self.tls,
+            on_progress=self.on_progress,
+        )
 
     def _join(self, names: Sequence[str], path: Path) -> Verified:
         # Keep the sources' documents in files, because together they may not fit in memory.
@@ -199,7 +209,7 @@ class Sources:
                 remove_gradually(copy)
             sources = replace(self, trusted=self.trusted.for_cluster(best.importer.record(0)))
             replay = stack.enter_context(sources._replay(path))
-            replay.take("the newest source", pieces_of(newest))
+            replay.take_file("the newest source", newest)
             parts = (*documents.joined_parts(files, replay), replay.end)
             replay.take("the joined documents", map(framed, parts))
             joined = replay.finish()
@@ -224,7 +234,14 @@ class Sources:
     @contextmanager
     def _replay(self, path: Path | None, at_ms: int | None = None) -> Iterator[Replay]:
         with nullcontext() if path is None else replacing(path) as out:
-            yield Replay(self.trusted, at_ms, out, starts_cluster=True, revision=self.revision)
+            yield Replay(
+                self.trusted,
+                at_ms,
+                out,
+                starts_cluster=True,
+                revision=self.revision,
+                on_progress=self.on_progress,
+            )
 
     def _read(self, name: str, path: Path) -> Verified:
         if self.at is None and is_volume(Path(name)):
@@ -241,7 +258,7 @@ class Sources:
             raise BackupError(f"give a time with --at, or name one backup, such as {newest}")
         at_ms = None if at is None else round(at.timestamp() * 1_000_000) // 1000
         messages_by_cause: dict[str, list[str]] = {}
-        predecessors = Predecessors(self.trusted, catalog)
+        predecessors = Predecessors(self.trusted, catalog, self.on_progress)
         for chain in reversed(chains):
             sources = replace(self, trusted=predecessors.trusted_for(chain))
             try:

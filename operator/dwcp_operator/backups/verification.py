@@ -23,6 +23,7 @@ from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.errors import BackupError, RefutedBackupError
 from dwcp_operator.backups.predecessors import Predecessors
 from dwcp_operator.backups.replay import Replay
+from dwcp_runtime.progress import OnProgress, ignore_progress
 
 CLOCK_SKEW_S_MAX: Final = 300
 
@@ -54,16 +55,17 @@ def verify_all(
     key: bytes | None,
     trusted: TrustedHistory,
     on_verdict: Callable[[dict[str, object]], None],
+    on_progress: OnProgress = ignore_progress,
 ) -> Verification:
     """Verify every chain in `source`. Raises BackupError, OSError."""
     catalog, chains, _ = Catalog.find(source, key)
     verification = Verification()
-    predecessors = Predecessors(trusted, catalog)
+    predecessors = Predecessors(trusted, catalog, on_progress)
     for chain in chains:
         url = catalog.storage.url(chain.last.name)
         try:
-            replay = Replay(predecessors.trusted_for(chain)).read(catalog, chain)
-            verified = predecessors.confirmed(chain, replay.finish())
+            replay = Replay(predecessors.trusted_for(chain), on_progress=on_progress)
+            verified = predecessors.confirmed(chain, replay.read(catalog, chain).finish())
         except BackupError as error:
             verification.errors.append(error)
             if isinstance(error, RefutedBackupError):

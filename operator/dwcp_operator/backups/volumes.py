@@ -42,6 +42,7 @@ from dwcp_replica.store.backup.documents import DocumentImporter
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.large_files import scratch_directory
+from dwcp_runtime.progress import OnProgress, ignore_progress
 
 ENTRY_S_MAX: Final = 60.0
 
@@ -67,6 +68,7 @@ class Volumes:
     skip_commands_from: int | None = None
     is_for_resource: bool = False
     tls: Path | None = None
+    on_progress: OnProgress = ignore_progress
 
     def take(self, genesis: EpochRecord, trusted: TrustedHistory, file: Path) -> Verified:
         """Back up the longest valid log to `file`. Raises BackupError, OSError."""

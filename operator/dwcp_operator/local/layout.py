@@ -56,6 +56,7 @@ from dwcp_runtime.addresses import join_address
 from dwcp_runtime.directory_watch import directory_id
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
 from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
+from dwcp_runtime.progress import OnProgress, ignore_progress
 
 
 class MemberPorts(Struct, frozen=True, rename="camel"):
@@ -293,7 +294,10 @@ Announce = Callable[[Update], None]
 
 
 def prepare(
-    path: Path, wanted: DWCPCluster | None, announce: Announce = lambda _: None
+    path: Path,
+    wanted: DWCPCluster | None,
+    announce: Announce = lambda _: None,
+    on_progress: OnProgress = ignore_progress,
 ) -> tuple[Layout, SupervisorLock]:
     """Create the data directory, or apply the manifest to the existing one, and lock it.
 
@@ -313,7 +317,7 @@ def prepare(
         if layout.cluster_file.exists() and not _starts_over(layout, wanted):
             apply(layout, wanted, announce)
         else:
-            _make(layout, wanted)
+            _make(layout, wanted, on_progress)
     except BaseException:
         lock.release()
         raise
@@ -363,11 +367,13 @@ def _check_prepared_restore(layout: Layout, spec: ClusterSpec) -> None:
         )
 
 
-def _take_backup(layout: Layout, spec: ClusterSpec) -> None:
+def _take_backup(layout: Layout, spec: ClusterSpec, on_progress: OnProgress) -> None:
     """Verify the backup to restore, copy it into the directory, and record where it came from."""
-    from dwcp_operator.local.restore import check_backup  # slow to import
+    from dwcp_operator.local.restore import check_backup, is_prepared  # slow to import
 
-    origin = check_backup(spec, layout.backup)
+    if is_prepared(spec, layout.backup, layout.origin):
+        return
+    origin = check_backup(spec, layout.backup, on_progress)
     replace_file(layout.origin, msgspec.msgpack.encode(origin))
 
 
@@ -400,12 +406,12 @@ def _check_unused(path: Path) -> None:
         )
 
 
-def _make(layout: Layout, wanted: DWCPCluster) -> None:
+def _make(layout: Layout, wanted: DWCPCluster, on_progress: OnProgress) -> None:
     """Write the files of a new cluster."""
     # A site's members get their ports later, from the address in `spec.site`.
     names = () if wanted.spec.site else wanted.member_names
     if wanted.spec.restore is not None:
-        _take_backup(layout, wanted.spec)
+        _take_backup(layout, wanted.spec, on_progress)
     else:  # an interrupted start with another manifest may have left this file
         layout.origin.unlink(missing_ok=True)
     chosen = ports.choose(2 * len(names)) if names else ()

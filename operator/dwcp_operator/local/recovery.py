@@ -17,7 +17,6 @@ If several organizations (*sites*) share the cluster, site_recovery.py does the 
 from __future__ import annotations
 
 import asyncio
-import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -39,7 +38,7 @@ from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Origin
 from dwcp_operator.admin.directory import Warn, load_admin_key, load_chain, load_genesis
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.local_restore import bootstrap_of
+from dwcp_operator.backups.local_restore import bootstrap_of, check_room_for_members
 from dwcp_operator.backups.replay import Verified
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.volumes import ENTRY_S_MAX
@@ -75,7 +74,7 @@ from dwcp_operator.status.readiness import inconsistency_in
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.files import pieces_of, replacing
 from dwcp_runtime.large_files import PacedWriter
-from dwcp_runtime.wire.volume import MIB, Shares
+from dwcp_runtime.progress import OnProgress, ignore_progress
 
 CHECK_AGAIN_S: Final = 1.0
 DOUBT_S_MAX: Final = 60.0
@@ -105,6 +104,7 @@ class Request:
     machines: Sequence[str] = ()
     accepts_unproven: bool = False
     entry_s_max: float = ENTRY_S_MAX
+    on_progress: OnProgress = ignore_progress
 
     def sources(self, trusted: TrustedHistory) -> Sources:
         """A reader with these options."""
@@ -114,6 +114,7 @@ class Request:
             self.key,
             accepts_unproven=self.accepts_unproven,
             entry_s_max=self.entry_s_max,
+            on_progress=self.on_progress,
         )
 
 
@@ -321,7 +322,7 @@ def _read(layout: Layout, draft: Path, request: Request) -> Successor:
     manifest = next_manifest(layout, stored.model_copy(update={"spec": alone}), verified, trusted)
     if problem := restore_problem(verified.origin, manifest.spec):
         raise RefusedChangeError(f"{problem}. Make this change in {layout.manifest}")
-    check_room(layout, verified.origin, manifest)
+    check_room_for_members(layout.root, verified, manifest.spec, len(manifest.member_names))
     origin = msgspec.structs.replace(verified.origin, loss=verified.accepted_loss)
     return Successor(verified, origin, manifest, dropped_keys(layout, stored, chain))
 
@@ -424,23 +425,6 @@ def _is_usable_key(file: Path, chain: RecordChain) -> bool:
         return not is_revoked(chain, Ed25519Signer.load(file).public_key)
     except KeyFileError:
         return False
-
-
-def check_room(layout: Layout, origin: Origin, manifest: DWCPCluster) -> None:
-    """Raise RefusedChangeError if the new volumes would not fit beside the old ones."""
-    # The pages of a database may be only half full.
-    data_bytes = 2 * (origin.size_bytes + origin.documents_bytes)
-    disk = shutil.disk_usage(layout.root)
-    shares = Shares.of(manifest.spec.quota_bytes, disk.total)
-    member_count = max(1, len(manifest.member_names))  # a site has none until it has a policy
-    margin_bytes = shares.log_bytes + shares.reserve_bytes  # with less, members refuse puts
-    needed_bytes = member_count * (data_bytes + shares.spare_bytes) + margin_bytes
-    free_bytes = disk.free
-    if free_bytes < needed_bytes:
-        raise RefusedChangeError(
-            f"the new members need about {needed_bytes // MIB} MiB, and the disk of {layout.root} "
-            f"has {free_bytes // MIB} MiB free: make room, but keep the old volumes"
-        )
 
 
 def _fingerprint(layout: Layout) -> dict[Path, tuple[int, int]]:

@@ -23,11 +23,14 @@ from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_runtime.os_errors import explain
+from dwcp_runtime.progress import OnProgress, ignore_progress
 
 _log = logging.getLogger(__name__)
 
 
-def check_backup(spec: ClusterSpec, copy: Path) -> Origin:
+def check_backup(
+    spec: ClusterSpec, copy: Path, on_progress: OnProgress = ignore_progress
+) -> Origin:
     """Verify the spec's backup, and write it to `copy`. Raises RefusedChangeError."""
     source = spec.restore
     # If several organizations share the cluster, all must start from the same revision of the data.
@@ -41,7 +44,9 @@ def check_backup(spec: ClusterSpec, copy: Path) -> Origin:
     # their check is more precise. Hide our warnings, which could contradict what the user was told.
     is_judged = Path(source.file).resolve() == copy.resolve()
     warn = _log.debug if is_judged else _log.warning
-    sources = Sources(trusted, warn, revision=agreed.revision if agreed else None)
+    sources = Sources(
+        trusted, warn, revision=agreed.revision if agreed else None, on_progress=on_progress
+    )
     try:
         verified = sources.assemble([source.file], copy)
     except (AdminError, BackupError, OSError) as error:
@@ -51,3 +56,20 @@ def check_backup(spec: ClusterSpec, copy: Path) -> Origin:
     if problem := restore_problem(origin, spec):
         raise RefusedChangeError(problem)
     return origin
+
+
+def is_prepared(spec: ClusterSpec, copy: Path, origin_file: Path) -> bool:
+    """True if the spec's backup is `copy`, and `origin_file` has the result of its trial restore.
+
+    Each member verifies the backup against that origin, so later damage is still found.
+    """
+    source = spec.restore
+    if source is None or source.file is None or Path(source.file).resolve() != copy.resolve():
+        return False
+    try:
+        origin = msgspec.msgpack.decode(origin_file.read_bytes(), type=Origin)
+        is_unchanged = copy.stat().st_mtime_ns <= origin_file.stat().st_mtime_ns
+    except (OSError, msgspec.DecodeError):
+        return False
+    is_named = origin.genesis.hex() == source.genesis_hash and origin.loss == source.accepted_loss
+    return is_unchanged and is_named and spec.policy is None and not restore_problem(origin, spec)

@@ -31,6 +31,7 @@ from dwcp.trusted_history import TrustedHistory
 from dwcp_operator.admin.directory import load_chain, load_genesis
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.first_revision import lowest_revision
+from dwcp_operator.backups.local_restore import check_room_for_members
 from dwcp_operator.backups.replay import Verified
 from dwcp_operator.backups.sites import check_took_part, common_start
 from dwcp_operator.backups.storage import DirectoryStorage
@@ -102,7 +103,7 @@ def share_backup(layout: Layout, draft: Path, request: Request) -> SharedBackup:
     make_directory(folder, 0o700)
     catalog = Catalog(DirectoryStorage(folder), request.key)
     name = catalog.next_name(f"{cluster.metadata.name}-{cluster.spec.site.name}", time.time())
-    catalog.add(name, draft)
+    catalog.add(name, draft, request.on_progress)
     return SharedBackup(folder / name, verified)
 
 
@@ -150,14 +151,14 @@ def _read(layout: Layout, draft: Path, request: Request, site: SiteRequest) -> S
 
     named = _policy_of(site.wanted).origin if site.wanted else None
     lowest = lowest_revision(_first_revision_of(old) if old else 0, named.revision if named else 0)
-    shared = common_start(draft, verified, trusted, lowest)
+    shared = common_start(draft, verified, trusted, lowest, request.on_progress)
     origin = msgspec.structs.replace(shared.origin, loss=shared.accepted_loss)
     cluster = _with_spec(cluster, policy=policy.as_first(PolicyOrigin.of(origin)))
     manifest = recovery.next_manifest(layout, cluster, shared, trusted)
     problem = first_policy_problem(manifest.spec, site_key, None, is_creator=False)
     if problem := problem or restore_problem(origin, manifest.spec):
         raise RefusedChangeError(f"{problem}\nCorrect your manifest, and pass it with -f")
-    recovery.check_room(layout, origin, manifest)
+    check_room_for_members(layout.root, shared, manifest.spec, len(manifest.member_names))
     for note in recovery_notes(_policy_of(manifest).encoded(), chain.current):
         site.emit(f"{note}.")
     return Successor(verified, origin, manifest, recovery.dropped_keys(layout, cluster, chain))

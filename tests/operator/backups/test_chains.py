@@ -18,7 +18,6 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from dwcp.identity import Ed25519Signer
-from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.records import scope_of
 from dwcp_operator.backups.catalog import Catalog, time_text
@@ -26,7 +25,6 @@ from dwcp_operator.backups.chain_tip import LogEnd
 from dwcp_operator.backups.encryption import encrypt, read_key
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.increment import check_log
-from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.storage import DirectoryStorage
 from dwcp_replica.consensus.epochs import past_epochs
 from dwcp_replica.store.store import ROOT, Root, Store
@@ -187,13 +185,6 @@ def test_old_backups_are_reported(history: History, catalog: Catalog, tmp_path: 
     for path in tmp_path.iterdir():
         os.utime(path, (1, 1))
     assert "no good backup was written" in run(*words, code=1)
-
-
-def test_verifying_a_chain_stops_at_the_time_limit(history: History, catalog: Catalog) -> None:
-    with pytest.raises(BackupError, match="too long"):
-        Replay(TrustedHistory(history.genesis.record.hash()), ends_s=0).read(
-            catalog, catalog.chains()[0]
-        )
 
 
 @pytest.mark.parametrize(

@@ -98,7 +98,7 @@ class Host:
     def back_up(self) -> Output:
         with self.between_backups:
             return self.run(
-                "backup", "create", f"--to={self.backups}", f"--keep={KEEP}", "--timeout=5s"
+                "backup", "create", f"--to={self.backups}", f"--keep={KEEP}", "--timeout=15s"
             )
 
     def newest_backup(self) -> Path:

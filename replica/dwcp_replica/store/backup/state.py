@@ -437,6 +437,7 @@ class Importer:
     ) -> None:
         if self._head is None or self._store is not None:
             raise BackupFaultError("the backup's parts are not in order")
+        earlier = self._highest
         for bound in bounds:
             # Each bound must be above all keys and bounds so far. The call to `cut` below reads all
             # stored records above the bound. With low bounds, a forger could make us read the same
@@ -448,11 +449,14 @@ class Importer:
         for key, value in pairs:
             if not 0 < len(key) <= KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
                 raise BackupFaultError("the backup has a record of an invalid size")
-            self._highest = max(self._highest, key)
-            # Duplicates do not change the digest, so a forger could pad a backup with them.
-            if self._records.get(key) is not None:
-                raise BackupFaultError("the backup has a record twice")
-            self._records.set(key, value)
+        records = dict(pairs)
+        # Duplicates do not change the digest, so a forger could pad a backup with them.
+        is_repeated = any(key <= earlier and self._records.get(key) is not None for key in records)
+        if is_repeated or len(records) < len(pairs):
+            raise BackupFaultError("the backup has a record twice")
+        if records:
+            self._highest = max(self._highest, *records)
+            self._records.update(records)
         self.count += len(pairs)
         size_bytes = sum(map(len, bounds)) + sum(len(key) + len(value) for key, value in pairs)
         self._save_some(size_bytes, self._records.commit)
@@ -553,7 +557,7 @@ class Importer:
         if header.epoch != store.record.epoch:
             store.enter(self.record(header.epoch))  # each epoch has its own clients and members
         try:
-            store.apply(header.index, batch_of(entry))
+            store.apply(header.index, entry.batch())  # `look_ahead` has checked it
         except OverruledError as error:
             raise UncheckableError(f"{error}: use the version that made the backup") from None
         except UnnamedMachineError as error:

@@ -1,0 +1,77 @@
+"""Each pass over a backup is reported, and none is made without need."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from dwcp.trusted_history import TrustedHistory
+from dwcp_operator.backups import attempt
+from dwcp_operator.backups.catalog import Catalog
+from dwcp_operator.backups.download import NotTakenError
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.local_restore import BACKUP_FILE, prepare_restore
+from dwcp_operator.backups.runs import TimeLimitError, time_limited
+from dwcp_operator.backups.sources import Sources
+from dwcp_operator.backups.storage import DirectoryStorage
+from dwcp_operator.local.layout import prepare
+from dwcp_operator.resource.manifest import load_manifest
+from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
+from support.backups.ledger import Ledger, save
+
+
+def restore_into(new_dir: Path, on_progress: OnProgress) -> None:
+    ledger = Ledger()
+    file = save(new_dir.with_name("demo"), ledger.checkpoint())
+    sources = Sources(TrustedHistory(ledger.hash), print, on_progress=on_progress)
+    prepare_restore(sources, str(file), new_dir, None)
+
+
+@pytest.mark.parametrize(("is_changed", "passes"), [(False, 1), (True, 2)])
+def test_a_restore_checks_its_backup_once(tmp_path: Path, *, is_changed: bool, passes: int) -> None:
+    new_dir = tmp_path / "new"
+    reports: list[Progress] = []
+    restore_into(new_dir, reports.append)
+    if is_changed:
+        later_s = (new_dir / BACKUP_FILE).stat().st_mtime + 60
+        os.utime(new_dir / BACKUP_FILE, (later_s, later_s))
+    manifest = load_manifest(new_dir / "manifest.yaml")
+    _, lock = prepare(new_dir, manifest, on_progress=reports.append)
+    lock.release()
+    assert sum(report.done_bytes == report.total_bytes for report in reports) == passes
+
+
+def test_a_restore_needs_room_for_its_members(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    almost_full = shutil.disk_usage(tmp_path)._replace(free=2**20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: almost_full)
+    with pytest.raises(BackupError, match="the new members need about"):
+        restore_into(tmp_path / "new", ignore_progress)
+    assert not (tmp_path / "new").exists()
+
+
+def test_a_timeout_leaves_no_unchecked_backup(tmp_path: Path) -> None:
+    expired = time_limited(ignore_progress, -1)
+
+    def expire_after_storing(progress: Progress) -> None:
+        if (tmp_path / "a.dwcpbackup").exists():
+            expired(progress)
+
+    (tmp_path / "download").write_bytes(b"data")
+    catalog = Catalog(DirectoryStorage(tmp_path), None)
+    with pytest.raises(TimeLimitError, match="reading the backup back"):
+        catalog.add("a.dwcpbackup", tmp_path / "download", expire_after_storing)
+    assert not catalog.chains()
+
+
+def test_only_as_many_slow_senders_are_dropped_as_can_lie(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(attempt, "SLOW_S_MAX", -1)
+    reporter = attempt.Reporter(ignore_progress)
+    reporter.for_download("fast", 0, liars_max=1)(Progress("downloading", 2**30))
+    with pytest.raises(NotTakenError, match="too slowly"):
+        reporter.for_download("first", 0, liars_max=1)(Progress("downloading", 1))
+    reporter.for_download("second", 0, liars_max=1)(Progress("downloading", 1))
