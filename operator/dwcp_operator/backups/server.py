@@ -12,7 +12,9 @@ import dataclasses
 import re
 import signal
 import time
-from contextlib import AsyncExitStack
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -29,11 +31,14 @@ from dwcp_operator.backups.sites import check_took_part, common_start
 from dwcp_operator.backups.sources import Sources, unseen_data
 from dwcp_operator.backups.storage import open_storage
 from dwcp_replica.durable.pieces import Piece
-from dwcp_replica.node.stopped_member import pieces_on, signers_on
+from dwcp_replica.node.stopped_member import pieces_on, records_on, signers_on
 from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
+from dwcp_runtime.files import PIECE_BYTES
+from dwcp_runtime.large_files import PacedWriter
 from dwcp_runtime.progress import OnProgress, ignore_progress
 from dwcp_runtime.wire.backup import PART_BYTES_MAX
 
+SILENCE_S_MAX: Final = 5.0
 _NEEDS_CONSENT: Final = (
     "stuck-entry",
     "disputed-entry",
@@ -170,6 +175,13 @@ async def serve_volume(
     async def get_pieces(_request: web.Request) -> web.FileResponse:
         return web.FileResponse(file)
 
+    async def get_records(request: web.Request) -> web.StreamResponse:
+        response = web.StreamResponse()
+        await response.prepare(request)
+        with suppress(ConnectionError):  # the caller hangs up at the first damaged record
+            await _send_pieces(chain(records_on(volume), (Piece("end"),)), response)
+        return response
+
     async def sign(request: web.Request) -> web.Response:
         signer = signers.get(request.match_info["key"])
         message = await request.read()
@@ -177,13 +189,36 @@ async def serve_volume(
             raise web.HTTPForbidden
         return web.Response(body=signer.sign(message))
 
-    private = [web.get("/backup", get_pieces), web.post("/sign/{key}", sign)]
+    private = [
+        web.get("/backup", get_pieces),
+        web.get("/records", get_records),
+        web.post("/sign/{key}", sign),
+    ]
     await _serve(host, port, private, probe_port, [], tls)
+
+
+async def _send_pieces(pieces: Iterator[Piece], response: web.StreamResponse) -> None:
+    while True:
+        reading = asyncio.ensure_future(asyncio.to_thread(_encode_some, pieces))
+        while not reading.done():
+            # A state may have to be copied first. Tell the caller that we are still there.
+            await response.write(Piece("more").encode())
+            await asyncio.wait([reading], timeout=SILENCE_S_MAX)
+        if not reading.result():
+            return
+        await response.write(reading.result())
+
+
+def _encode_some(pieces: Iterator[Piece]) -> bytes:
+    encoded = bytearray()
+    while len(encoded) < PIECE_BYTES and (piece := next(pieces, None)) is not None:
+        encoded += piece.encode()
+    return bytes(encoded)
 
 
 def _save_pieces(volume: Path, file: Path) -> None:
     with file.open("wb") as out:
-        out.writelines(piece.encode() for piece in pieces_on(volume))
+        PacedWriter(out).write_all(piece.encode() for piece in pieces_on(volume))
         out.write(Piece("end").encode())
 
 

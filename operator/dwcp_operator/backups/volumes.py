@@ -124,7 +124,7 @@ class Volumes:
     @contextmanager
     def _read(self, trusted: TrustedHistory) -> Iterator[tuple[Contents, EditPool]]:
         try:
-            with scratch_directory() as scratch, closing(StatePool()) as states:
+            with scratch_directory() as scratch, closing(StatePool(self.on_progress)) as states:
                 contents = Contents(self._sources(), trusted, states, scratch)
                 documents = DocumentImporter(contents.chain, SHARED_VERIFIER)
                 documents.follow_epochs()

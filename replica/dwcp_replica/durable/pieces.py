@@ -14,7 +14,17 @@ import msgspec
 _LENGTH_BYTES: Final = 4
 
 PieceKind = Literal[
-    "key", "genesis", "log", "records", "nodes", "marks", "documents", "damage", "refusal", "end"
+    "key",
+    "genesis",
+    "log",
+    "records",
+    "nodes",
+    "more",
+    "marks",
+    "documents",
+    "damage",
+    "refusal",
+    "end",
 ]
 
 
@@ -25,6 +35,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
     - `genesis`: the file with the cluster's first configuration
     - `log`: a record of the write-ahead log
     - `records`, `nodes`: the value of `name` in this table of the state (state_files.py)
+    - `more`: nothing. The volume has records that have not been sent yet
     - `marks`: the hashes of a state machine's results (node/results_file.py)
     - `documents`: the next bytes of the documents' file `name`
     - `damage`: a sentence about something that cannot be read

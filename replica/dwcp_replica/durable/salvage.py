@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from dwcp_replica.durable import state_dump
-from dwcp_replica.durable.pieces import Piece, damage, decode_pieces
+from dwcp_replica.durable.pieces import Piece, PieceKind, damage, decode_pieces
 from dwcp_replica.durable.segment import (
     FRAME_BYTES,
     HEADER_BYTES,
@@ -94,13 +94,13 @@ def _payload_at(header: SegmentHeader, data: bytes, offset: int, *, repairs: boo
     return None
 
 
-def state_pieces(directory: Path) -> Iterator[Piece]:
-    """Yield the content of the LMDB file in `directory`. Pieces may repeat. Raises OSError."""
-    if (yield from _dump(directory, "up", *state_dump.TABLES)):
+def state_pieces(directory: Path, *tables: PieceKind) -> Iterator[Piece]:
+    """Yield these tables of the LMDB file in `directory`. Pieces may repeat. Raises OSError."""
+    if (yield from _dump(directory, "up", *tables)):
         return
     yield damage("the state's file is damaged")
     # A scan ends at the damaged page, so approach that page from both ends of each table.
-    for table in state_dump.TABLES:
+    for table in tables:
         if not (yield from _dump(directory, "down", table)):
             yield from _dump(directory, "up", table)
 

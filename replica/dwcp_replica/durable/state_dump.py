@@ -19,16 +19,14 @@ from dwcp_replica.durable.pieces import Piece, PieceKind
 TABLES: Final[tuple[PieceKind, ...]] = ("nodes", "records")
 _NODE_BYTES_MIN: Final = 8
 """The room that LMDB needs for each key, in addition to the key and its value."""
-_CPU_S_MIN: Final = 30
-_BYTES_PER_CPU_S: Final = 256 * 1024
+_RECORD_CPU_S_MAX: Final = 30
 
 
 def main() -> None:
     """Print the pieces. Any exit code but 0 means that some may be missing."""
     directory, direction, *names = sys.argv[1:]
     room_bytes = Path(directory, "data.mdb").stat().st_size
-    # This timer counts CPU time, so a slow disk costs no data. Its signal ends the process.
-    signal.setitimer(signal.ITIMER_VIRTUAL, _CPU_S_MIN + room_bytes / _BYTES_PER_CPU_S)
+    _restart_timer()
     environment = lmdb.open(directory, max_dbs=8, readonly=True, lock=False)
     for kind in (kind for kind in TABLES if kind in names):
         table = LmdbTable(environment, kind.encode())
@@ -40,6 +38,12 @@ def main() -> None:
                     sys.exit("the tables are larger than their file")
                 sys.stdout.buffer.write(Piece(kind, value, key).encode())
                 sys.stdout.buffer.flush()  # the next record may crash this process
+                _restart_timer()
+
+
+def _restart_timer() -> None:
+    # This timer counts CPU time, so a slow disk costs no data. Its signal ends the process.
+    signal.setitimer(signal.ITIMER_VIRTUAL, _RECORD_CPU_S_MAX)
 
 
 if __name__ == "__main__":

@@ -395,6 +395,15 @@ def _open_live(path: Path, map_bytes: int) -> LmdbRecords:
     return records
 
 
+def has_saved_header(path: Path) -> bool:
+    """True if the LMDB file is complete, and has no commit for `restore_header` to undo."""
+    saved = (path / _HEADER).read_bytes()[_HASH_BYTES:]
+    size_bytes = int.from_bytes(saved[:_SIZE_BYTES], "big")
+    pages = saved[_SIZE_BYTES:]
+    with (path / _LIVE / DATA).open("rb") as file:
+        return file.read(len(pages)) == pages and file.seek(0, os.SEEK_END) >= size_bytes
+
+
 def restore_header(path: Path) -> bool:
     """Put the saved header pages back into the LMDB file.
 

@@ -11,6 +11,7 @@ import shutil
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -22,15 +23,17 @@ from dwcp.wire.signing import Signer
 from dwcp_replica.durable.datadir import check_cluster_version
 from dwcp_replica.durable.faults import ForeignDirectory
 from dwcp_replica.durable.files import NO_SPACE
-from dwcp_replica.durable.pieces import Piece, damage
+from dwcp_replica.durable.pieces import Piece, PieceKind, damage
 from dwcp_replica.durable.rekey import KEY, MEMBER, NEXT
 from dwcp_replica.durable.salvage import log_pieces, state_pieces, within_one_bit
-from dwcp_replica.durable.state_files import restore_header
+from dwcp_replica.durable.state_files import has_saved_header, restore_header
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_runtime.files import pieces_of
-from dwcp_runtime.large_files import scratch_directory
+from dwcp_runtime.large_files import NoRoomError, copy_gradually, scratch_directory
 
 DOCUMENT_FILES: Final = ("documents.db", "documents.db-wal")
+SMALL_STATE_BYTES_MAX: Final = 64 * 1024**2
+"""A small state is copied and read at once, which works even while its member is writing."""
 _STATE_FILE: Final = "state/live/data.mdb"
 _OUR_ERRORS: Final = frozenset({*NO_SPACE, errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE})
 """The volume is not to blame for these errors, so they must not cost any of its data."""
@@ -84,7 +87,10 @@ def _decode_key(text: bytes) -> Signer:
 
 
 def pieces_on(volume: Path) -> Iterator[Piece]:
-    """Yield all that can be read. Raises OSError if there is no room for a copy of the state."""
+    """Yield all that can be read, except for the records of a large state (see `records_on`).
+
+    Raises OSError if there is no room for a copy of the state.
+    """
     try:
         check_cluster_version(volume)
     except ForeignDirectory as error:
@@ -103,15 +109,24 @@ def pieces_on(volume: Path) -> Iterator[Piece]:
         **{volume / name: _documents for name in DOCUMENT_FILES},
     }
     for path, read in readers.items():
-        try:
-            if path.exists():
-                yield from read(_regular(volume, path))
-        except ForeignDirectory as error:
-            yield damage(str(error))
-        except OSError as error:
-            if error.errno in _OUR_ERRORS:
-                raise
-            yield damage(f"{path.name} cannot be read: {error.strerror}")
+        yield from _read(volume, path, read)
+
+
+def records_on(volume: Path) -> Iterator[Piece]:
+    """Yield the state's records, in key order unless the file is damaged. Raises OSError."""
+    return _read(volume, volume / _STATE_FILE, partial(_large_table, table="records"))
+
+
+def _read(volume: Path, path: Path, read: Callable[[Path], Iterator[Piece]]) -> Iterator[Piece]:
+    try:
+        if path.exists():
+            yield from read(_regular(volume, path))
+    except ForeignDirectory as error:
+        yield damage(str(error))
+    except OSError as error:
+        if error.errno in _OUR_ERRORS or isinstance(error, NoRoomError):
+            raise
+        yield damage(f"{path.name} cannot be read: {error.strerror}")
 
 
 def _regular(volume: Path, path: Path) -> Path:
@@ -130,16 +145,33 @@ def _segment(path: Path) -> Iterator[Piece]:
 
 
 def _state(path: Path) -> Iterator[Piece]:
+    if path.stat().st_size <= SMALL_STATE_BYTES_MAX:
+        yield from _tables_of_copy(path, "nodes", "records")
+    else:
+        yield Piece("more")
+        yield from _large_table(path, "nodes")
+
+
+def _large_table(path: Path, table: PieceKind) -> Iterator[Piece]:
+    state = path.parent.parent
+    with suppress(OSError):
+        _regular(state, state / "header")
+        if has_saved_header(state):
+            return state_pieces(path.parent, table)
+    return _tables_of_copy(path, table)
+
+
+def _tables_of_copy(path: Path, *tables: PieceKind) -> Iterator[Piece]:
     state = path.parent.parent
     with scratch_directory() as scratch:
         live = scratch / path.parent.name
         live.mkdir()
-        shutil.copyfile(path, live / path.name)
+        copy_gradually(pieces_of(path), live / path.name)
         # Undo an unsynced commit, as a member does at startup. If that fails, read on.
         with suppress(OSError, struct.error):
             shutil.copyfile(_regular(state, state / "header"), scratch / "header")
             restore_header(scratch)
-        yield from state_pieces(live)
+        yield from state_pieces(live, *tables)
 
 
 def _marks(path: Path) -> Iterator[Piece]:

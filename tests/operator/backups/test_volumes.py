@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import subprocess
 from contextlib import ExitStack
@@ -27,7 +28,7 @@ from dwcp_operator.kube.objects.backup import reader_pod, restore_pod
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.secrets import data_of
 from dwcp_replica.consensus.effects import Outbound
-from dwcp_replica.node.stopped_member import volumes_in
+from dwcp_replica.node.stopped_member import SMALL_STATE_BYTES_MAX, volumes_in
 from dwcp_runtime.certificates import pinning_context
 from dwcp_runtime.wire.log import Entry, batch_digest
 from dwcp_runtime.wire.peer import PrePrepare
@@ -182,6 +183,8 @@ async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
         volume, ignore = volumes_in(stopped[0])[number], shutil.ignore_patterns(dropped)
         shutil.copytree(volume, tmp_path / name / "backup", ignore=ignore)
     shutil.rmtree(tmp_path / "liar/backup/state")
+    # Make the state large, so that its reader sends the records on demand.
+    os.truncate(tmp_path / "behind/backup/state/live/data.mdb", SMALL_STATE_BYTES_MAX + 1)
 
     def serve(pod: Object, name: str) -> tuple[str, int, subprocess.Popen]:
         port = free_port()

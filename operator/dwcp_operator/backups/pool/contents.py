@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain as chained
 from pathlib import Path
 from typing import Final
@@ -28,7 +29,7 @@ from dwcp.wire.signing import HASH_BYTES, Signer
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.pool.log import LogPool, ProvenLog, Run, chain_of
 from dwcp_operator.backups.pool.reader import VolumeSource
-from dwcp_operator.backups.pool.states import StatePool
+from dwcp_operator.backups.pool.states import RecordStream, StatePool
 from dwcp_replica.consensus.effects import EpochBegun, Record, expanded
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.pieces import Piece
@@ -38,6 +39,7 @@ from dwcp_replica.store.backup.documents import witness_of
 from dwcp_replica.store.backup.loss import Loss
 from dwcp_replica.store.backup.signers import signers_of
 from dwcp_replica.store.digest import EMPTY
+from dwcp_runtime.progress import OnProgress, Progress
 from dwcp_runtime.wire.backup import ResultMarks
 
 _NO_KEY: Final = "it has no member's key"
@@ -142,12 +144,10 @@ class Contents:
                 self.states.add_record(volume.number, piece.name, piece.data)
             case "nodes":
                 self.states.add_node(volume.number, piece.name, piece.data)
+            case "more":
+                self.states.add_unread(volume.number, partial(self._records_on, volume))
             case "log":
-                for record in expanded((_decode_record(piece.data),)):
-                    volume.has_log = True
-                    self._log_pool.add(volume.number, record)
-                    if isinstance(record, EpochBegun):
-                        volume.epochs.append(record.certified)
+                self._add_log_record(volume, piece.data)
             case "key":
                 volume.keys.append(piece.data)
             case "genesis":
@@ -163,6 +163,25 @@ class Contents:
                 volume.refusal = _printable(piece.data)
             case _:
                 pass
+
+    def _add_log_record(self, volume: Volume, data: bytes) -> None:
+        for record in expanded((_decode_record(data),)):
+            volume.has_log = True
+            self._log_pool.add(volume.number, record)
+            if isinstance(record, EpochBegun):
+                volume.epochs.append(record.certified)
+
+    def _records_on(self, volume: Volume, on_progress: OnProgress) -> RecordStream:
+        task = f"reading the volume {volume.source.name}"
+        total_bytes = self.states.size_bytes(volume.number)
+        done_bytes = 0
+        for piece in volume.source.records():
+            if piece.kind == "damage":
+                self._add(volume, piece)
+            elif piece.kind == "records":
+                yield piece.name, piece.data
+                done_bytes += len(piece.name) + len(piece.data)
+                on_progress(Progress(task, done_bytes, total_bytes))
 
     # --- the cluster -----------------------------------------------------------------------------
 

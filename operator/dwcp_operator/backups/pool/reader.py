@@ -18,7 +18,7 @@ import msgspec
 from dwcp.wire.signing import Scope, Signer
 from dwcp_replica.durable.pieces import Piece, decode_pieces
 from dwcp_replica.node.restore_backup import RestoreError, read_source
-from dwcp_replica.node.stopped_member import pieces_on, signers_on
+from dwcp_replica.node.stopped_member import pieces_on, records_on, signers_on
 
 
 def is_reader(name: str) -> bool:
@@ -49,11 +49,19 @@ class VolumeSource:
 
     def pieces(self) -> Iterator[Piece]:
         """Yield the volume's pieces. Raises OSError."""
-        if not is_reader(self.location):
-            yield from pieces_on(Path(self.location))
-            return
+        if is_reader(self.location):
+            return self._download(self.location)
+        return pieces_on(Path(self.location))
+
+    def records(self) -> Iterator[Piece]:
+        """Yield the records that `pieces` has left out. Raises OSError."""
+        if is_reader(self.location):
+            return self._download(urljoin(self.location, "/records"))
+        return records_on(Path(self.location))
+
+    def _download(self, url: str) -> Iterator[Piece]:
         try:
-            for piece in decode_pieces(self.request(self.location)):
+            for piece in decode_pieces(self.request(url)):
                 if piece.kind == "end":
                     return
                 yield piece

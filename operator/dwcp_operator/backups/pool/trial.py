@@ -16,7 +16,7 @@ from __future__ import annotations
 import signal
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
@@ -213,8 +213,9 @@ class Trial:
         start = self._start
         replay.take_part(self._head(marks))
         try:
-            for part in record_parts(start.table.ranges, self._contents.states.records_in):
-                replay.take_part(part)
+            with closing(self._contents.states.read(start.table)) as records:
+                for part in record_parts(start.table.ranges, lambda _range: next(records)):
+                    replay.take_part(part)
             store = replay.importer.flush()
         except BackupFaultError as error:
             raise IncompleteStateError(f"the state at entry {start.index}: {error}") from None

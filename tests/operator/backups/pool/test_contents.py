@@ -25,7 +25,9 @@ from dwcp_operator.backups.volumes import Volumes
 from dwcp_replica.consensus.effects import CertificateRecord, EntryRecord, Record
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.segment import SegmentHeader, encode_record, read_payloads
+from dwcp_replica.node import stopped_member
 from dwcp_replica.node.stopped_member import volumes_in
+from dwcp_runtime.progress import Progress
 from dwcp_runtime.wire.log import Entry
 from support.replica.harness import PATIENT, Tasks
 from support.wait import until
@@ -116,6 +118,26 @@ def flip(file: Path, position: int, bit: int = 0) -> None:
     data = bytearray(file.read_bytes())
     data[position] ^= 1 << bit
     file.write_bytes(data)
+
+
+@pytest.fixture
+def large_states(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stopped_member, "SMALL_STATE_BYTES_MAX", 0)
+
+
+@pytest.mark.usefixtures("large_states")
+@pytest.mark.parametrize(("damaged", "pooled"), [(0, 0), (1, 2), (3, 4)])
+def test_large_states_are_pooled_only_as_far_as_damage_requires(
+    stopped: Stopped, intact: Origin, damaged: int, pooled: int
+) -> None:
+    for volume in stopped.volumes[:damaged]:
+        destroy(volume / STATE, value(1))
+    reports: list[Progress] = []
+    trusted = TrustedHistory(stopped.genesis)
+    sources = Sources(trusted, print, revision=10**13, on_progress=reports.append)
+    assert sources.recover([str(stopped.folder)], [], stopped.folder / "backup").origin == intact
+    assert len({report.task for report in reports if "reading" in report.task}) == pooled
+    assert reports[-1].done_bytes == reports[-1].total_bytes
 
 
 def test_each_volume_lacks_another_value_entry_and_edit(stopped: Stopped, intact: Origin) -> None:
