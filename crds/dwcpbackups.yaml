@@ -340,6 +340,10 @@ spec:
                           old one (for example, because the old one was deleted).
                         type: string
                         format: date-time
+              progress:
+                description: What the running attempt is doing, with the bytes done and the time left
+                  for that step.
+                type: string
               taken:
                 description: Number of backups so far.
                 type: integer

@@ -18,6 +18,7 @@ import asyncio
 import re
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from shlex import quote
@@ -206,6 +207,7 @@ def create(
     """Take a backup of a cluster, and check it."""
     from dwcp_operator.backups.attempt import Attempt, BackupPolicy
     from dwcp_operator.backups.local_deadline import note_interval
+    from dwcp_operator.backups.pod_progress import published
     from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
 
     if volumes is None and until is not None:
@@ -235,7 +237,11 @@ def create(
         """Take one backup, and return the exit code."""
         attempt = None
         try:
-            with byte_progress() as on_progress, scratch_directory() as scratch:
+            with (
+                byte_progress() as shown,
+                published(shown) as on_progress,
+                scratch_directory() as scratch,
+            ):
                 if stopped is not None:
                     stopped.on_progress = on_progress
                 report = time_limited(on_progress, None if stopped else timeout_s)
@@ -586,6 +592,7 @@ def serve(
     the sources are the https URLs of such readers, it makes the backup from their pieces.
     """
     from dwcp_operator.backups.cluster_version import cluster_version_of
+    from dwcp_operator.backups.pod_progress import published
     from dwcp_operator.backups.server import (
         prepare_backup,
         prepare_site_backup,
@@ -612,12 +619,16 @@ def serve(
         if len(names) == 1 and Path(names[0]).is_dir() and not is_for_backups:
             asyncio.run(serve_volume(Path(names[0]), file, *listen, origin_port, files))
             return
-        if site_key is None:
-            origin, loss = prepare_backup(sources, names, compare, file, accepts_loss=accepts_loss)
-        else:
-            origin, loss = prepare_site_backup(sources, names, compare, file, site_key)
-        if share is not None:
-            loss = f"with the file {share_backup(file, share, key)} alone, {loss}"
+        with byte_progress() as shown, published(shown) as on_progress:
+            sources = replace(sources, on_progress=on_progress)
+            if site_key is None:
+                origin, loss = prepare_backup(
+                    sources, names, compare, file, accepts_loss=accepts_loss
+                )
+            else:
+                origin, loss = prepare_site_backup(sources, names, compare, file, site_key)
+            if share is not None:
+                loss = f"with the file {share_backup(file, share, key, on_progress)} alone, {loss}"
         click.echo(f"serving entry {origin.index} on {join_address(*listen)}")
         version = cluster_version_of(file, origin)
         asyncio.run(

@@ -44,6 +44,7 @@ from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, CONFIG_MAP, POD, SECR
 from dwcp_operator.kube.backup_schedule import Schedule, ScheduleError, due_in_s
 from dwcp_operator.kube.causes import cause_of, why_not_gone
 from dwcp_operator.kube.credentials import as_secret
+from dwcp_operator.kube.job_progress import JobWatch
 from dwcp_operator.kube.member_state import container_exit, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, Object, Subject
@@ -101,6 +102,8 @@ class BackupReconciler:
         self._uid: str | None = None
         self._renew_at_s = 0.0
         self._metrics = metrics
+        self._watch: JobWatch | None = None
+        """Follows the running attempt, if there is one."""
 
     def touch(self) -> None:
         """Do nothing. There is no cache to invalidate, because each round reads all objects."""
@@ -146,6 +149,7 @@ class BackupReconciler:
             await self._finish_attempt(raw, pod)
         if pods:
             return POLL_S
+        self._watch = None
         return await self._start_when_due(raw, wanted)
 
     def _show_metrics(self, raw: Object, wanted: DWCPBackup) -> None:
@@ -201,8 +205,13 @@ class BackupReconciler:
         ended = container_exit(pod, build.CONTAINER)
         failure = None if ended else _stuck(pod)
         if not ended and not has_ended(pod) and failure is None:
-            await self._show_progress(raw, pod)
-            return
+            if self._watch is None or self._watch.name != pod["metadata"]["name"]:
+                self._watch = JobWatch(pod["metadata"]["name"])
+            failure = await self._watch.find_stall(pod, time.monotonic())
+            if failure is None:
+                await self._show_progress(raw, pod)
+                return
+        self._watch = None
         if ended.get("reason") == "OOMKilled":
             failure = "its Pod ran out of memory: raise the memory limit"
         outcome = _outcome(ended) if failure is None else {"error": failure}
@@ -465,8 +474,13 @@ class BackupReconciler:
             _condition(kind, verdict, generation, old.get(kind))
             for kind, verdict in verdicts.items()
         )
+        progress = self._watch.last.text if self._watch and self._watch.last else None
         after = status.model_copy(
-            update={"conditions": conditions, "observed_generation": generation}
+            update={
+                "conditions": conditions,
+                "observed_generation": generation,
+                "progress": progress,
+            }
         )
         now = utc_now()
         if is_over or is_renewal_due(status.last_seen, now):

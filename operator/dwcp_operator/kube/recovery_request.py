@@ -42,6 +42,7 @@ from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import BACKUP, CONFIG_MAP, POD, POLICY, SECRET, SERVICE, ApiError
 from dwcp_operator.kube.causes import fault_of
 from dwcp_operator.kube.events import Events
+from dwcp_operator.kube.job_progress import progress_of
 from dwcp_operator.kube.member_state import is_terminating
 from dwcp_operator.kube.objects import storage
 from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject
@@ -336,7 +337,12 @@ class RecoveryRound:
         except ActionError as error:
             await self._wait("Failed", _lasting_problem(error))
         if preview is None:
-            await self._wait("Reading", "the remaining data is being read and verified")
+            answer = await progress_of(
+                await self.writer.api.get(POD, new.namespace, new.restore_name)
+            )
+            message = "the remaining data is being read and verified"
+            await self._show("Reading", message, progress=None if answer is None else answer.text)
+            raise UndecidedError(message)
         if new.shares_in is not None:
             await self._wait("Shared", _describe(source, preview, await self._history(), []))
         policy = new.cluster.spec.policy
@@ -431,6 +437,7 @@ class RecoveryRound:
         message: str,
         preview: str | None = None,
         accepted: RecoverySource | None = None,
+        progress: str | None = None,
     ) -> None:
         before = self._status
         shown = RecoveryStatus(
@@ -442,7 +449,7 @@ class RecoveryRound:
         update = {"recovery": shown, "recovered_from": accepted or before.recovered_from}
         after = before.model_copy(update=update)
         if phase != "Refused":
-            after = self._as_stopped(after, shown)
+            after = self._as_stopped(after, shown).model_copy(update={"progress": progress})
         if after == before:
             return
         await self._write(after)
@@ -468,6 +475,7 @@ class RecoveryRound:
             "summary": _SUMMARIES[shown.phase],
             "observed_generation": generation,
             "last_seen": now if is_renewal_due(status.last_seen, now) else status.last_seen,
+            "last_progress": None,
             "leader": None,
             "replicas": 0,
             "ready": f"0/{len(status.members)}",

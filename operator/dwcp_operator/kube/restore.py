@@ -24,6 +24,7 @@ from dwcp_operator.cluster.probe import NEARBY_S_MAX
 from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube import recovery
 from dwcp_operator.kube.api import POD, POLICY, SECRET, SERVICE
+from dwcp_operator.kube.job_progress import progress_of
 from dwcp_operator.kube.member_state import is_terminating, pod_url, termination_message
 from dwcp_operator.kube.objects import backup, secrets
 from dwcp_operator.kube.objects.names import ORIGIN_PORT, Object, Subject
@@ -137,7 +138,10 @@ async def served_backup(
         await _check_consent(server, snapshot.subject, origin)
         version = await _cluster_version(server)
     except MemberError as error:
-        return ServedBackup(Source.STARTING, problem=_why_silent(snapshot, error))
+        answer = await progress_of(server_pod)
+        progress = None if answer is None else answer.progress
+        problem = _why_silent(snapshot, error)
+        return ServedBackup(Source.STARTING, problem=problem, progress=progress)
     except ActionError as error:
         return ServedBackup(Source.STARTING, problem=str(error))
     return ServedBackup(Source.SERVING, origin, cluster_version=version)

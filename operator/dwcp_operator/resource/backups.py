@@ -146,6 +146,8 @@ class BackupStatus(Model):
     tested: BackupTaken | None = None
     """The newest backup that has passed a trial restore. For an incremental backup, the trial
     includes the earlier backups that it depends on."""
+    progress: str | None = None
+    """What the running attempt is doing, with the bytes done and the time left for that step."""
     taken: int = 0
     """Number of backups so far."""
     failures: int = 0

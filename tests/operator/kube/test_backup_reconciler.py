@@ -13,7 +13,9 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer
+from dwcp_operator.backups.pod_progress import PORT_VARIABLE, published
 from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.kube import job_progress
 from dwcp_operator.kube.api import ApiError
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
 from dwcp_operator.kube.backup_schedule import Schedule
@@ -23,9 +25,11 @@ from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubeSettings
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.secret_ids import SecretId
+from dwcp_runtime.progress import Progress, ignore_progress
 from dwcp_runtime.wire.backup import Permit
 from support.kube.apiserver import ApiServer, merged, now, serving
 from support.kube.subjects import resource, subject
+from support.replica.ports import free_port
 
 RARELY = "0 0 1 7 *"
 GENESIS = "ab" * 32
@@ -320,7 +324,47 @@ async def test_a_backup_pod_that_never_starts_fails_the_attempt() -> None:
         assert not server.names("pods")
 
 
-async def test_the_time_for_a_backup_grows_with_the_quota() -> None:
+@pytest.fixture
+def progress_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    port = free_port()
+    monkeypatch.setenv(PORT_VARIABLE, str(port))
+    monkeypatch.setattr(job_progress, "PROGRESS_PORT", port)
+
+
+@pytest.mark.usefixtures("progress_port")
+async def test_an_attempt_shows_its_progress_until_it_stalls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup())
+        work = loop(api)
+        await work.round()
+        (name,) = server.names("pods")
+        server.objects["pods", "shop", name]["status"] = {"phase": "Running", "podIP": "127.0.0.1"}
+        with published(ignore_progress) as report:
+            report(Progress("storing the backup", 2**30, 2**31))
+            await work.round()
+        assert status(server)["progress"] == "storing the backup: 1.0 of 2.0 GiB"
+        monkeypatch.setattr(job_progress, "DEADLINE_S", 0)
+        await work.round()
+        assert "made no progress" in status(server)["conditions"][0]["message"]
+        assert "progress" not in status(server)
+        assert not server.names("pods")
+
+
+@pytest.mark.usefixtures("progress_port")
+async def test_each_advance_postpones_the_deadline_even_in_a_second_pass() -> None:
+    pod = {"metadata": {"name": "attempt"}, "status": {"podIP": "127.0.0.1"}}
+    watch = job_progress.JobWatch("attempt")
+    with published(ignore_progress) as report:
+        for hour, done_gib in enumerate((1, 2, 1, 2)):
+            report(Progress("checking", done_gib * 2**30))
+            assert await watch.find_stall(pod, hour * 3600) is None
+        assert await watch.find_stall(pod, 4 * 3600)
+
+
+async def test_a_pod_that_reports_no_progress_gets_a_day() -> None:
     async with serving() as (server, api):
         begun(server)
         server.objects["dwcpclusters", "shop", "demo"]["spec"] = {"storage": {"size": "32Gi"}}
@@ -329,10 +373,10 @@ async def test_the_time_for_a_backup_grows_with_the_quota() -> None:
         await work.round()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]
-        assert pod["spec"]["activeDeadlineSeconds"] == 600 + 4 * 8192
+        assert pod["spec"]["activeDeadlineSeconds"] == 24 * 3600
         assert pod["metadata"]["annotations"]["karpenter.sh/do-not-disrupt"] == "true"
         pod["status"] = {"phase": "Running"}
-        for minutes, left in ((550, {name}), (560, set())):
+        for minutes, left in ((1435, {name}), (1445, set())):
             began = datetime.now(UTC) - timedelta(minutes=minutes)
             pod["metadata"]["creationTimestamp"] = began.isoformat()
             await work.round()

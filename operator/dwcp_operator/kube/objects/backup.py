@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from dwcp_operator.backups.pod_progress import PORT_VARIABLE
 from dwcp_operator.kube.objects import restore_keys
 from dwcp_operator.kube.objects.genesis import RECORD, RECORDS
 from dwcp_operator.kube.objects.names import (
@@ -27,6 +28,7 @@ from dwcp_operator.kube.objects.names import (
     MANAGER,
     MANAGER_LABEL,
     ORIGIN_PORT,
+    PROGRESS_PORT,
     SERVE_PORT,
     Object,
     Subject,
@@ -48,6 +50,8 @@ from dwcp_operator.resource import clouds
 from dwcp_operator.resource.backup_store import BackupStore, BucketSpec
 from dwcp_operator.resource.backups import KIND, BackupSpec, DWCPBackup
 from dwcp_operator.resource.template import with_overrides
+from dwcp_runtime.probe_settings import WAIT_S_MAX
+from dwcp_runtime.progress import WORK_S_MAX
 
 BACKUP_LABEL: Final = "dwcp.dev/backup"
 RESTORE_LABEL: Final = "dwcp.dev/restore"
@@ -57,14 +61,9 @@ AZURE_IDENTITY_LABEL: Final = "azure.workload.identity/use"
 """Azure gives a token only to Pods that have this label."""
 CONTAINER: Final = "backup"
 DEADLINE_S: Final = 600
-"""The base time limit of an attempt: enough to start the Pod and back up an empty cluster."""
-_BYTES_PER_S: Final = 256 * 1024
-"""The assumed speed of a backup. An attempt gets `quota_bytes // _BYTES_PER_S` extra seconds.
-
-The speed is low because an attempt makes up to four transfers: three downloads (earlier backups,
-shared documents, and the store's state) and one upload. Even if each transfer is as large as the
-cluster's storage quota, a link of 10 Mbit/s meets the time limit.
-"""
+"""How long an attempt's Pod may take to start, and how long it may then make no progress."""
+ARCHIVE_S_MAX: Final = 3600
+"""The time limit for archiving. The audit trail has a maximum size, however large the store is."""
 _VOLUME: Final = "/backup"
 _CLIENT: Final = "/etc/dwcp"
 _PERMIT: Final = "/run/dwcp"
@@ -158,7 +157,7 @@ def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> O
         if source.skip_commands_from is not None:
             options += ["--skip-commands-from", str(source.skip_commands_from)]
         mount(body, claim_volume("member", claim), path, "--volumes", path, *options)
-    return _as_attempt(body, subject)
+    return _as_attempt(body, subject, int(WORK_S_MAX))
 
 
 def archive_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> Object:
@@ -178,12 +177,11 @@ def archive_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> 
     # We name the volume "genesis" because that name is reserved: Pod templates cannot refer to it.
     mount(body, secret_volume("genesis", subject.client_secret(spec.audit_client)), _CLIENT)
     _add_store(body, spec, writes=True)
-    return _as_attempt(body, subject)
+    return _as_attempt(body, subject, ARCHIVE_S_MAX)
 
 
-def _as_attempt(pod: Object, subject: Subject) -> Object:
+def _as_attempt(pod: Object, subject: Subject, deadline_s: int) -> Object:
     """Make the Pod run only once, with a time limit."""
-    deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
     pod["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
     job = _as_job(pod, subject)
     # An evicted attempt loses its progress, so ask the node autoscaler Karpenter not to evict the
@@ -302,6 +300,8 @@ def _server(
     container = body["spec"]["containers"][0]
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]
     container["startupProbe"] = startup(f"tcp://localhost:{ORIGIN_PORT}")
+    # The port opens when all data is verified. A restart would begin that work again.
+    container["startupProbe"]["failureThreshold"] = int(WORK_S_MAX // WAIT_S_MAX)
     return body
 
 
@@ -343,12 +343,12 @@ def restore_service(subject: Subject) -> Object:
 def restore_policy(subject: Subject) -> Object:
     """The NetworkPolicy that lets only members and the restore Pod download a backup.
 
-    ORIGIN_PORT stays open. It serves no data, only the hashes that the operator needs.
+    ORIGIN_PORT and PROGRESS_PORT stay open for the operator. They serve none of the backup's data.
     """
     callers = subject.selector, {RESTORE_LABEL: subject.name}
     metadata = subject.metadata(subject.restore_name)
     readers = {READER_LABEL: subject.name}
-    return ingress_policy(metadata, readers, (ORIGIN_PORT,), SERVE_PORT, callers)
+    return ingress_policy(metadata, readers, (ORIGIN_PORT, PROGRESS_PORT), SERVE_PORT, callers)
 
 
 def _location(store: BackupStore) -> str:
@@ -406,7 +406,10 @@ def _pod(subject: Subject, metadata: Object, arguments: list[str], settings: Pod
         "command": ["dwcp"],
         "args": arguments,
         "resources": of_job(subject.cluster.spec.resources),
-        "env": [{"name": "TMPDIR", "value": _SCRATCH}],
+        "env": [
+            {"name": "TMPDIR", "value": _SCRATCH},
+            {"name": PORT_VARIABLE, "value": str(PROGRESS_PORT)},
+        ],
         "volumeMounts": [{"name": "scratch", "mountPath": _SCRATCH}],
     }
     spec = {

@@ -51,6 +51,7 @@ Without sites, metrics are served on the client port. With sites, that would rev
 the other sites, which can reach the client port.
 """
 ORIGIN_PORT: Final = 7431
+PROGRESS_PORT: Final = 7432
 SERVE_PORT: Final = 7430
 DEFAULT_DOMAIN: Final = "cluster.local"
 ALL_FAMILIES: Final = {"ipFamilyPolicy": "PreferDualStack"}
