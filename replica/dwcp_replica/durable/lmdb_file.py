@@ -26,7 +26,6 @@ import lmdb
 from dwcp import system
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
-from dwcp_replica.durable.lmdb_keys import KeyReader
 from dwcp_replica.durable.lmdb_table import LmdbTable
 from dwcp_replica.store.digest import LISTING
 from dwcp_runtime.large_files import STEP_BYTES, NoRoomError, check_room, free_gradually
@@ -101,7 +100,6 @@ class LmdbFile:
         self.meta_db = LmdbTable(self.env, b"meta")
         self._map_bytes = self.env.info()["map_size"]
         self.page_bytes: int = self.env.stat()["psize"]
-        self.key_reader = KeyReader(self.directory / DATA, b"records", self.page_bytes)
         self.read = self.env.begin()
         """A read transaction that sees the state after the last complete write."""
 
@@ -217,7 +215,6 @@ class LmdbFile:
         self.close_views()
         self.read.abort()
         self.env.close()
-        self.key_reader.close()
         if self._temporary is not None and not self._temporary.closed:
             free_gradually(self._temporary)
             self._temporary.close()

@@ -20,8 +20,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
-from itertools import chain, islice, pairwise
+from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
 from typing import Final, NoReturn, Protocol, Self
@@ -32,7 +31,7 @@ import msgspec
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.lmdb_file import LmdbFile, LmdbView
-from dwcp_replica.durable.lmdb_table import SHORT_BYTES_MAX, Walk
+from dwcp_replica.durable.lmdb_table import Walk
 from dwcp_replica.durable.lmdb_writer import LmdbWriter
 from dwcp_replica.durable.overlay import Overlay
 from dwcp_replica.store.digest import RANGE, RangeDigest, load_table
@@ -45,8 +44,6 @@ MAP_BYTES: Final = 32 * 1024**3
 RECORD_OVERHEAD_BYTES: Final = 128
 WRITTEN_AT_ONCE: Final = 1000
 """The number of small records to write before the event loop can do other work."""
-MERGED_AT_ONCE: Final = 64
-"""After merging this many keys one by one, a listing tries to take whole leaves of the file."""
 RECENT_MAX: Final = 1024
 RECENT_VALUE_BYTES_MAX: Final = 4096
 NOW: Final = sys.maxsize
@@ -203,35 +200,7 @@ class LmdbRecords:
 
     def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
         """Iterate over the keys in [low, high), without reading their values."""
-        return chain.from_iterable(self._key_lists(low, high))
-
-    def _key_lists(self, low: bytes, high: bytes) -> Iterator[list[bytes]]:
-        # All members pause while a large delete lists its keys, and merging takes most of the time.
-        while True:
-            merged = self._merged(low, high, reverse=False, has_values=False)
-            count = 0
-            for key, _ in islice(merged, MERGED_AT_ONCE):
-                yield [key]
-                low = key + b"\0"
-                count += 1
-            if count < MERGED_AT_ONCE:
-                return
-            for keys in self._plain_leaves(low, high):
-                yield keys
-                low = keys[-1] + b"\0"
-
-    def _plain_leaves(self, low: bytes, high: bytes) -> Iterator[list[bytes]]:
-        """Yield the file's leaves from `low` on, until one has a change, a long key, or `high`."""
-        reader = self._file.key_reader
-        if not reader.knows_format or len(low) > SHORT_BYTES_MAX:
-            return
-        changed = self._held.values.keys()
-        end = next(self._held.keys(low, high, reverse=False), high)
-        for keys in reader.leaves_from(self._file.read, low):
-            has_long_key = max(map(len, keys)) > SHORT_BYTES_MAX
-            if keys[-1] >= end or has_long_key or not changed.isdisjoint(keys):
-                return
-            yield keys
+        return map(itemgetter(0), self._merged(low, high, reverse=False, has_values=False))
 
     def _merged(
         self, low: bytes, high: bytes | None, *, reverse: bool, has_values: bool
@@ -249,12 +218,7 @@ class LmdbRecords:
         changed_key = next(held, None)
         skips = self._skips[reverse]
         passed: list[bytes] = []
-        file = self._file
-        if has_values:
-            start_walk = partial(file.records_db.walk, file.read, reverse=reverse)
-        else:
-            start_walk = partial(file.records_db.walk_keys, file.read, file.key_reader)
-        walk: Walk | None = start_walk(low, high)
+        walk: Walk | None = self._file.records_db.walk(self._file.read, low, high, reverse=reverse)
         while walk is not None:
             stored = walk
             walk = None
@@ -266,7 +230,7 @@ class LmdbRecords:
                         continue
                     passed.append(last)
                     rest = (low, last) if reverse else (last + b"\0", high)
-                    walk = start_walk(*rest)
+                    walk = self._file.records_db.walk(self._file.read, *rest, reverse=reverse)
                     break
                 if passed:
                     skips.update(dict.fromkeys(passed, passed[-1]))

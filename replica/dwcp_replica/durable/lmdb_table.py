@@ -24,12 +24,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import sha256
-from itertools import chain
 from typing import Any, Final, TypeAlias
 
 import lmdb
-
-from dwcp_replica.durable.lmdb_keys import KeyReader
 
 SHORT_BYTES_MAX: Final = 510
 """The longest key that is stored as it is, and the size of a longer key's first segment."""
@@ -67,12 +64,6 @@ class LmdbTable:
         """Iterate over the keys in [low, high). None for `high` means no upper limit."""
         return self._walk(read, b"", sha256(), (low, high), reverse=reverse)
 
-    def walk_keys(
-        self, read: _Transaction, reader: KeyReader, low: bytes, high: bytes | None
-    ) -> Walk:
-        """Like `walk`, but leave large values on the disk. Do not call `read_value`."""
-        return self._walk(read, b"", sha256(), (low, high), reverse=False, reader=reader)
-
     def _walk(
         self,
         read: _Transaction,
@@ -81,7 +72,6 @@ class LmdbTable:
         bounds: tuple[bytes, bytes | None],
         *,
         reverse: bool,
-        reader: KeyReader | None = None,
     ) -> Walk:
         """Walk the keys that start with `prefix`.
 
@@ -101,12 +91,7 @@ class LmdbTable:
             end = level + (high if len(high) <= size else high[:size] + b"\1")
         with read.cursor(db=self._levels if prefix else self._main) as cursor:
             value = cursor.value
-            stored_keys: Iterator[bytes]
-            if reader is not None and reader.knows_format:
-                stored_keys = chain.from_iterable(reader.leaves_from(read, start))
-            else:
-                stored_keys = _keys_from(cursor, end if reverse else start, reverse=reverse)
-            for stored in stored_keys:
+            for stored in _keys_from(cursor, end if reverse else start, reverse=reverse):
                 if not start <= stored < end:
                     return
                 if len(stored) <= SHORT_BYTES_MAX:
