@@ -2,7 +2,8 @@
 
 No fixed timeout suits both a megabyte and eight gigabytes. So long work reports its `Progress`, and
 deadlines count from the last *advance*: a new task, or more bytes than that task ever had before.
-Work that starts over and over does not advance, and fails in the end.
+A worker that is restarted counts from zero again. That is allowed twice. Work that starts over more
+often does not advance, and fails in the end.
 
 A lying member can invent progress. So progress postpones no deadline for more than a day.
 
@@ -11,6 +12,7 @@ This module does no I/O. Callers pass the time of a monotonic clock.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
@@ -22,6 +24,7 @@ WORK_S_MAX: Final = 24 * 3600.0
 PLAIN_LINE_S: Final = 30.0
 """How often progress is printed if the last line cannot be overwritten."""
 TASKS_MAX: Final = 64
+RESTARTS_MAX: Final = 2
 ESTIMATE_AFTER_S: Final = 2.0
 _MIB: Final = 1024**2
 _GIB: Final = 1024**3
@@ -59,6 +62,7 @@ class ProgressMeter:
         """The time that the current task will still take, or None if that is unknown."""
         self._advanced_s = now_s
         self._highest_bytes: dict[str, int] = {}
+        self._restarts: Counter[str] = Counter()
         self._began_s = now_s
         self._began_bytes = 0
 
@@ -69,6 +73,9 @@ class ProgressMeter:
         highest_bytes = self._highest_bytes.get(progress.task)
         if highest_bytes is None:
             is_advance = len(self._highest_bytes) < TASKS_MAX
+        elif progress.done_bytes <= highest_bytes - ADVANCE_BYTES_MIN:
+            self._restarts[progress.task] += 1
+            is_advance = self._restarts[progress.task] <= RESTARTS_MAX
         else:
             is_advance = progress.done_bytes >= highest_bytes + ADVANCE_BYTES_MIN
         if is_advance:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dwcp_runtime.progress import (
+    RESTARTS_MAX,
     STALL_S,
     TASKS_MAX,
     WORK_S_MAX,
@@ -34,9 +35,12 @@ def test_the_wording_after_a_minute(done_bytes: int, total_bytes: int, text: str
     assert meter.describe() == text
 
 
-def test_repeated_work_and_single_bytes_are_no_advance() -> None:
+def test_work_may_start_over_twice_and_single_bytes_are_no_advance() -> None:
     meter = ProgressMeter(0)
     assert meter.update(Progress("copying", GIB), 1)
+    for _ in range(RESTARTS_MAX):
+        for done_bytes in (0, GIB // 2, GIB):
+            assert meter.update(Progress("copying", done_bytes), 1)
     assert meter.update(Progress("checking", 0), 2)
     for done_bytes in (0, GIB // 2, GIB, GIB + 1):
         assert not meter.update(Progress("copying", done_bytes), 3)

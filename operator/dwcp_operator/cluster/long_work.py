@@ -47,8 +47,8 @@ class WorkTracker:
         for replica in replicas:
             if (progress := self._progress_of(replica, agreed, now_s)) is not None:
                 working[replica.name] = progress
-        # Keep a meter until its member is fully back. A member that crashes and starts over must
-        # not advance again, and one that has just finished needs time to become ready.
+        # Keep a meter until its member is fully back. A member that keeps crashing must not
+        # advance forever, and one that has just finished needs time to become ready.
         awaited = {replica.name for replica in replicas if not _is_back(replica, agreed)}
         if not observed.begun:
             awaited.add(_BACKUP_SERVER)

@@ -10,7 +10,7 @@ import pytest
 
 from dwcp_operator.cluster.long_work import WorkTracker
 from dwcp_operator.plan.observation import MemberObserved, Observed
-from dwcp_runtime.progress import WORK_S_MAX, Progress
+from dwcp_runtime.progress import RESTARTS_MAX, WORK_S_MAX, Progress
 from support.kube.simulated.platform import is_true
 from support.kube.simulated.world import World
 
@@ -51,9 +51,11 @@ def test_a_long_start_is_no_outage(world: World) -> None:
 def test_a_member_is_replaced_only_when_it_stops_advancing(world: World) -> None:
     world.converge()
     work(world, ["demo-1"], range(10))
+    for _ in range(RESTARTS_MAX):
+        work(world, ["demo-1"], range(8))
     assert world.status["membership"]["names"] == MEMBERS
     assert "unreachable" not in world.messages
-    work(world, ["demo-1"], range(10))  # it starts over
+    work(world, ["demo-1"], range(8))  # it starts over once too often
     assert "demo-1" not in world.status["membership"]["names"]
 
 
