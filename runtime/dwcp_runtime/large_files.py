@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -40,13 +41,47 @@ def scratch_root() -> Path:
 
 @contextmanager
 def scratch_directory() -> Iterator[Path]:
-    """Create a private directory for large files, and delete it when the block ends."""
-    with TemporaryDirectory(prefix="dwcp-", dir=scratch_root()) as name:
+    """Create a private directory for large files, and delete it when the block ends.
+
+    A killed command leaves gigabytes of unencrypted data. So this deletes such directories too.
+    """
+    # On a shared file system, we would not see the locks of other hosts.
+    prefix = f"dwcp-scratch@{socket.gethostname()}@"
+    for old in scratch_root().glob(f"{prefix}*"):
+        _remove_if_abandoned(old)
+    with (
+        TemporaryDirectory(prefix=prefix, dir=scratch_root()) as name,
+        _opened(Path(name)) as descriptor,
+    ):
+        with suppress(OSError):  # if the file system has no locks, nobody else gets one either
+            system.lock(descriptor)
         try:
             yield Path(name)
         finally:
-            for file in filter(Path.is_file, Path(name).rglob("*")):
-                remove_gradually(file)
+            _remove_files(Path(name))
+
+
+@contextmanager
+def _opened(directory: Path) -> Iterator[int]:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _remove_if_abandoned(directory: Path) -> None:
+    with suppress(OSError), _opened(directory) as descriptor:
+        # An empty directory may be so new that its process has not locked it yet.
+        if os.fstat(descriptor).st_uid == os.geteuid() and any(directory.iterdir()):
+            system.lock(descriptor)
+            _remove_files(directory)
+            shutil.rmtree(directory)
+
+
+def _remove_files(directory: Path) -> None:
+    for file in filter(Path.is_file, directory.rglob("*")):
+        remove_gradually(file)
 
 
 def check_room(directory: Path) -> None:

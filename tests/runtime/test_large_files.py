@@ -11,7 +11,13 @@ from pathlib import Path
 import pytest
 
 from dwcp_replica.durable.lmdb_records import LmdbRecords
-from dwcp_runtime.large_files import NoRoomError, copy_gradually, remove_gradually, scratch_root
+from dwcp_runtime.large_files import (
+    NoRoomError,
+    copy_gradually,
+    remove_gradually,
+    scratch_directory,
+    scratch_root,
+)
 from dwcp_runtime.wire.volume import MIB
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="counts system calls of Linux")
@@ -77,3 +83,19 @@ def test_writing_stops_before_the_disk_is_full(
 def test_scratch_files_avoid_tmp_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TMPDIR", raising=False)
     assert scratch_root() == Path("/var/tmp")
+
+
+def test_only_abandoned_scratch_directories_are_deleted(tmp_path: Path) -> None:
+    (tmp_path / "precious").touch()
+    with scratch_directory() as in_use:
+        (in_use / "download").touch()
+        link = Path(f"{in_use}-link")
+        link.symlink_to(tmp_path)
+        abandoned = Path(f"{in_use}-killed")
+        abandoned.mkdir()
+        (abandoned / "download").touch()
+        with scratch_directory():
+            link.unlink()
+            assert not abandoned.exists()
+            assert (in_use / "download").exists()
+            assert (tmp_path / "precious").exists()
