@@ -11,3 +11,5 @@ WAIT_S_MAX: Final = 3600
 
 After that time, the probe passes if the server answers at all.
 """
+PROGRESS_PORT_VARIABLE: Final = "DWCP_PROGRESS_PORT"
+"""Tells a backup Pod where to report its progress. An older image would refuse a new option."""

@@ -17,7 +17,8 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -81,6 +82,7 @@ from dwcp_runtime.addresses import join_address
 from dwcp_runtime.gitignore import ignore_backups
 from dwcp_runtime.large_files import scratch_directory
 from dwcp_runtime.os_errors import explain
+from dwcp_runtime.progress import OnProgress
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 _TRUST_ADVICE: Final = (
@@ -207,7 +209,6 @@ def create(
     """Take a backup of a cluster, and check it."""
     from dwcp_operator.backups.attempt import Attempt, BackupPolicy
     from dwcp_operator.backups.local_deadline import note_interval
-    from dwcp_operator.backups.pod_progress import published
     from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
 
     if volumes is None and until is not None:
@@ -237,11 +238,7 @@ def create(
         """Take one backup, and return the exit code."""
         attempt = None
         try:
-            with (
-                byte_progress() as shown,
-                published(shown) as on_progress,
-                scratch_directory() as scratch,
-            ):
+            with _job_progress() as on_progress, scratch_directory() as scratch:
                 if stopped is not None:
                     stopped.on_progress = on_progress
                 report = time_limited(on_progress, None if stopped else timeout_s)
@@ -259,6 +256,15 @@ def create(
         note_interval(data_dir, every_s)
         repeat(lambda: _take_scheduled(take_backup, data_dir), every_s)
     sys.exit(take_backup())
+
+
+@contextmanager
+def _job_progress() -> Iterator[OnProgress]:
+    """Show progress on stderr, and in a Pod also to the operator."""
+    from dwcp_operator.backups.pod_progress import published
+
+    with byte_progress() as shown, published(shown) as on_progress:
+        yield on_progress
 
 
 def _take_scheduled(take_backup: Callable[[], int], data_dir: Path) -> bool:
@@ -592,7 +598,6 @@ def serve(
     the sources are the https URLs of such readers, it makes the backup from their pieces.
     """
     from dwcp_operator.backups.cluster_version import cluster_version_of
-    from dwcp_operator.backups.pod_progress import published
     from dwcp_operator.backups.server import (
         prepare_backup,
         prepare_site_backup,
@@ -619,7 +624,7 @@ def serve(
         if len(names) == 1 and Path(names[0]).is_dir() and not is_for_backups:
             asyncio.run(serve_volume(Path(names[0]), file, *listen, origin_port, files))
             return
-        with byte_progress() as shown, published(shown) as on_progress:
+        with _job_progress() as on_progress:
             sources = replace(sources, on_progress=on_progress)
             if site_key is None:
                 origin, loss = prepare_backup(

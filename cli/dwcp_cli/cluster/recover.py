@@ -149,17 +149,13 @@ def recover(
                 raise click.UsageError("-f and --genesis are only for a cluster with sites")
             stop = recovery.replace_cluster(layout, draft, request)
         elif layout.genesis.exists() and not backups:
-            shared = site_recovery.share_backup(layout, draft, request)
-            line.close()
-            _print_shared(layout, shared)
+            _print_shared(line, layout, site_recovery.share_backup(layout, draft, request))
             return
         else:
             site = site_recovery.SiteRequest(wanted, genesis, emit=cache(_print_note))
             stop = site_recovery.replace_site(layout, draft, request, site)
         line.close()
-        say(f"The old volumes are kept in {data_dir / layout.former.name}.")
-        warn(OLD_EXPORTS_WARNING)
-        _start(layout, stop)
+        _start(data_dir, layout, stop)
 
 
 def _open(data_dir: Path, wanted: DWCPCluster | None, backups: tuple[str, ...]) -> Layout:
@@ -185,7 +181,8 @@ def _print_note(line: str) -> None:
     click.echo(cell_text(line), err=True)
 
 
-def _print_shared(layout: Layout, shared: SharedBackup) -> None:
+def _print_shared(line: _ReadingLine, layout: Layout, shared: SharedBackup) -> None:
+    line.close()
     verified = shared.verified
     lines = (
         f"This site is stopped. Send its backup to all other sites: {shared.file}",
@@ -212,11 +209,13 @@ def _consents(line: _ReadingLine, verified: Verified, *, yes: bool) -> bool:
     return sys.stdin.isatty() and click.confirm(question, err=True)
 
 
-def _start(layout: Layout, stop: Stop) -> None:
+def _start(data_dir: Path, layout: Layout, stop: Stop) -> None:
     from dwcp_operator.local import recovery
     from dwcp_operator.local.control import waits_for_sites
     from dwcp_operator.local.gateway import requested_port
 
+    say(f"The old volumes are kept in {data_dir / layout.former.name}.")
+    warn(OLD_EXPORTS_WARNING)
     with progress_line() as show_progress:
         status = recovery.start(layout, stop, partial(click.echo, err=True), show_progress)
     print_up(layout, status)

@@ -15,15 +15,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
-from typing import Annotated, Final
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
 
+from dwcp_runtime.probe_settings import PROGRESS_PORT_VARIABLE
 from dwcp_runtime.progress import OnProgress, Progress, ProgressMeter
-
-PORT_VARIABLE: Final = "DWCP_PROGRESS_PORT"
-"""This is not an option, because the Pod may run an older image, which would refuse it."""
 
 
 class PodProgress(msgspec.Struct, frozen=True):
@@ -55,7 +53,7 @@ class _Advances:
 @contextmanager
 def published(on_progress: OnProgress) -> Iterator[OnProgress]:
     """Wrap a callback, so that the operator sees the progress too, if it has started us."""
-    port = os.environ.get(PORT_VARIABLE, "")
+    port = os.environ.get(PROGRESS_PORT_VARIABLE, "")
     if not port.isdecimal():
         yield on_progress
         return

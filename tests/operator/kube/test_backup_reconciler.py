@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer
-from dwcp_operator.backups.pod_progress import PORT_VARIABLE, published
+from dwcp_operator.backups.pod_progress import published
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube import job_progress
 from dwcp_operator.kube.api import ApiError
@@ -25,6 +25,7 @@ from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubeSettings
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.secret_ids import SecretId
+from dwcp_runtime.probe_settings import PROGRESS_PORT_VARIABLE
 from dwcp_runtime.progress import Progress, ignore_progress
 from dwcp_runtime.wire.backup import Permit
 from support.kube.apiserver import ApiServer, merged, now, serving
@@ -327,7 +328,7 @@ async def test_a_backup_pod_that_never_starts_fails_the_attempt() -> None:
 @pytest.fixture
 def progress_port(monkeypatch: pytest.MonkeyPatch) -> None:
     port = free_port()
-    monkeypatch.setenv(PORT_VARIABLE, str(port))
+    monkeypatch.setenv(PROGRESS_PORT_VARIABLE, str(port))
     monkeypatch.setattr(job_progress, "PROGRESS_PORT", port)
 
 

@@ -20,7 +20,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from dwcp_operator.backups.pod_progress import PORT_VARIABLE
 from dwcp_operator.kube.objects import restore_keys
 from dwcp_operator.kube.objects.genesis import RECORD, RECORDS
 from dwcp_operator.kube.objects.names import (
@@ -50,7 +49,7 @@ from dwcp_operator.resource import clouds
 from dwcp_operator.resource.backup_store import BackupStore, BucketSpec
 from dwcp_operator.resource.backups import KIND, BackupSpec, DWCPBackup
 from dwcp_operator.resource.template import with_overrides
-from dwcp_runtime.probe_settings import WAIT_S_MAX
+from dwcp_runtime.probe_settings import PROGRESS_PORT_VARIABLE, WAIT_S_MAX
 from dwcp_runtime.progress import WORK_S_MAX
 
 BACKUP_LABEL: Final = "dwcp.dev/backup"
@@ -408,7 +407,7 @@ def _pod(subject: Subject, metadata: Object, arguments: list[str], settings: Pod
         "resources": of_job(subject.cluster.spec.resources),
         "env": [
             {"name": "TMPDIR", "value": _SCRATCH},
-            {"name": PORT_VARIABLE, "value": str(PROGRESS_PORT)},
+            {"name": PROGRESS_PORT_VARIABLE, "value": str(PROGRESS_PORT)},
         ],
         "volumeMounts": [{"name": "scratch", "mountPath": _SCRATCH}],
     }
