@@ -62,7 +62,7 @@ ACCUSERS_LISTED_MAX: Final = 3
 DISK_IS_FULL: Final = "the disk is full"
 """The reason that a member gives for not voting while it waits for disk space."""
 COPYING_STATE: Final = "copying the state"
-"""The task of a replica that fetches the state from others. It does not know the total."""
+"""The task of a replica that fetches the whole state from others. It does not know the total."""
 FORGED_ANSWER: Final = "forged-answer"
 """The kind of evidence for a false answer to a client. It belongs to no view, so `view` is 0."""
 

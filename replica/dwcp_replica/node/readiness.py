@@ -65,8 +65,11 @@ class Readiness:
         """The work that this replica must finish before it is ready, if any."""
         status = self._engine.status
         if status.transfer is not None:
+            # After a long copy, a second one fetches what was written meanwhile. Under the same
+            # name, it would look like a copy that has started over.
+            task = "copying missing data" if self._store.applied_index else COPYING_STATE
             # Until the first part arrives, there may be nobody to copy from.
-            return Progress(COPYING_STATE, status.transfer_bytes) if status.transfer_bytes else None
+            return Progress(task, status.transfer_bytes) if status.transfer_bytes else None
         if status.has_state and self._store.applied_index < self.replay_upto:
             return Progress("replaying the log", executed_bytes)
         return None

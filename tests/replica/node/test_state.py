@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 from typing import Any
@@ -137,3 +138,32 @@ async def test_a_lost_state_is_fetched_while_a_source_lies(tmp_path: Path) -> No
         status = await cluster.http.status(place)
         assert status["mute"] is None
         assert status["stateTransfer"] is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("is_lost", "task"), [(True, "copying the state"), (False, "copying missing data")]
+)
+async def test_a_member_reports_its_progress_until_it_has_the_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_lost: bool, task: str
+) -> None:
+    monkeypatch.setattr("dwcp.limits.channel.QUEUE_FRAMES_MAX", 16)
+    async with Tasks(tmp_path, log_bytes=LOG_BYTES) as cluster:
+        client = await cluster.bootstrap()
+        away = cluster.places[3]
+        await until_cut(cluster, client, away)
+        await cluster.stop(away)
+        await write(cluster, client, cluster.places[:3], 60)
+        goal = (await cluster.http.status(cluster.places[0]))["appliedIndex"]
+        if is_lost:
+            shutil.rmtree(away.data / "state")
+        process = cluster.start(away)
+        done_bytes: dict[str, int] = {}
+        async with asyncio.timeout(60):
+            while (status := process.status()).applied_index < goal or not status.ready:
+                if status.progress is not None:
+                    done_bytes[status.progress.task] = status.progress.done_bytes
+                await asyncio.sleep(0)  # a small transfer takes only a few turns of the loop
+        assert "reading the log" in done_bytes
+        assert done_bytes[task] > 0
+        assert status.progress is None
