@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import IO, Final, NamedTuple, TypeVar
 
 PAGE_BYTES: Final = 4096
@@ -47,16 +48,20 @@ class _Child(NamedTuple):
     page: int
 
 
-def write_database(file: IO[bytes], buckets: Sequence[tuple[bytes, Iterable[Pair]]]) -> None:
-    """Write a database with these buckets.
+def write_database(
+    file: IO[bytes], buckets: Sequence[tuple[bytes, Iterable[Pair]]]
+) -> Iterator[None]:
+    """Write a database with these buckets. Yields after each short step of the work.
 
     The buckets must be sorted by name. Within each bucket, the keys must be sorted and unique.
     """
     tree = _Writer(file)
-    roots = [
-        (name, _BUCKET_BODY.pack(tree.write_tree(pairs, flags=0), 0)) for name, pairs in buckets
-    ]
-    tree.finish(tree.write_tree(roots, flags=_BUCKET))
+    roots = []
+    for name, pairs in buckets:
+        page = yield from tree.write_tree(pairs, flags=0)
+        roots.append((name, _BUCKET_BODY.pack(page, 0)))
+    root = yield from tree.write_tree(roots, flags=_BUCKET)
+    tree.finish(root)
 
 
 class _Writer:
@@ -67,18 +72,27 @@ class _Writer:
         self._next = 3
         file.seek(self._next * PAGE_BYTES)
 
-    def write_tree(self, pairs: Iterable[Pair], flags: int) -> int:
-        """Write a B+ tree from the leaves up, and return its root page."""
-        level = []
-        for leaf in _by_page(pairs, lambda pair: sum(map(len, pair)), count_min=1):
-            first_key, _ = leaf[0] if leaf else (b"", b"")
-            level.append(_Child(first_key, self._leaf(leaf, flags)))
-        while len(level) > 1:
+    def write_tree(self, pairs: Iterable[Pair], flags: int) -> Generator[None, None, int]:
+        """Write a B+ tree from the leaves up, and return its root. Yields after each branch."""
+        # There can be millions of leaves, so only the branches are kept in a list.
+        level = self._write_leaves(pairs, flags)
+        while True:
+            first_two = list(islice(level, 2))
+            if len(first_two) == 1:
+                return first_two[0].page
             # Put at least two children into a branch, even if their keys are long. Otherwise a
             # level could be as wide as the level below, and this loop would never end.
-            branches = _by_page(level, lambda child: len(child.first_key), count_min=2)
-            level = [_Child(children[0].first_key, self._branch(children)) for children in branches]
-        return level[0].page
+            nodes = chain(first_two, level)
+            parents = []
+            for children in _by_page(nodes, lambda child: len(child.first_key), count_min=2):
+                parents.append(_Child(children[0].first_key, self._branch(children)))
+                yield
+            level = iter(parents)
+
+    def _write_leaves(self, pairs: Iterable[Pair], flags: int) -> Iterator[_Child]:
+        for leaf in _by_page(pairs, lambda pair: sum(map(len, pair)), count_min=1):
+            first_key, _ = leaf[0] if leaf else (b"", b"")
+            yield _Child(first_key, self._leaf(leaf, flags))
 
     def finish(self, root: int) -> None:
         """Write the free list and the meta pages."""

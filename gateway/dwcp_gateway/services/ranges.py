@@ -48,7 +48,7 @@ _decode_uncopied: Final[Callable[[bytes], list[_Uncopied]]] = decoder_of(list[_U
 
 
 @dataclass(slots=True)
-class _Pages(Generic[_Part]):
+class Pages(Generic[_Part]):
     """The converted pages of a range, together with the other fields of the response."""
 
     header: Header
@@ -69,7 +69,7 @@ async def read_list(backend: Backend, asked: RangeRequest) -> list[bytes]:
 
     Returns chunks of bytes that together form etcd's encoded RangeResponse.
     """
-    pages = await _read_pages(backend, asked, _protobuf_of)
+    pages = await read_pages(backend, asked, _protobuf_of)
     head = pb.RangeResponse(header=backend.header(pages.header.revision))
     tail = pb.RangeResponse(more=pages.more, count=pages.count)
     return [head.SerializeToString(), *pages.parts, tail.SerializeToString()]
@@ -97,7 +97,7 @@ async def read_large_range(backend: Backend, asked: RangeRequest) -> tuple[Heade
         return [kv for kv in kvs if not is_pruned(kv, asked)]
 
     keys_only = asked.count_only or (asked.keys_only and asked.sort_target != "VALUE")
-    pages = await _read_pages(backend, replace(asked, limit=0, keys_only=keys_only), wanted)
+    pages = await read_pages(backend, replace(asked, limit=0, keys_only=keys_only), wanted)
     kvs = sorted_kvs([kv for part in pages.parts for kv in part], asked)
     more = 0 < asked.limit < len(kvs)
     if more:
@@ -107,10 +107,10 @@ async def read_large_range(backend: Backend, asked: RangeRequest) -> tuple[Heade
     return pages.header, RangeResponse(tuple(kvs), more, pages.count)
 
 
-async def _read_pages(
+async def read_pages(
     backend: Backend, asked: RangeRequest, convert: Callable[[bytes], _Part]
-) -> _Pages[_Part]:
-    """Read a range up to its limit.
+) -> Pages[_Part]:
+    """Read a range up to its limit, and pass each page to `convert`.
 
     A compaction between two pages can remove the revision that we are reading. If the caller asked
     for the newest revision, we then start again. etcd never returns a "compacted" error for such a
@@ -128,7 +128,7 @@ async def _read_pages(
 
 async def _try_pages(
     backend: Backend, asked: RangeRequest, convert: Callable[[bytes], _Part]
-) -> _Pages[_Part]:
+) -> Pages[_Part]:
     # Each answer must include the number of keys in the whole range, regardless of the limit. We
     # cache counts, so that the members need not count again for each call. Suppose that a caller
     # gets the first 100 of 1000 keys. Its next call will probably ask for the rest of the range, so
@@ -136,7 +136,7 @@ async def _try_pages(
     known = backend.counts.get(_rest_of(asked.key, asked.range_end, asked.revision))
     request = replace(first_page(asked), count=known is None)
     header, page = await backend.ask(request, PageResponse)
-    pages = _Pages(header, [convert(page.kvs)])
+    pages = Pages(header, [convert(page.kvs)])
     revision = asked.revision if asked.revision > 0 else header.revision
     before = 0
     while page.next_key:

@@ -1,0 +1,49 @@
+"""The gateway builds etcd's snapshot on disk. test_etcdctl.py lets etcd restore one."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dwcp import Put, errors
+from dwcp.wire.operations import PageRequest
+from dwcp_gateway.services import etcd_snapshot
+from support.gateway.harness import running
+
+pytestmark = pytest.mark.thorough
+
+
+async def test_a_snapshot_that_starts_again_has_only_the_newer_keys(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with running() as gateway:
+        client = gateway.client
+        await client.execute(Put("a", "outdated"), Put("b", b"earlier".ljust(20_000)))
+        ask = gateway.backend.driver.ask
+
+        async def compact_first(operation: Any, *arguments: Any) -> Any:
+            if isinstance(operation, PageRequest) and not operation.small:
+                monkeypatch.undo()
+                written = await client.put("a", "current")
+                await client.compact(written.revision)
+            return await ask(operation, *arguments)
+
+        monkeypatch.setattr(gateway.backend.driver, "ask", compact_first)
+        with await etcd_snapshot.snapshot_file(gateway.backend) as file:
+            file.seek(0)
+            data = file.read()
+    assert b"outdated" not in data
+    assert data.index(b"earlier") < data.index(b"current")
+
+
+async def test_a_gateway_without_a_temporary_directory_says_what_it_needs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running() as gateway:
+        monkeypatch.setattr(etcd_snapshot, "MEMORY_BYTES_MAX", 1)
+        monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+        with pytest.raises(errors.Refused, match="TMPDIR"):
+            await etcd_snapshot.snapshot_file(gateway.backend)
