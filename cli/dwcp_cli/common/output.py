@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import starmap
 from typing import Final
@@ -73,6 +73,30 @@ def show(data: object, text: str | bytes | None = None, *, indent: int | None = 
         click.echo(text)
     else:
         click.echo(table(("path", "value"), _rows(data, ())))
+
+
+async def show_list(head: Mapping[str, object], name: str, rows: AsyncIterable[object]) -> None:
+    """Print `head`, the list `name` and its `count` as one JSON or YAML document.
+
+    Each row is printed when it arrives, because the list may not fit into memory.
+    """
+    output = output_format()
+    is_json = output == "json"
+    without_rows = serialize({**head, name: []}, output)
+    click.echo(without_rows.removesuffix("]}" if is_json else " []"), nl=False)
+    count = 0
+    async for row in rows:
+        if is_json:
+            separator = ", " if count else ""
+            click.echo(separator + serialize(row, output), nl=False)
+        else:
+            click.echo(serialize([row], output).removeprefix("---"), nl=False)
+        count += 1
+    if is_json:
+        click.echo(f'], "count": {count}}}')
+    else:
+        click.echo("" if count else " []")
+        click.echo(f"count: {count}")
 
 
 def say(text: str) -> None:

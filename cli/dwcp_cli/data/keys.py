@@ -14,7 +14,7 @@ import asyncio
 import base64
 import os
 import sys
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -26,14 +26,14 @@ from dwcp import errors
 from dwcp.client import Client, client_of
 from dwcp.directory import ClientFiles, read_directory
 from dwcp.keys import prefix_end
-from dwcp.results import DeleteResult, Header, PutResult, TxnResult
+from dwcp.results import DeleteResult, Header, PutResult, RangeResult, TxnResult
 from dwcp.rights import rights_text
 from dwcp.wire.operations import KeyValue
 from dwcp.wire.reasons import Reason
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import SOURCE, WithNegativeNumbers, stacked, timeout_option
-from dwcp_cli.common.output import RESULT, output_format, show
+from dwcp_cli.common.output import RESULT, output_format, show, show_list
 from dwcp_runtime.files import replacing
 
 EXIT_INDETERMINATE: Final = 5
@@ -161,30 +161,27 @@ def get(
         raise click.UsageError(f"use either --print-value-only or {other}")
     low, high = interval(key, prefix=prefix)
 
-    async def run(client: Client) -> None:
-        first = await client.range(low, high, limit=1, revision=revision, keys_only=keys_only)
-        rows: list[dict[str, Any]] = []
-
-        def emit(kv: KeyValue) -> None:
-            if output != "table":
-                row = in_json(kv)
-                if keys_only:
-                    del row["value"]
-                rows.append(row)
-            elif keys_only or print_value_only:
-                sys.stdout.buffer.write((kv.key if keys_only else kv.value) + b"\n")
-            else:
-                sys.stdout.buffer.write(kv.key + b"\n" + kv.value + b"\n")
-
+    async def read_pairs(client: Client, first: RangeResult) -> AsyncIterator[KeyValue]:
         if first.more:
             # Read all pages at one revision, so that together they form a consistent snapshot.
             scan_revision = revision or first.revision
             async for kv in client.scan(low, high, revision=scan_revision, keys_only=keys_only):
-                emit(kv)
+                yield kv
         elif first.kvs:
-            emit(first.kvs[0])
+            yield first.kvs[0]
+
+    async def run(client: Client) -> None:
+        first = await client.range(low, high, limit=1, revision=revision, keys_only=keys_only)
+        pairs = read_pairs(client, first)
         if output != "table":
-            print_result(first.header, {"kvs": rows, "count": len(rows)})
+            rows = (in_json(kv, keys_only=keys_only) async for kv in pairs)
+            await show_list({"header": _header_in_json(first.header)}, "kvs", rows)
+            return
+        async for kv in pairs:
+            if not print_value_only:
+                sys.stdout.buffer.write(kv.key + b"\n")
+            if not keys_only:
+                sys.stdout.buffer.write(kv.value + b"\n")
         sys.stdout.flush()
 
     with until_the_reader_leaves():
@@ -341,9 +338,8 @@ def print_result(
     header: Header, fields: dict[str, Any], text: str = "", pairs: Iterable[KeyValue] = ()
 ) -> None:
     """Print the header and `fields` as JSON or YAML, or `text` and `pairs` as plain text."""
-    head = {"cluster_id": header.cluster_id.hex(), "revision": header.revision}
     try:
-        show({"header": head, **fields}, text)
+        show({"header": _header_in_json(header), **fields}, text)
         if output_format() == "table":
             print_pairs(pairs)
     except BrokenPipeError:
@@ -352,9 +348,13 @@ def print_result(
         fail(EXIT_INDETERMINATE, f"the request was executed, but printing failed: {error.strerror}")
 
 
-def in_json(kv: KeyValue) -> dict[str, Any]:
+def _header_in_json(header: Header) -> dict[str, Any]:
+    return {"cluster_id": header.cluster_id.hex(), "revision": header.revision}
+
+
+def in_json(kv: KeyValue, *, keys_only: bool = False) -> dict[str, Any]:
     """Convert a key-value pair to etcd's JSON format."""
-    return {
+    fields = {
         "key": base64.b64encode(kv.key).decode(),
         "create_revision": kv.create_revision,
         "mod_revision": kv.mod_revision,
@@ -362,3 +362,6 @@ def in_json(kv: KeyValue) -> dict[str, Any]:
         "value": base64.b64encode(kv.value).decode(),
         "lease": kv.lease,
     }
+    if keys_only:
+        del fields["value"]
+    return fields

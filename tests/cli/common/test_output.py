@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import click
@@ -10,7 +11,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from dwcp_cli.common.output import RESULT, say, serialize, show, table
+from dwcp_cli.common.output import RESULT, say, serialize, show, show_list, table
 from dwcp_cli.examples import walk
 from dwcp_cli.group import dwcp
 
@@ -99,3 +100,24 @@ def test_control_characters_are_escaped_in_every_column() -> None:
 
 def test_json_cannot_control_a_terminal() -> None:
     assert serialize("é\x1b\x9b", "json") == r'"é\u001b\u009b"'
+
+
+@pytest.mark.parametrize("output", ["json", "yaml"])
+@pytest.mark.parametrize("count", [0, 1, 3])
+async def test_a_list_is_printed_row_by_row_as_one_document(
+    output: str, count: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    head = {"header": {"revision": 7}}
+    rows = [{"key": f"key{number}", "version": number} for number in range(count)]
+    printed = []
+
+    async def arriving() -> AsyncIterator[object]:
+        for row in rows:
+            yield row
+            printed.append(capsys.readouterr().out)
+            assert str(row["key"]) in printed[-1]
+
+    with RESULT(click.Command("list")).make_context("list", ["-o", output]):
+        await show_list(head, "kvs", arriving())
+    printed.append(capsys.readouterr().out)
+    assert "".join(printed) == serialize({**head, "kvs": rows, "count": count}, output) + "\n"
