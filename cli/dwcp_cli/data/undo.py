@@ -30,7 +30,7 @@ from dwcp_cli.cluster.backup import KEY_FILE, TIME
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.options import SOURCE, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, output_format, say, show, warn
-from dwcp_cli.common.progress import progress
+from dwcp_cli.common.progress import byte_progress, progress
 from dwcp_cli.common.trust import (
     ACCEPT_UNPROVEN,
     exit_on_backup_errors,
@@ -190,7 +190,8 @@ def _choose_source(
 
 def _save(old_values: OldValues, plan: Plan, target: Target, connected: WithClient) -> None:
     was_unfinished = plan.is_unfinished
-    with progress(lambda: f"saving the old values, {plan.added_rows:,} keys"):
+    with byte_progress() as on_progress:
+        plan.on_progress = on_progress
         kept = old_values.save(plan, target, connected)
     if kept and was_unfinished:
         # A scheduled backup may have replaced the one that the user has seen in the preview.
@@ -212,8 +213,8 @@ def _save(old_values: OldValues, plan: Plan, target: Target, connected: WithClie
 
 
 def _carry_out(run: Undo, plan: Plan, connected: WithClient, *, is_confirmed: bool) -> None:
-    with progress(lambda: f"comparing, {run.progress()}"):
-        connected(run.compare)
+    with byte_progress() as on_progress:
+        connected(partial(run.compare, on_progress=on_progress))
     _print_summary(plan)
     if plan.count(*TO_WRITE):
         with progress("checking the room"), exit_on(EXIT_REFUSED, UndoError):
@@ -221,8 +222,8 @@ def _carry_out(run: Undo, plan: Plan, connected: WithClient, *, is_confirmed: bo
         if not (is_confirmed or _ask()):
             _print_data(plan, None)
             fail(EXIT_REFUSED, "nothing was changed. To make these changes, add --yes")
-        with progress(lambda: f"writing, {run.progress()}"), exit_on(EXIT_REFUSED, UndoError):
-            connected(partial(run.write, deletes_first=deletes_first))
+        with byte_progress() as on_progress, exit_on(EXIT_REFUSED, UndoError):
+            connected(partial(run.write, on_progress=on_progress, deletes_first=deletes_first))
         say(f"\nWrote {run.written or 'nothing'}.")
         _print_summary(plan)
     _print_data(plan, run.written)

@@ -24,6 +24,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from hashlib import sha256
 from typing import Final
 
+from msgspec.structs import replace
+
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.rights import denied, keys_text, refusal
@@ -43,6 +45,7 @@ from dwcp.wire.reasons import Reason, sentence
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import NO_REVISION, TO_WRITE, Plan, Row, State
 from dwcp_operator.undo.sources import Revisions
+from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
 
 IN_FLIGHT_MAX: Final = 16
 _NO_ROOM: Final = (Reason.NO_SPACE, Reason.PREFIX_FULL, Reason.HISTORY_SHARE_USED)
@@ -68,25 +71,21 @@ class Undo:
         self._leases: frozenset[int] = frozenset()
         self._writable: tuple[bytes, ...] = ()
         self._append_only: tuple[bytes, ...] = ()
-        self._done_rows = 0
-        self._all_rows = 0
+        self._progress = Progress("", 0)
+        self._on_progress: OnProgress = ignore_progress
         self.written: Revisions | None = None
         """The first and the last revision that this run has created."""
 
-    def progress(self) -> str:
-        """The progress of `compare` or `write`. Another thread may call this."""
-        return f"{self._done_rows:,} of {self._all_rows:,} keys"
-
     # --- comparing -------------------------------------------------------------------------------
 
-    async def compare(self, client: Client) -> None:
+    async def compare(self, client: Client, on_progress: OnProgress = ignore_progress) -> None:
         """Decide what to do with each key. This changes nothing in the cluster."""
         leases = await client.leases()
         self._leases = frozenset(leases.ids)
         rights = await client.rights()
         self._writable = tuple(prefix.encode() for prefix in rights.write)
         self._append_only = tuple(prefix.encode() for prefix in client.record.settings.append_only)
-        batches = self._begin(*State)
+        batches = self._begin("comparing", on_progress, *State)
         await _in_parallel(batches, lambda rows: self._compare_batch(client, rows))
         self._plan.sync()  # after a crash, the next run must see that this undo is unfinished
 
@@ -159,9 +158,15 @@ class Undo:
 
     # --- writing ---------------------------------------------------------------------------------
 
-    async def write(self, client: Client, *, deletes_first: bool = False) -> None:
+    async def write(
+        self,
+        client: Client,
+        on_progress: OnProgress = ignore_progress,
+        *,
+        deletes_first: bool = False,
+    ) -> None:
         """Write the keys that `compare` has chosen. With `deletes_first`, deletions make room."""
-        batches = self._begin(*TO_WRITE)
+        batches = self._begin("writing the old values", on_progress, *TO_WRITE)
         try:
             if deletes_first:
                 await _in_parallel(self._deletions(), lambda rows: self._write_batch(client, rows))
@@ -247,14 +252,17 @@ class Undo:
 
     # --- progress --------------------------------------------------------------------------------
 
-    def _begin(self, *states: State) -> Iterator[list[Row]]:
-        self._done_rows = 0
-        self._all_rows = self._plan.count(*states)
+    def _begin(self, task: str, on_progress: OnProgress, *states: State) -> Iterator[list[Row]]:
+        self._progress = Progress(task, 0, self._plan.size_bytes(*states))
+        self._on_progress = on_progress
+        on_progress(self._progress)
         return self._plan.batches(*states)
 
     def _record(self, rows: list[Row]) -> None:
         self._plan.update(rows)
-        self._done_rows += len(rows)
+        done_bytes = self._progress.done_bytes + sum(row.size_bytes for row in rows)
+        self._progress = replace(self._progress, done_bytes=done_bytes)
+        self._on_progress(self._progress)
 
 
 async def _in_parallel(

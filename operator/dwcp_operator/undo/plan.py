@@ -26,6 +26,7 @@ from dwcp.wire.operations import KeyChange
 from dwcp_operator.undo.errors import UndoError
 from dwcp_runtime.files import make_directory, write_once
 from dwcp_runtime.gitignore import ignore_data_directory
+from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
 
 SUFFIX: Final = ".plan"
 BATCH_BYTES_MAX: Final = 256 * 1024
@@ -53,6 +54,10 @@ WHERE value IS NOT NULL AND state NOT IN (?, ?)
 """
 _FIND_DROPPED_VALUE: Final = """
 SELECT 1 FROM former LEFT JOIN old USING (key) WHERE old.value IS NOT former.value LIMIT 1
+"""
+_SIZE: Final = """
+SELECT total(length(key)) + total(length(value))
+FROM states JOIN old USING (key) WHERE state IN ({states})
 """
 _ROWS_AFTER: Final = """
 SELECT key, value, lease, mod_revision, seen_revision, state, reason
@@ -102,6 +107,11 @@ class Row:
     state: State
     reason: str
 
+    @property
+    def size_bytes(self) -> int:
+        """The size of the key and its old value."""
+        return len(self.key) + len(self.value or b"")
+
 
 class Plan:
     """An open plan. Only one batch of its rows is read into memory at a time."""
@@ -111,6 +121,9 @@ class Plan:
         self._database = database
         self._unsaved_rows = 0
         self.added_rows = 0
+        self._added_bytes = 0
+        self.on_progress: OnProgress = ignore_progress
+        """Told how far the saving of the old values has come."""
         saved = database.execute("SELECT revision FROM complete").fetchone()
         self.revision: int = saved[0] if saved else 0
         """The last revision to undo. Later changes are only overwritten if the user asks."""
@@ -166,6 +179,8 @@ class Plan:
             old = (change.key, change.old_value, change.old_lease)
             inserted = self._database.execute("INSERT OR IGNORE INTO old VALUES (?, ?, ?)", old)
             self.added_rows += inserted.rowcount
+            self._added_bytes += len(change.key) + len(change.old_value or b"")
+            self.on_progress(Progress("saving the old values", self._added_bytes))
             # Keys start as CHANGED, so they are left alone until apply.py has checked them.
             state = (change.key, change.mod_revision, State.CHANGED.value)
             self._database.execute("REPLACE INTO states VALUES (?, ?, 0, ?, '')", state)
@@ -197,6 +212,12 @@ class Plan:
         """The number of keys in any of these states."""
         counts = self.counts()
         return sum(counts[state] for state in states)
+
+    def size_bytes(self, *states: State) -> int:
+        """The total size of the rows in these states."""
+        query = _SIZE.format(states=", ".join("?" for _ in states))
+        (total,) = self._database.execute(query, states).fetchone()
+        return int(total)
 
     def rows(self, *states: State) -> Iterator[Row]:
         """The rows in these states, in the order of their keys."""

@@ -12,6 +12,7 @@ side. Nothing is reserved, so other clients can still use the room up while the 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,9 +28,9 @@ from dwcp.wire.status import RoomView
 from dwcp_operator.admin.directory import Warn
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import TO_WRITE, Plan, Row
+from dwcp_runtime.progress import Deadline
 
 POLL_S: Final = 0.25
-POLLS_MAX: Final = 1200
 PATIENCE_S: Final = 1.0
 """How long to wait for the other members after a quorum has answered."""
 KEY_NUMBERS_BYTES: Final = 64
@@ -85,7 +86,9 @@ async def require_room(client: Client, plan: Plan, warn: Warn) -> bool:
     store = await client.store_status()
     revision = store.header.revision
     is_tight = False
-    for _ in range(POLLS_MAX):
+    deadline = Deadline(None, time.monotonic())
+    most_bytes: int | None = None
+    while True:
         reports = await _ask_members(client)
         if len(reports) <= liars_max:
             warn("cannot check whether the old values fit: too few members report their room")
@@ -99,15 +102,26 @@ async def require_room(client: Client, plan: Plan, warn: Warn) -> bool:
                     lasting.append(shortage)
         if len(shortages) <= liars_max:
             return is_tight
+        room_bytes = _proven_room_bytes([room for _, room in reports], liars_max)
+        if most_bytes is None or room_bytes > most_bytes:
+            most_bytes = room_bytes
+            deadline.advance(time.monotonic())
         if not is_tight:
             # This reads all current values, so we do it only if the answer may depend on them.
             await _subtract_current_values(client, plan, demand)
             is_tight = True
-        elif len(lasting) > liars_max:
+            deadline.advance(time.monotonic())
+        elif len(lasting) > liars_max or deadline.left_s(time.monotonic()) <= 0:
             break
         else:
             await asyncio.sleep(POLL_S)
     raise UndoError(f"nothing was changed, because {max(shortages, key=shortages.count)}")
+
+
+def _proven_room_bytes(rooms: list[RoomView], liars_max: int) -> int:
+    """The room that at least one honest member has. It grows while the store frees space."""
+    sizes = [(room.store_bytes or 0) + sum(room.prefix_bytes) for room in rooms]
+    return sorted(sizes, reverse=True)[liars_max]
 
 
 def _demand_of(client: Client, plan: Plan) -> Demand:

@@ -24,6 +24,7 @@ from dwcp_operator.undo.apply import Undo
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import State, open_plan
 from dwcp_operator.undo.sources import Revisions, find_target
+from dwcp_runtime.progress import Progress
 from support.cli.local import MANIFEST, Local
 from support.cli.sites import NAMES, local_sites
 
@@ -107,6 +108,25 @@ def test_keys_that_changed_since_need_overwrite(shared: Local, client: SyncClien
     assert values(client) == {b"u/a": b"old", b"u/written": b"newer"}
     assert undo(shared, revision, "--yes", "--overwrite")["undone"] == 2
     assert list(values(client).values()) == [b"old"] * 3
+
+
+def test_each_step_reports_its_bytes(shared: Local, client: SyncClient) -> None:
+    revision = put_and_delete(client, "u/a", "u/b")
+    client.put("u/b", "new")
+    connected = partial(with_client, shared.root, 30)
+    reports: list[Progress] = []
+    with open_plan("progress") as plan:
+        plan.on_progress = reports.append
+        target = connected(partial(find_target, prefix=b""))
+        Revisions(revision, revision).save(plan, target, connected)
+        run = Undo(plan, overwrite=False, without_lease=False, include_leased=False)
+        connected(partial(run.compare, on_progress=reports.append))
+        connected(partial(run.write, on_progress=reports.append))
+    assert {report.task: (report.done_bytes, report.total_bytes) for report in reports} == {
+        "saving the old values": (12, 0),
+        "comparing": (12, 12),
+        "writing the old values": (6, 6),
+    }
 
 
 def test_a_write_after_the_question_is_kept(shared: Local, client: SyncClient) -> None:
