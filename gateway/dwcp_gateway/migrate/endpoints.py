@@ -16,7 +16,7 @@ from typing import Any, Final
 from dwcp_runtime.addresses import join_address
 
 TIMEOUT_S: Final = 600.0
-"""How long to wait for the proxy's answer. Comparing all keys can take minutes."""
+"""How long to wait for the proxy's answer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +71,9 @@ def ask_proxy(address: tuple[str, int], method: str, path: str) -> dict[str, Any
     connection = http.client.HTTPConnection(*address)
     try:
         connection.sock = connect_blocking(*address, TIMEOUT_S)
+        if path == "/compare":
+            # The time grows with the data. The proxy gives up if a store stops sending pages.
+            connection.sock.settimeout(None)
         connection.request(method, path)
         response = connection.getresponse()
         answer: dict[str, Any] = json.loads(response.read())

@@ -45,7 +45,7 @@ from dwcp_gateway.proto.kv_pb2 import Event
 POSITION: Final = OWN_KEYS + b"position"
 RETRY_S: Final = 0.5
 HISTORY_S: Final = 300.0
-"""How long to keep the follower's old revisions. A comparison or read may still be using them."""
+"""How long to keep the follower's old revisions. A read may still be using them."""
 BYTES_WAITING_MAX: Final = 16 * 1024 * 1024
 _PERMANENT: Final = (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
 _log = logging.getLogger(__name__)
@@ -113,6 +113,7 @@ class Follower:
         self._written_at = 0
         """The follower's revision at which the position was written."""
         self._compare_all = False
+        self._comparisons = 0
         self._advanced = asyncio.Event()
         self._waiting: _Changes = ResponseQueue(BYTES_WAITING_MAX)
         self._reading: asyncio.Task[None] | None = None
@@ -162,12 +163,23 @@ class Follower:
             advanced = self._advanced
             await advanced.wait()
 
+    async def digests(self) -> tuple[key_copy.Digest, key_copy.Digest]:
+        """Hash the leader and the follower at the last copied state. Raises errors.DWCPError."""
+        self._comparisons += 1
+        try:
+            return await asyncio.gather(
+                key_copy.digest(self._leader, self.revision),
+                key_copy.digest(self._follower, self.own_revision),
+            )
+        finally:
+            self._comparisons -= 1
+
     async def _compact(self) -> None:
         """Compact the follower regularly, so that old revisions don't fill up its storage."""
         while True:
             revision = self.own_revision
             await asyncio.sleep(HISTORY_S)
-            if revision:
+            if revision and not self._comparisons:  # a large store takes long to compare
                 with suppress(errors.DWCPError):  # the next round tries again
                     request = pb.CompactionRequest(revision=revision)
                     await self._follower.call("KV.Compact", request)
@@ -342,10 +354,7 @@ async def copy_once(
             # above ends at once, before `follower.run` has had time to copy any new leases.
             await follower.leases.copy_new()
             with comparing:
-                source, target = await asyncio.gather(
-                    key_copy.digest(etcd, follower.revision),
-                    key_copy.digest(dwcp, follower.own_revision),
-                )
+                source, target = await follower.digests()
         finally:
             for task in tasks:
                 task.cancel()

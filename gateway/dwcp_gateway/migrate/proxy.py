@@ -362,12 +362,7 @@ class Proxy:
         async with asyncio.timeout(CATCH_UP_S):
             header = await header_of(self.roles.leader)
             await self.follower.reached(header.revision)
-        revision = self.follower.revision
-        own_revision = self.follower.own_revision
-        return await asyncio.gather(
-            key_copy.digest(self.roles.leader, revision),
-            key_copy.digest(self.roles.follower, own_revision),
-        )
+        return await self.follower.digests()
 
     @asynccontextmanager
     async def _paused(self) -> AsyncIterator[None]:
