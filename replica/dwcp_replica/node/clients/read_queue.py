@@ -14,18 +14,20 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
+from dwcp.keys import prefix_end
 from dwcp.limits import FairQueue, Owner
 from dwcp.wire.constants import MAX_ENVELOPE_OPERATIONS, MAX_QUERY_BYTES
-from dwcp.wire.operations import reads_only
+from dwcp.wire.operations import ListRequest, PageRequest, RangeRequest, reads_only
 from dwcp.wire.query import Query, QueryBody, decode_query_body
 from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.limits import NodeLimits
+from dwcp_replica.store.layout import LIVE, bounds
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_runtime.waiting import give_way, until_next_s
@@ -158,9 +160,28 @@ class ReadQueue:
                 return True
         return False
 
+    def _prepare_counts(self, body: QueryBody) -> bool:
+        """Update the index for a short time. Returns True if this query needs more of that."""
+        if self._store.is_fetching_state:
+            return False
+        index = self._store.key_store.keys.index
+        until_s = time.monotonic() + self._limits.read_slice_s_max
+        for low, high in _counted_ranges(body):
+            while index.prepare_count(low, high):
+                if time.monotonic() >= until_s:
+                    return True
+        return False
+
     def _serve(self, owner: Owner, waiting: _WaitingRead) -> None:
-        self.leave(waiting.query)
         began_s = time.monotonic()
+        if self._prepare_counts(waiting.body):
+            # After a restart, a count may have to read millions of keys, so it takes many turns. If
+            # we refused it, the client would send it through the log, and stop all members.
+            waiting.since_s = time.monotonic()
+            self._queue.put(owner, waiting)
+            self._queue.charge(owner, waiting.since_s - began_s)
+            return
+        self.leave(waiting.query)
         # The store's data may have become unusable while the query was waiting.
         is_unusable = self._store.is_fetching_state or self._store.failed.state.pending
         is_too_new = not self._store.supports(waiting.body.operations)
@@ -173,6 +194,19 @@ class ReadQueue:
         cost_s = time.monotonic() - began_s
         self._queue.charge(owner, cost_s)
         self._charge(waiting.query.client, cost_s)
+
+
+def _counted_ranges(body: QueryBody) -> Iterator[tuple[bytes, bytes]]:
+    """The intervals of record keys that a query counts with the index, outside of transactions."""
+    for read in body.operations:
+        if type(read) is RangeRequest:
+            if read.range_end and (read.count_only or read.limit > 0):
+                yield bounds(LIVE, read.key, read.range_end)
+        elif type(read) is PageRequest:
+            if read.count and read.limit > 0:
+                yield bounds(LIVE, read.key, read.range_end)
+        elif type(read) is ListRequest:
+            yield bounds(LIVE, read.prefix, prefix_end(read.prefix))
 
 
 def read_query(query: Query) -> QueryBody | tuple[RefusalReason, str]:

@@ -27,8 +27,8 @@ from dwcp_replica.store.records import ReadableRecords
 
 KEY_WEIGHT: Final = 256
 """A key's *weight* estimates the time to read the key. It is the key's length plus this number."""
-REFRESHED_BLOCKS_MAX: Final = 64
-"""How many blocks one scan counts. Starting a scan costs more than counting a block."""
+REFRESHED_BLOCKS_MAX: Final = 8
+"""How many blocks one scan counts. Few, because each large value may need a disk read."""
 _END: Final = after(LIVE)
 
 
@@ -50,14 +50,7 @@ class KeyIndex:
 
     def count(self, low: bytes, high: bytes) -> int:
         """Count the keys in [low, high)."""
-        at = bisect_right(self._bounds, low) - 1
-        if low < high and self._bounds[at] in self._stale:
-            # After a restart, this block may have millions of keys below `low`. Split those off, so
-            # that this request need not count them.
-            key = next(self._records.keys(low, high), _END)
-            if self._bounds[at] < key < self._bounds[at + 1]:
-                self._split(at, key)
-        while self._stale and self.refresh(low, high):
+        while self.prepare_count(low, high):
             pass
         first = bisect_left(self._bounds, low)
         last = bisect_right(self._bounds, high) - 1
@@ -65,6 +58,19 @@ class KeyIndex:
             return self._walk(low, high)
         edges = self._walk(low, self._bounds[first]) + self._walk(self._bounds[last], high)
         return edges + sum(self._counts[first:last])
+
+    def prepare_count(self, low: bytes, high: bytes) -> bool:
+        """Do one short step of the recounting that `count` needs. False if none was needed."""
+        if not self._stale:
+            return False
+        at = bisect_right(self._bounds, low) - 1
+        if low < high and self._bounds[at] in self._stale:
+            # After a restart, this block may have millions of keys below `low`. Split those off, so
+            # that this request need not count them.
+            key = next(self._records.keys(low, high), _END)
+            if self._bounds[at] < key < self._bounds[at + 1]:
+                self._split(at, key)
+        return self.refresh(low, high)
 
     def refresh(self, start: bytes = LIVE, end: bytes = _END) -> bool:
         """Recount the first stale block that begins in [start, end).

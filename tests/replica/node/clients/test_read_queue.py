@@ -9,8 +9,15 @@ import time
 import msgspec
 import pytest
 
-from dwcp.wire.operations import ADDED_IN, PutRequest, RangeRequest, TxnRequest
-from dwcp.wire.query import Query, QueryBody
+from dwcp.wire.operations import (
+    ADDED_IN,
+    ListRequest,
+    PageRequest,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+)
+from dwcp.wire.query import Query, QueryBody, Read
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.read_queue import (
     QUERIES_MAX,
@@ -203,3 +210,32 @@ async def test_a_read_is_not_answered_before_its_cluster_version(
     assert await read() == "answered"
     task.cancel()
     await asyncio.wait([task])
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        RangeRequest(b"k", b"l", count_only=True),
+        RangeRequest(b"k", b"l", limit=1),
+        PageRequest(b"k", b"l", limit=1, count=True),
+        ListRequest(b""),
+    ],
+)
+async def test_a_count_after_a_restart_lets_later_reads_pass(read: Read) -> None:
+    store = Store(GENESIS, records=MemoryRecords())
+    for number in range(300):
+        store.key_store.execute(PutRequest(b"k%d" % number), 0)
+    queue = ReadQueue(store, NodeLimits(read_slice_s_max=0.0, read_wait_s_max=60))
+    served: list[str] = []
+    query = _query(b"a")
+    queue.hold(query)
+    queue.enter(
+        query, QueryBody(bytes(16), (read,)), lambda *_: served.append("count"), pytest.fail, 0
+    )
+    queue.hold(query)
+    queue.enter(query, BODY, lambda *_: served.append("later"), pytest.fail, 0)
+    task = asyncio.create_task(queue.run())
+    await until(lambda: len(served) == 2, what="both are served")
+    task.cancel()
+    await asyncio.wait([task])
+    assert served == ["later", "count"]
