@@ -169,6 +169,7 @@ class Backup:
             read_key(self.key_file),
             self.at,
             accepts_unproven=self.accepts_unproven,
+            on_progress=plan.on_progress,
         )
         stored = sources.read_keys(self.name, target.prefixes)
         plan.add(KeyChange(kv.key, kv.value, kv.lease) for kv in stored)
