@@ -21,19 +21,22 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
 import click
+from msgspec.structs import replace
 
 from dwcp import errors
 from dwcp.client import Client, client_of
 from dwcp.directory import ClientFiles, read_directory
+from dwcp.driver import driver_of
 from dwcp.keys import prefix_end
 from dwcp.results import DeleteResult, Header, PutResult, RangeResult, TxnResult
 from dwcp.rights import rights_text
-from dwcp.wire.operations import KeyValue
+from dwcp.wire.operations import KeyValue, PageRequest, PageResponse
 from dwcp.wire.reasons import Reason
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import SOURCE, WithNegativeNumbers, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, output_format, show, show_list
+from dwcp_cli.common.progress import progress
 from dwcp_runtime.files import replacing
 
 EXIT_INDETERMINATE: Final = 5
@@ -43,6 +46,8 @@ EXIT_HELP: Final = (
 )
 MAY_BE_EXECUTED: Final = "The request may have been executed: read the key before you repeat it."
 RECEIPT_RESERVE_BYTES: Final = 64 * 1024
+PREPARED_PAGE_BYTES: Final = 256 * 1024
+"""A page of keys with this size makes a member read at most 4 MiB of values."""
 
 _T = TypeVar("_T")
 _Written = TypeVar("_Written", bound=PutResult | DeleteResult | TxnResult | Header)
@@ -204,7 +209,13 @@ def delete(key: str | None, *, prefix: bool, all_keys: bool, prev_kv: bool, **co
     if key == "" and prefix:  # most likely, a shell variable is not set
         raise click.UsageError("an empty prefix would delete every key. To do that, use --all")
     low, high = interval(key or "", prefix=prefix or all_keys)
-    result = write(partial(Client.delete, key=low, range_end=high, prev_kv=prev_kv), **common)
+
+    async def run(client: Client, *, receipt: bool = False) -> DeleteResult:
+        if high:
+            await prepare_delete(client, low, high)
+        return await client.delete(low, high, prev_kv=prev_kv, receipt=receipt)
+
+    result = write(run, **common)
     fields: dict[str, Any] = {"deleted": result.deleted}
     if result.prev_kvs:
         fields["prev_kvs"] = [in_json(kv) for kv in result.prev_kvs]
@@ -222,6 +233,25 @@ def compact(revision: int, *, source: Source, timeout_s: float) -> None:
     """
     header = with_client(source, timeout_s, lambda client: client.compact(revision))
     print_result(header, {"compact_revision": revision}, f"compacted revision {revision}")
+
+
+async def prepare_delete(client: Client, low: bytes, high: bytes) -> None:
+    """Make all members read a large range in short steps, so that it is in their caches.
+
+    A delete lists its keys in one step, while all other requests wait. LMDB touches each large
+    value for that, which takes one disk read per key unless the value is cached.
+    """
+    driver = driver_of(client)
+    request = PageRequest(low, high, keys_only=True, size_bytes=PREPARED_PAGE_BYTES)
+    count = 0
+    # A client may have the right to delete these keys without the right to read them.
+    with suppress(errors.Refused), progress(lambda: f"preparing to delete, {count:,} keys"):
+        _, page = await driver.ask(request, PageResponse)
+        while page.next_key:
+            count += page.length
+            # A plain read reaches only some members. With a receipt, it goes through the log.
+            request = replace(request, key=page.next_key)
+            _, page = await driver.ask(request, PageResponse, receipt=True)
 
 
 def interval(key: str, *, prefix: bool) -> tuple[bytes, bytes]:
