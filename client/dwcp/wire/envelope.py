@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from functools import cached_property
 from typing import Annotated, Final, TypeVar
 
 import msgspec
@@ -89,7 +88,11 @@ class Envelope(Struct, frozen=True, array_like=True, tag="envelope", dict=True):
         It covers the client and the body, but not the signature: the client could produce a second
         valid signature for the same request.
         """
-        return self._digest
+        known: bytes | None = self.__dict__.get("_digest")  # `cached_property` would take a lock
+        if known is None:
+            known = digest("envelope", self.client, self.body)
+            self.__dict__["_digest"] = known
+        return known
 
     def reuse_digest(self, known: bytes) -> None:
         """Take over the digest that this process has computed for an equal envelope."""
@@ -102,10 +105,6 @@ class Envelope(Struct, frozen=True, array_like=True, tag="envelope", dict=True):
         The number is the body's first field, so we can read it without decoding the body.
         """
         return self.body[1:2] == b"\0"
-
-    @cached_property
-    def _digest(self) -> bytes:
-        return digest("envelope", self.client, self.body)
 
 
 class ClaimSession(Struct, frozen=True, array_like=True, tag="claim-session"):
