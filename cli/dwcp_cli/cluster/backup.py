@@ -185,8 +185,8 @@ def keygen(file: Path) -> None:
 @click.option("--result", type=click.Path(path_type=Path), hidden=True)
 @timeout_option(
     None,
-    "The time limit for one backup. By default, a backup continues while it makes progress. With "
-    "--volumes: the time limit for replaying one log entry, by default 60s.",
+    "The time limit for one backup. With --volumes, it limits only the replay of each log entry, "
+    "which otherwise gets 60s.",
 )
 @RESULT
 @exit_on_admin_errors()
