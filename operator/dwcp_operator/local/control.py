@@ -372,7 +372,7 @@ class _Start:
         if self.long_work:
             what += f" ({self.long_work})"
         if stops:
-            return f"{what} and was stopped"
+            return f"{what} and was stopped. To continue, run `dwcp up {layout.flag}`"
         return f"{what}. It keeps running: see `dwcp status {layout.flag}`"
 
 
@@ -540,15 +540,17 @@ def wait_next_gateway(layout: Layout, old: psutil.Process, port: int, timeout_s:
 
 
 def _with_logs(layout: Layout, what: str, *, supervisor: bool) -> str:
-    lines = [f"{what}; the last lines of the logs:"]
+    lines: list[str] = []
     if supervisor:
         lines += [
             f"  supervisor: {readable(line)}" for line in last_lines(layout.supervisor_log, 20)
         ]
     for path in sorted((layout.root / "logs").glob("*.log")):
         lines += [f"  {path.stem}: {readable(line)[:300]}" for line in last_lines(path, 2)]
-    lines.append(f"All of them are in {layout.root}.")
-    return "\n".join(lines)
+    if not lines:
+        return what
+    heading = f"{what}; the last lines of the logs:"
+    return "\n".join([heading, *lines, f"All of them are in {layout.root}."])
 
 
 # --- down ------------------------------------------------------------------------------------

@@ -294,6 +294,8 @@ def test_a_new_cluster_that_does_not_start_in_time_leaves_nothing_running(cluste
     failed = cluster.dwcp("up", "-f", str(MANIFEST), "--detach", "--timeout", "1ms")
     assert failed.returncode == 1
     assert "was not available within 0.001 s" in failed.stderr
+    assert "To continue, run `dwcp up" in failed.stderr
+    assert "logs:\nAll of them" not in failed.stderr
     assert left_running(cluster.root) == []
 
 
