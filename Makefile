@@ -115,8 +115,8 @@ test-kube: setup-all ## the tests on real Kubernetes, which it installs, or one 
 rehearsal: setup-dev ## an hour of production on real Kubernetes, as root; or only STEPS="upgrade restore"; writes build/rehearsal
 	@PYTHONPATH=tests $(BIN)/python -m support.rehearsal --steps $(STEPS)
 
-bench: setup-dev ## compare with etcd, about ten minutes; writes docs/reference/performance.md
-	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare etcd --write
+bench: setup-dev ## compare with etcd, about 15 minutes; writes docs/reference/performance.md
+	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare etcd values --write
 
 bench-regions: setup-dev ## compare with etcd across regions, about five minutes; needs root; writes docs/reference/regions.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare regions --write

@@ -2,6 +2,7 @@
 
 systems.py   starts each of them, and knows its processes and how many fsyncs it made
 everyday.py  puts, transactions, gets, leases, a lock and an idle cluster
+values.py    puts of larger values, and on a store whose history is full
 large.py     lists, progress requests, deletes and lease revokes, beside another client's writes
 loads.py     loads one system with N clients for a fixed time
 rates.py     the rounds of those loads

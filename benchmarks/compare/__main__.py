@@ -25,9 +25,15 @@ from compare.large import DELETES, LISTS, Cost, Store
 from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
 from compare.rates import Rates
 from compare.systems import Comet, Dwcp, Etcd, System
+from compare.values import FULL_HISTORY, LARGER_VALUES, SMALL_QUOTA
+from dwcp.wire.records import DEFAULTS, Settings
 
-CASES: Final = LOADS | LISTS | DELETES
-GROUPS: Final = {"etcd": (LOADS, ["pages"], DELETES), "lists": (LISTS,)}
+CASES: Final = LOADS | LISTS | DELETES | LARGER_VALUES | FULL_HISTORY
+GROUPS: Final = {
+    "etcd": (LOADS, ["pages"], DELETES),
+    "values": (LARGER_VALUES, FULL_HISTORY),
+    "lists": (LISTS,),
+}
 """The cases of a part. Each group gets new clusters, which have no history to compact."""
 RATES: Final = {"python": (DATACENTER, ETCD), "cometbft": (INTERNET, COMET)}
 """The parts that measure the Python client's rates, and the systems that they compare."""
@@ -37,23 +43,29 @@ PARTS: Final = (*LOCAL_PARTS, REGIONS)
 T = TypeVar("T")
 
 
-async def start(name: str, place: Path, stack: ExitStack, *, tls: bool) -> System:
+async def start(
+    name: str, place: Path, stack: ExitStack, settings: Settings, *, tls: bool
+) -> System:
     """Start a system, which ends with the stack."""
     if name == ETCD:
         return await stack.enter_context(closing(Etcd(place))).start(tls=tls)
     if name == COMET:
         return await stack.enter_context(closing(Comet(place))).start()
     cluster = stack.enter_context(closing(Dwcp(place, "pbft" if name == INTERNET else "raft")))
-    system = await cluster.start()
+    system = await cluster.start(settings)
     return await cluster.start_gateway(system, tls=tls) if name == GATEWAY else system
 
 
 @contextmanager
-def running(names: Sequence[str], parent: Path | None) -> Iterator[list[System]]:
+def running(
+    names: Sequence[str], parent: Path | None, settings: Settings = DEFAULTS
+) -> Iterator[list[System]]:
     """New systems. If the gateway is among them, all serve etcd's API with TLS."""
     with tempfile.TemporaryDirectory(dir=parent) as place, ExitStack() as stack:
         yield [
-            asyncio.run(start(name, Path(place, str(number)), stack, tls=GATEWAY in names))
+            asyncio.run(
+                start(name, Path(place, str(number)), stack, settings, tls=GATEWAY in names)
+            )
             for number, name in enumerate(names)
         ]
 
@@ -65,7 +77,8 @@ def interleaved(systems: Sequence[T], rounds: int) -> Iterator[Sequence[T]]:
 
 def measure(cases: Sequence[str], options: argparse.Namespace) -> Iterator[Cost]:
     """Run all rounds of some cases. One that fails does not end the others."""
-    with running((GATEWAY, ETCD), options.place) as systems, ExitStack() as stack:
+    settings = SMALL_QUOTA if FULL_HISTORY.keys() == set(cases) else DEFAULTS
+    with running((GATEWAY, ETCD), options.place, settings) as systems, ExitStack() as stack:
         stores = [
             stack.enter_context(closing(Store(system, options.scale, options.seconds)))
             for system in systems
@@ -145,7 +158,10 @@ def main() -> None:
         run(part, GROUPS.get(part, ()), options)
     if REGIONS in options.names:
         run_regions(options)
-    if cases := [name for name in CASES if name in options.names]:
+    named = [name for name in CASES if name in options.names]
+    with_usual_quota = [name for name in named if name not in FULL_HISTORY]
+    with_small_quota = [name for name in named if name in FULL_HISTORY]
+    for cases in filter(None, (with_usual_quota, with_small_quota)):
         run("", [cases], options)
 
 

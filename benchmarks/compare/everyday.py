@@ -21,14 +21,27 @@ PERIODIC_S: Final = 7.0
 """Renewals and idle work come in waves. Each lease is renewed twice in this time."""
 
 
-def _send(store: Store, cost: Cost, load: str, callers: int, connections: int) -> None:
+def send(
+    store: Store,
+    cost: Cost,
+    *,
+    load: str,
+    callers: int,
+    connections: int,
+    keys: int = KEYS,
+    value_bytes: int = SMALL_BYTES,
+    seconds: float | None = None,
+) -> None:
+    """Send one of the Go program's loads, and record its cost."""
+    if seconds is None:
+        seconds = PERIODIC_S if load == "renew" else store.load_s
     system = store.system
     options = {
         "endpoint": system.addresses[0],
-        "prefix": store.fill_once(KEYS, SMALL_BYTES).decode(),
+        "prefix": store.fill_once(keys, value_bytes).decode(),
         "callers": callers,
         "connections": connections,
-        "seconds": PERIODIC_S if load == "renew" else store.load_s,
+        "seconds": seconds,
     }
     command = [ensure("load") / "load", *(f"-{name}={one}" for name, one in options.items()), load]
     environment = {**os.environ, "SSL_CERT_FILE": str(system.authority)}
@@ -57,7 +70,7 @@ def _idle(store: Store, cost: Cost) -> None:
 
 
 def _case(words: str, load: str, callers: int, connections: int, ratio_max: float | None) -> Case:
-    run = partial(_send, load=load, callers=callers, connections=connections)
+    run = partial(send, load=load, callers=callers, connections=connections)
     return Case(words.format(f"{callers:,}"), run, ratio_max)
 
 

@@ -28,7 +28,7 @@ Runs = Mapping[str, Run]
 
 def generated(root: Path, runs: Runs) -> dict[Path, str]:
     """What each file with figures must contain."""
-    # The performance page gets only this data file, so it cannot mix runs or commits.
+    # These blocks get only this data file, so they cannot mix runs or commits.
     run, shown = runs.get("etcd"), {"expect": _expect, "loads": _loads, "large": _large}
     blocks: dict[str, dict[str, Iterable[str]]] = {
         PERFORMANCE: {name: lines(run) if run else () for name, lines in shown.items()},
@@ -37,6 +37,7 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
         "benchmarks/README.md": {"results": _results(runs)},
         edits_page.PAGE: {"edits": edits_page.section(runs["edits"]) if "edits" in runs else ()},
     }
+    blocks[PERFORMANCE]["values"] = _larger_values(runs["values"]) if "values" in runs else ()
     files = {}
     if regions := runs.get("regions"):
         files[root / regions_page.PLOT] = regions_page.plot(regions)
@@ -115,7 +116,7 @@ def _expect(run: Run) -> Iterator[str]:
     cells = _goal_cells(run, system=GATEWAY, case="puts")
     yield row(f"{REPLICAS}, Byzantine trust", "etcd's Go client, through the gateway", *cells)
     yield ""
-    yield f"All figures on this page are from one run: {source(run)}."
+    yield f"Unless noted, all figures on this page are from one run: {source(run)}."
     yield f"The stores took turns. Each figure and ratio is the median of {run['rounds']} rounds."
 
 
@@ -140,6 +141,12 @@ def _loads(run: Run) -> Iterator[str]:
             cost = f"{_both(run, case, 'cpu_s', form, factor)} {unit}"
             speed = _both(run, case, "per_second", ",.0f"), _both(run, case, "p99_ms", ",.1f")
             yield row(words, cost, _ratio(run, case), *speed)
+
+
+def _larger_values(run: Run) -> Iterator[str]:
+    yield from _loads(run)
+    yield ""
+    yield f"This table is from a separate run of {run['rounds']} rounds: {source(run)}."
 
 
 def _large(run: Run) -> Iterator[str]:

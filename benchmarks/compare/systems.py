@@ -17,7 +17,7 @@ from typing import Final, Literal
 import msgspec
 
 from dwcp.net.tls import client_context
-from dwcp.wire.records import Settings, Trust
+from dwcp.wire.records import DEFAULTS, Settings, Trust
 from dwcp_runtime.certificates import TlsFiles
 from support.peers.build import ensure
 from support.replica.authority import Authority
@@ -111,7 +111,7 @@ class Dwcp(Cluster):
         self._processes = Processes(place, members)
         self.gateway = ""
 
-    async def start(self) -> System:
+    async def start(self, settings: Settings = DEFAULTS) -> System:
         """Raises AssertionError when they are not ready in time."""
         pids = [self._processes.start(place).pid for place in self._processes.places]
         places = self._processes.places
@@ -120,7 +120,7 @@ class Dwcp(Cluster):
         async with Http() as http:
             operator = Operator(http, [self._processes.client])
             operator.protocol, operator.trust = self.protocol, self._trust
-            genesis = await operator.bootstrap(places, Settings())
+            genesis = await operator.bootstrap(places, settings)
         (self.directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
         self._processes.client.save(self.directory / "client.key")
         name = {"raft": "DWCP Datacenter", "pbft": "DWCP Internet"}[self.protocol]

@@ -31,9 +31,9 @@ def of_cases(costs: Sequence[Cost], cases: Mapping[str, Case]) -> Iterator[Targe
         measured = None if has_failed else _median_ratio(mine, theirs, case.field)
         yield TargetResult(f"{case.words}: {unit} / etcd's", measured, "at most", case.ratio_max)
         slowest_s = max(slowest_s, median(cost.slowest_write_s for cost in mine))
-    yield TargetResult(
-        "another client's slowest write in the worst case, s", slowest_s, "at most", 0.25
-    )
+    if slowest_s:  # only some cases have another client
+        words = "another client's slowest write in the worst case, s"
+        yield TargetResult(words, slowest_s, "at most", 0.25)
     yield TargetResult("failed calls, all rounds", sum(cost.failed for cost in ours), "at most", 0)
     yield TargetResult(
         "leader changes, all rounds", sum(c.leader_changes for c in ours), "at most", 0

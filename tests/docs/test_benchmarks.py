@@ -90,10 +90,11 @@ def performance_page(results: ModuleType, runs: dict[str, Any]) -> str:
     return str(results.page.generated(ROOT, runs)[ROOT / results.page.PERFORMANCE])
 
 
-def test_the_performance_page_shows_only_one_run(results: ModuleType) -> None:
-    runs, own = results.load(), {"etcd": invented(results)}
+def test_the_performance_page_names_each_run_that_it_shows(results: ModuleType) -> None:
+    runs = results.load()
+    own = {"etcd": invented(results), "values": invented(results) | {"commit": "4567cdef"}}
     page = performance_page(results, runs | own)
-    assert re.findall(r"commit (\w+)", page) == ["0123abcd"]
+    assert re.findall(r"commit (\w+)", page) == ["0123abcd", "4567cdef"]
     other_digits = str.maketrans("123456789", "234567891")
     others = json.loads(
         json.dumps(runs), parse_float=lambda number: float(number.translate(other_digits))
