@@ -108,7 +108,10 @@ ROUNDS_MAX: Final = 4
 ASK_ALL_EVERY: Final = 16
 """After this many queries of one kind, all members are asked again to find the fastest."""
 WIDEN_SHARE: Final = 4
-"""After `Limits.read_ms / WIDEN_SHARE`, an unanswered query also goes to the remaining members."""
+"""After `Limits.read_ms / WIDEN_SHARE`, an unanswered query also goes to the remaining members.
+
+A page waits for the whole `read_ms`.
+"""
 SETTLED_MAX: Final = 64
 """This many answered queries are kept, so that a lie in a late reply is detected."""
 COPIES_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -439,6 +442,9 @@ class Reads:
         for_others = replace(query, hash_only=not is_for_leader)
         read_ms = self._limits.read_ms
         timeout_ms = max(read_ms, *[group.timeout_ms for group in groups])
+        # A page is sized to take half of `read_ms` (pages.py), so it gets more time. Each member
+        # that we ask must read and hash the whole page.
+        patience_ms = read_ms // WIDEN_SHARE if page is None else read_ms
         # If more reads are queued, wait longer before asking the remaining members. Under such load
         # all members are slow, so asking more of them would only add work.
         slow_ms = 0
@@ -457,7 +463,7 @@ class Reads:
             source=source,
             senders=set(targets) if is_for_leader else {source},
             began_ms=now_ms,
-            widen_ms=now_ms + max(read_ms // WIDEN_SHARE, slow_ms),
+            widen_ms=now_ms + max(patience_ms, slow_ms),
             timeout_ms=timeout_ms,
             deadline_ms=now_ms + timeout_ms,
             seen=self._checker.position,

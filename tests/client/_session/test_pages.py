@@ -303,3 +303,14 @@ def test_one_member_can_hold_all_pages_in_flight() -> None:
     for _ in range(2 * Limits().in_flight_max):
         asking.core.submit([READ])
     assert sum(size_of(query) for _, query in asking.poll()[::2]) < QUEUE_BYTES_MAX // 2
+
+
+def test_the_other_members_do_not_read_a_page_that_takes_its_usual_time() -> None:
+    asking = Asking()
+    read_large(asking, {})
+    asking.core.submit([READ], 10_000)
+    assert len(queries_of(asking)) == 2
+    asking.now_ms += Limits().read_ms // 2
+    assert queries_of(asking) == []
+    asking.now_ms += Limits().read_ms // 2
+    assert len(queries_of(asking)) == 2
