@@ -215,3 +215,10 @@ def test_the_digests_that_an_entry_keeps_are_neither_sent_nor_copied() -> None:
     for other in (received, msgspec.structs.replace(entry, body=entry.body)):
         (envelope,) = other.batch().envelopes
         assert envelope.digest() == _envelope(0).digest()
+
+
+def test_bytes_cannot_move_from_a_cached_message_into_its_signature() -> None:
+    verifier = Ed25519Verifier()
+    sig = CLIENT.sign(b"ambc")
+    assert verifier.verify(CLIENT.public_key, b"ambc", sig)
+    assert not verifier.verify(CLIENT.public_key, b"bc", sig + b"ma")
