@@ -163,7 +163,10 @@ async def test_a_member_reports_its_progress_until_it_has_the_state(
             while (status := process.status()).applied_index < goal or not status.ready:
                 if status.progress is not None:
                     done_bytes[status.progress.task] = status.progress.done_bytes
-                await asyncio.sleep(0)  # a small transfer takes only a few turns of the loop
+                # A small transfer takes only a few turns of the loop, so look in each of them.
+                # Before that, a busy loop would starve the thread that reads the log.
+                is_reading = process.running is None and bool(done_bytes)
+                await asyncio.sleep(0.001 if is_reading else 0)
         assert "reading the log" in done_bytes
         assert done_bytes[task] > 0
         assert status.progress is None
