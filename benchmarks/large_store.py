@@ -37,6 +37,7 @@ REQUEST_BYTES = 500_000
 REQUEST_PUTS_MAX = 500
 REST_S = 0.05
 SAMPLE_KEYS = 1000
+COUNT_MS_MAX = 900_000
 DELETED_PREFIX = "data/1/"
 MANIFEST = """
 apiVersion: dwcp.dev/v1alpha1
@@ -188,6 +189,11 @@ class Trial:
         assert int(deleted["deleted"]) == self.data.keys // 10
         await self.dwcp("undo", str(deleted["header"]["revision"]), "--yes")
 
+    async def remove_former_members(self) -> None:
+        for mark in self.root.glob("members/*/former"):
+            shutil.rmtree(mark.parent)
+        os.sync()
+
     async def back_up(self) -> None:
         self.backups.mkdir(exist_ok=True)
         await self.dwcp("backup", "create", "--to", self.backups)
@@ -206,6 +212,7 @@ class Trial:
     async def lose_two_volumes(self) -> None:
         if self.backups.exists():
             shutil.rmtree(self.backups)
+            (self.root / "restored.dwcpbackup").unlink(missing_ok=True)
             members = await self.members()
             await self.dwcp("down")
             for member in members[:2]:
@@ -215,12 +222,10 @@ class Trial:
         await self.dwcp("recover", "--yes")
 
     async def check(self, writer: Writer) -> int:
-        """Count all keys, and compare a sample of the values. Returns the store's size in bytes."""
+        """Check the writer's keys and a sample of the data. Returns the store's size in bytes."""
         async with Client.from_directory(self.root) as client:
             written = {kv.key.decode() async for kv in client.scan(prefix=writer.prefix)}
             assert written >= {f"{writer.prefix}{number}" for number in range(writer.writes)}
-            found = await client.range(prefix="data/", count_only=True)
-            assert found.count == self.data.keys, f"{found.count} keys are left"
             sample = list(map(self.data.key, random.sample(range(self.data.keys), SAMPLE_KEYS)))
             answers = await asyncio.gather(*map(client.get, sample))
             for key, stored in zip(sample, answers, strict=True):
@@ -228,6 +233,12 @@ class Trial:
                 assert stored.value == self.data.value(key), key
             store = await client.store_status()
         return store.status.db_size
+
+    async def count(self) -> None:
+        """Check that no task has lost a key."""
+        async with Client.from_directory(self.root) as client:
+            found = await client.range(prefix="data/", count_only=True, timeout_ms=COUNT_MS_MAX)
+        assert found.count == self.data.keys, f"{found.count} keys are left"
 
 
 @dataclass(frozen=True)
@@ -243,7 +254,7 @@ TASKS = (
     Task("kill and restart all members", Trial.kill_all, stops_writes=True),
     Task("delete a tenth, and undo that", Trial.undo),
     Task("replace a member", Trial.replace),
-    Task("back up", Trial.back_up),
+    Task("back up", Trial.back_up, Trial.remove_former_members),
     Task("restore", Trial.restore, Trial.lose_all_volumes, stops_writes=True),
     Task("recover from two volumes", Trial.recover, Trial.lose_two_volumes, stops_writes=True),
 )
@@ -301,6 +312,7 @@ def main(case: str, directory: Path, scale: float, *, write: bool) -> None:
     for task in TASKS[len(figures) :]:
         figures.append(asyncio.run(measure(trial, task)))
         journal.write_text(json.dumps(figures))
+    asyncio.run(trial.count())
     asyncio.run(trial.dwcp("down"))
     if write:
         save(case, (), figures, keys=data.keys, value_bytes=data.value_bytes)
