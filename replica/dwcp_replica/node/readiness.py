@@ -13,6 +13,7 @@ votes. Such a member is called *mute*, and is never ready.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.quorum import quorum
@@ -20,6 +21,9 @@ from dwcp.wire.status import COPYING_STATE, DISK_IS_FULL, Progress
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.standing import Standing
 from dwcp_replica.store.store import Store
+
+USUAL_BACKLOG_MAX: Final = 200
+"""More entries than this may wait after a long copy of the state. Executing them is long work."""
 
 
 class Readiness:
@@ -70,7 +74,8 @@ class Readiness:
             task = "copying missing data" if self._store.applied_index else COPYING_STATE
             # Until the first part arrives, there may be nobody to copy from.
             return Progress(task, status.transfer_bytes) if status.transfer_bytes else None
-        if status.has_state and self._store.applied_index < self.replay_upto:
+        replay_upto = max(self.replay_upto, status.final - USUAL_BACKLOG_MAX)
+        if status.has_state and self._store.applied_index < replay_upto:
             return Progress("replaying the log", executed_bytes)
         return None
 
