@@ -58,7 +58,7 @@ def scratch_directory() -> Iterator[Path]:
         try:
             yield Path(name)
         finally:
-            _remove_files(Path(name))
+            remove_tree_gradually(Path(name))
 
 
 @contextmanager
@@ -75,13 +75,18 @@ def _remove_if_abandoned(directory: Path) -> None:
         # An empty directory may be so new that its process has not locked it yet.
         if os.fstat(descriptor).st_uid == os.geteuid() and any(directory.iterdir()):
             system.lock(descriptor)
-            _remove_files(directory)
-            shutil.rmtree(directory)
+            remove_tree_gradually(directory)
 
 
-def _remove_files(directory: Path) -> None:
-    for file in filter(Path.is_file, directory.rglob("*")):
-        remove_gradually(file)
+def remove_tree_gradually(directory: Path) -> None:
+    """Delete as much of a directory as possible. Symbolic links are not followed."""
+    if directory.is_symlink():
+        return
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with suppress(OSError):
+                remove_gradually(Path(parent, name))
+    shutil.rmtree(directory, ignore_errors=True)
 
 
 def check_room(directory: Path) -> None:

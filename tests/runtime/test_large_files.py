@@ -15,6 +15,7 @@ from dwcp_runtime.large_files import (
     NoRoomError,
     copy_gradually,
     remove_gradually,
+    remove_tree_gradually,
     scratch_directory,
     scratch_root,
 )
@@ -49,6 +50,19 @@ def test_a_file_is_freed_in_steps(large: Path, synced_mib: list[int]) -> None:
     remove_gradually(large)
     assert synced_mib == [136, 72, 8]
     assert not large.exists()
+
+
+def test_a_directory_is_freed_in_steps(large: Path, synced_mib: list[int]) -> None:
+    volume = large.with_name("volume")
+    (volume / "state").mkdir(parents=True)
+    large.rename(volume / "state" / "data")
+    link = large.with_name("link")
+    link.symlink_to(volume)
+    remove_tree_gradually(link)
+    assert synced_mib == []
+    remove_tree_gradually(volume)
+    assert synced_mib == [136, 72, 8]
+    assert not volume.exists()
 
 
 def test_a_reader_keeps_the_whole_file(large: Path) -> None:

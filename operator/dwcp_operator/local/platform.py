@@ -18,6 +18,7 @@ address and a few *slots*. A slot is a pair of ports for one member.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import time
@@ -83,6 +84,7 @@ from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_runtime.addresses import split_address
 from dwcp_runtime.files import PUBLIC, make_directory, replace_file, sync_directory, write_once
+from dwcp_runtime.large_files import remove_tree_gradually
 from dwcp_runtime.wire.backup import BackupDamagedError
 
 IDENTITY_FILE: Final = "identity.key"
@@ -428,7 +430,7 @@ class LocalPlatform:
         for mark in marks[:-FORMER_KEPT]:
             old = mark.parent
             if self._ports(old.name) is None:
-                shutil.rmtree(old, ignore_errors=True)
+                await asyncio.to_thread(remove_tree_gradually, old)
                 for log in self._layout.log(old.name).parent.glob(f"{old.name}.log*"):
                     log.unlink()
                 self._emit(f"deleted the directory and the logs of the former member {old.name}")
