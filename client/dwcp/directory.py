@@ -96,6 +96,8 @@ def no_cluster(directory: Path) -> str:
             "this site has not founded or joined a cluster yet. All sites must apply the same "
             f"spec.policy. On this site, run `dwcp up -f FILE {data_flag(directory)}`"
         )
+    elif "restored.dwcpbackup.partial" in names:
+        advice = "a restore is checking its backup. Wait for it, or repeat it if it was interrupted"
     elif "cluster.json" in names:
         advice = f"it has never started. Start it with `dwcp up {data_flag(directory)}`"
     elif GENESIS_FILE in names:

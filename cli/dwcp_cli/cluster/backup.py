@@ -17,10 +17,12 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import Final
@@ -82,7 +84,7 @@ from dwcp_runtime.addresses import join_address
 from dwcp_runtime.gitignore import ignore_backups
 from dwcp_runtime.large_files import scratch_directory
 from dwcp_runtime.os_errors import explain
-from dwcp_runtime.progress import OnProgress
+from dwcp_runtime.progress import OnProgress, Progress
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 _TRUST_ADVICE: Final = (
@@ -450,6 +452,7 @@ def restore(
     key_file: Path | None,
     *,
     accepts_unproven: bool,
+    timeout_s: float | None,
     **start: object,
 ) -> None:
     """Check SOURCE, and start a new local cluster from it, in the background.
@@ -468,6 +471,7 @@ def restore(
     from dwcp_operator.local.up import disable_unsafe_gateway
     from dwcp_operator.resource.manifest import ManifestError, load_manifest
 
+    deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
     with exit_on(EXIT_BAD_INPUT, ManifestError):
         wanted = None if file is None else load_manifest(file)
     if wanted is not None:
@@ -480,8 +484,9 @@ def restore(
         byte_progress() as on_progress,
     ):
         key = encryption.read_key(key_file)
+        report = partial(_report_until, deadline_s, on_progress)
         sources = Sources(
-            trusted, warn, key, at, accepts_unproven=accepts_unproven, on_progress=on_progress
+            trusted, warn, key, at, accepts_unproven=accepts_unproven, on_progress=report
         )
         verified = prepare_restore(sources, source, new_dir, wanted)
     when = time_text(verified.wall_ms / 1000)
@@ -504,8 +509,16 @@ def restore(
             "used. To run the gateway as the first client, "
             f"use `dwcp up --gateway 2379 {layout.flag}`."
         )
-    context.invoke(up, file=manifest, data_dir=new_dir, detach=True, **start)
+    left_s = None if deadline_s is None else max(1, round(deadline_s - time.monotonic()))
+    context.invoke(up, file=manifest, data_dir=new_dir, detach=True, timeout_s=left_s, **start)
     print_new_genesis(new_dir)
+
+
+def _report_until(deadline_s: float | None, on_progress: OnProgress, progress: Progress) -> None:
+    """Pass the progress of a restore's check on, and end the command at the user's deadline."""
+    if deadline_s is not None and time.monotonic() > deadline_s:
+        fail(EXIT_REFUSED, "the backup was not checked in time: raise --timeout, or leave it out")
+    on_progress(progress)
 
 
 def print_new_genesis(data_dir: Path) -> None:

@@ -26,6 +26,7 @@ from dwcp_cli import group
 from dwcp_console.actions import Action
 from dwcp_operator.admin.directory import load_genesis
 from dwcp_operator.backups.encryption import write_key
+from dwcp_operator.backups.local_restore import claim
 from dwcp_operator.local.actions import LocalActions
 from support.cli.local import Local, local_cluster
 from support.replica.ports import free_port
@@ -217,6 +218,20 @@ def test_a_missing_directory_is_refused_before_the_cluster_is_asked(
 ) -> None:
     error = cluster.refused("backup create", "--to", str(tmp_path / "missing"))
     assert "missing is not a directory: create it" in error
+
+
+@pytest.mark.thorough
+def test_the_timeout_of_a_restore_includes_the_check(shared: Local, tmp_path: Path) -> None:
+    shared.here("backup create", "--to", str(tmp_path))
+    new = tmp_path / "new"
+    error = shared.refused("backup restore", str(tmp_path), "--to", str(new), "--timeout", "0.001")
+    assert "not checked in time" in error
+    assert not new.exists()
+
+
+def test_the_status_does_not_suggest_a_new_cluster_during_a_restore(tmp_path: Path) -> None:
+    with claim(tmp_path):
+        assert "a restore is checking its backup" in dwcp("status", "--data", tmp_path, code=3)
 
 
 def test_an_encrypted_chain_is_taken_verified_and_exported(shared: Local, tmp_path: Path) -> None:
