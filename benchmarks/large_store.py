@@ -211,10 +211,10 @@ class Trial:
 
     async def lose_two_volumes(self) -> None:
         if self.backups.exists():
-            shutil.rmtree(self.backups)
-            (self.root / "restored.dwcpbackup").unlink(missing_ok=True)
             members = await self.members()
             await self.dwcp("down")
+            shutil.rmtree(self.backups)
+            (self.root / "restored.dwcpbackup").unlink(missing_ok=True)
             for member in members[:2]:
                 shutil.rmtree(self.root / "members" / member["name"])
 
