@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from dwcp.wire.operations import KeyChange
+from dwcp_operator.undo.plan import open_plan
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_runtime.large_files import (
     NoRoomError,
@@ -44,6 +46,18 @@ def large(tmp_path: Path) -> Path:
 def test_a_file_is_synced_while_it_grows(tmp_path: Path, synced_mib: list[int]) -> None:
     copy_gradually([bytes(MIB)] * 33, tmp_path / "file")
     assert synced_mib == [16, 32]
+
+
+@pytest.mark.thorough
+def test_the_old_values_of_an_undo_are_synced_while_they_are_saved(
+    tmp_path: Path, synced_mib: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    changes = (KeyChange(b"%d" % number, bytes(MIB), 0) for number in range(33))
+    with open_plan("large") as plan:
+        synced_mib.clear()
+        plan.fill(1, lambda: plan.add(changes))
+    assert synced_mib == pytest.approx([16, 32], abs=3), "SQLite caches about 2 MiB"
 
 
 def test_a_file_is_freed_in_steps(large: Path, synced_mib: list[int]) -> None:

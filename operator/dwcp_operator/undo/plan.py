@@ -19,13 +19,15 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
+from dwcp import system
 from dwcp.wire.constants import MAX_TXN_OPERATIONS
 from dwcp.wire.operations import KeyChange
 from dwcp_operator.undo.errors import UndoError
 from dwcp_runtime.files import make_directory, write_once
 from dwcp_runtime.gitignore import ignore_data_directory
+from dwcp_runtime.large_files import STEP_BYTES, free_gradually
 from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
 
 SUFFIX: Final = ".plan"
@@ -116,12 +118,14 @@ class Row:
 class Plan:
     """An open plan. Only one batch of its rows is read into memory at a time."""
 
-    def __init__(self, path: Path, database: sqlite3.Connection) -> None:
+    def __init__(self, path: Path, file: BinaryIO, database: sqlite3.Connection) -> None:
         self.path = path
+        self._file = file
         self._database = database
         self._unsaved_rows = 0
         self.added_rows = 0
         self._added_bytes = 0
+        self._synced_bytes = 0
         self.on_progress: OnProgress = ignore_progress
         """Told how far the saving of the old values has come."""
         saved = database.execute("SELECT revision FROM complete").fetchone()
@@ -181,6 +185,10 @@ class Plan:
             self.added_rows += inserted.rowcount
             self._added_bytes += len(change.key) + len(change.old_value or b"")
             self.on_progress(Progress("saving the old values", self._added_bytes))
+            if self._added_bytes >= self._synced_bytes + STEP_BYTES:
+                # Syncing all values at the commit would stall members that share this disk.
+                system.sync_data(self._file.fileno())
+                self._synced_bytes = self._added_bytes
             # Keys start as CHANGED, so they are left alone until apply.py has checked them.
             state = (change.key, change.mod_revision, State.CHANGED.value)
             self._database.execute("REPLACE INTO states VALUES (?, ?, 0, ?, '')", state)
@@ -258,9 +266,10 @@ def open_plan(name: str) -> Iterator[Plan]:
     """
     path = _create_file(name)
     try:
-        with closing(sqlite3.connect(path, timeout=0)) as database:
+        # Closing any descriptor of a file releases SQLite's lock, so `file` is closed last.
+        with _opened(path) as file, closing(sqlite3.connect(path, timeout=0)) as database:
             database.executescript(_SCHEMA)
-            plan = Plan(path, database)
+            plan = Plan(path, file, database)
             try:
                 yield plan
             finally:
@@ -276,6 +285,14 @@ def open_plan(name: str) -> Iterator[Plan]:
             f"cannot use {path}: {error}. If its disk is full, make room. If the file is damaged, "
             "move it away. Then run the command again"
         ) from None
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[BinaryIO]:
+    """Open a plan's file. If it is deleted meanwhile, free its space in small steps."""
+    with path.open("r+b") as file:
+        yield file
+        free_gradually(file)
 
 
 def saved_values(path: Path) -> Iterator[KeyChange]:
