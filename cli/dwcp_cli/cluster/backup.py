@@ -25,7 +25,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 from shlex import quote
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -85,6 +85,9 @@ from dwcp_runtime.gitignore import ignore_backups
 from dwcp_runtime.large_files import scratch_directory
 from dwcp_runtime.os_errors import explain
 from dwcp_runtime.progress import OnProgress, Progress
+
+if TYPE_CHECKING:
+    from dwcp_operator.backups.replay import Verified
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 _TRUST_ADVICE: Final = (
@@ -489,13 +492,7 @@ def restore(
             trusted, warn, key, at, accepts_unproven=accepts_unproven, on_progress=report
         )
         verified = prepare_restore(sources, source, new_dir, wanted)
-    when = time_text(verified.wall_ms / 1000)
-    if verified.finding.is_proven:
-        say(f"{verified.finding}.")
-    say(f"Restoring revision {verified.revision}, written at {when}, into {new_dir}.")
-    if verified.warning:
-        warn(verified.warning)
-    warn(OLD_EXPORTS_WARNING)
+    _announce_restore(verified, new_dir)
     manifest = new_dir / "manifest.yaml"
     context = click.get_current_context()
     is_port_named = (
@@ -512,6 +509,16 @@ def restore(
     left_s = None if deadline_s is None else max(1, round(deadline_s - time.monotonic()))
     context.invoke(up, file=manifest, data_dir=new_dir, detach=True, timeout_s=left_s, **start)
     print_new_genesis(new_dir)
+
+
+def _announce_restore(verified: Verified, new_dir: Path) -> None:
+    when = time_text(verified.wall_ms / 1000)
+    if verified.finding.is_proven:
+        say(f"{verified.finding}.")
+    say(f"Restoring revision {verified.revision}, written at {when}, into {new_dir}.")
+    if verified.warning:
+        warn(verified.warning)
+    warn(OLD_EXPORTS_WARNING)
 
 
 def _report_until(deadline_s: float | None, on_progress: OnProgress, progress: Progress) -> None:

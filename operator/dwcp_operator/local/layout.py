@@ -676,7 +676,7 @@ def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
         return
     write_once(layout.site_key, new_key())
     if spec.policy and spec.policy.origin and spec.restore and not layout.record.exists():
-        _take_backup(layout, spec)
+        _take_backup(layout, spec, ignore_progress)
 
 
 def public_key(file: Path) -> bytes:

@@ -23,6 +23,7 @@ from dwcp_operator.backups.sources import Sources
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.node.restore_backup import RestoreError, restore
+from dwcp_runtime.progress import ignore_progress
 from dwcp_runtime.wire.backup import BackupPart, BackupWitnesses
 from support.backups.ledger import Ledger, save
 
@@ -111,7 +112,7 @@ async def test_a_member_imports_no_machine_that_only_the_backup_names(tmp_path: 
     config.data.mkdir()
     directory = DataDirectory.open(config.data, name=config.name, cluster=config.cluster)
     with closing(directory), pytest.raises(RestoreError, match="only the backup names"):
-        await restore(directory, genesis, str(file), config)
+        await restore(directory, genesis, str(file), config, ignore_progress)
     assert "planted" not in sys.modules
 
 
