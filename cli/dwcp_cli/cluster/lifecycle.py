@@ -37,7 +37,6 @@ from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show
 from dwcp_cli.common.progress import byte_progress, progress_line
 from dwcp_runtime.addresses import split_address
-from dwcp_runtime.progress import STALL_S
 
 if TYPE_CHECKING:
     from dwcp_operator.local.layout import Layout, SupervisorLock, Update
@@ -264,6 +263,7 @@ def _change_running(
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import Layout
     from dwcp_operator.local.metrics_server import OFF, move_server
+    from dwcp_runtime.progress import STALL_S
 
     if metrics_address is not None:
         with exit_on(EXIT_REFUSED, LocalError):

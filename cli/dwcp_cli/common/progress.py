@@ -12,12 +12,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from dwcp_cli.common.output import cell_text
-from dwcp_runtime.progress import PLAIN_LINE_S, OnProgress, Progress, ProgressMeter
+
+if TYPE_CHECKING:  # that module is too slow to load for `dwcp --help`
+    from dwcp_runtime.progress import OnProgress, Progress
 
 UPDATE_S: Final = 1.0
 _CLEAR_LINE: Final = "\033[K"
@@ -26,6 +28,8 @@ _CLEAR_LINE: Final = "\033[K"
 @contextmanager
 def progress_line() -> Iterator[Callable[[str], None]]:
     """Yield a function that shows a text. Show "" to erase the line before other output."""
+    from dwcp_runtime.progress import PLAIN_LINE_S
+
     is_terminal = sys.stderr.isatty()
     shown = ""
     printed_s = time.monotonic()
@@ -90,6 +94,8 @@ def progress(
 @contextmanager
 def byte_progress() -> Iterator[OnProgress]:
     """Show the bytes done and the time left. Any thread may call the yielded function."""
+    from dwcp_runtime.progress import ProgressMeter
+
     meter = ProgressMeter(time.monotonic())
     latest: Progress | None = None
 
