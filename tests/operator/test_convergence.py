@@ -339,7 +339,7 @@ def test_only_the_claims_of_former_members_stay_and_are_listed() -> None:
         world.converge()
         world.edit(replicas=6)
         for _ in range(20):
-            if "announcing" not in world.messages:
+            if len(world.members.announced) < 6:
                 world.run(1)
         world.edit(replicas=4)
         world.converge()

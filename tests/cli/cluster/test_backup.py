@@ -224,7 +224,8 @@ def test_a_missing_directory_is_refused_before_the_cluster_is_asked(
 def test_the_timeout_of_a_restore_includes_the_check(shared: Local, tmp_path: Path) -> None:
     shared.here("backup create", "--to", str(tmp_path))
     new = tmp_path / "new"
-    error = shared.refused("backup restore", str(tmp_path), "--to", str(new), "--timeout", "0.001")
+    (file,) = tmp_path.glob("*.dwcpbackup")
+    error = shared.refused("backup restore", str(file), "--to", str(new), "--timeout", "0.001")
     assert "not checked in time" in error
     assert not new.exists()
 

@@ -72,7 +72,7 @@ class Members:
         self.working: dict[str, Progress] = {}
         """The replicas that are still loading their data."""
         self._running: dict[str, Disk] = {}
-        self._announced: set[bytes] = set()
+        self.announced: set[bytes] = set()
         self._order: AdminOrder | None = None
         self._proposed: AdminOrder | None = None
 
@@ -101,7 +101,7 @@ class Members:
                     self._running[name] = self.disks[uid]
         if self.is_quorum(self.voters):
             for disk in self._running.values():
-                disk.has_data |= bool(disk.genesis) and disk.key.public_key in self._announced
+                disk.has_data |= bool(disk.genesis) and disk.key.public_key in self.announced
             if self._proposed:
                 self._decide(self._proposed)
             self._proposed = self._order
@@ -120,7 +120,7 @@ class Members:
         signed = slot_signing_bytes(scope, "slot-commit", before.epoch, 1, record.hash())
         votes = tuple(VoteSig(self.current.index(d), d.key.sign(signed)) for d in self.voters)
         self.chain.add(CertifiedRecord(record, 1, votes))
-        self._order, self._announced = None, set()
+        self._order, self.announced = None, set()
 
     # --- as a client -----------------------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class Members:
                 order = msgspec.msgpack.decode(data, type=AdminOrder)
                 if order.epoch != chain.current.epoch:
                     return 409, b"the order is for another epoch", {}
-                self._announced |= {member.identity for member in order.members}
+                self.announced |= {member.identity for member in order.members}
                 self._order = self._order if order.is_learning else order
             case _:
                 return 404, b"{}", {}
