@@ -135,6 +135,8 @@ class LmdbRecords:
         """Why the last commit failed; None if it succeeded."""
         self.unsaved_bytes = 0
         """The size of the changes in memory when the last commit failed."""
+        self.read_count = 0
+        """How many records have been read from the file."""
         self._file = LmdbFile(directory, map_bytes)
         self._held = Overlay()
         """The changes that are not committed yet. None stands for a removed record."""
@@ -185,6 +187,7 @@ class LmdbRecords:
         recent = self._recent
         if key in recent:
             return recent[key]
+        self.read_count += 1
         value = self._file.records_db.get(self._file.read, key)
         if value is None or len(value) <= RECENT_VALUE_BYTES_MAX:
             if len(recent) >= RECENT_MAX:
@@ -199,7 +202,10 @@ class LmdbRecords:
         return self._merged(low, high, reverse=reverse, has_values=True)
 
     def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
-        """Iterate over the keys in [low, high), without reading their values."""
+        """Iterate over the keys in [low, high), without copying their values.
+
+        LMDB still reads the first page of each large value (storage.md, Large deletes).
+        """
         return map(itemgetter(0), self._merged(low, high, reverse=False, has_values=False))
 
     def _merged(
@@ -223,6 +229,7 @@ class LmdbRecords:
             stored = walk
             walk = None
             for key, value in stored:
+                self.read_count += 1
                 if key in values:
                     passed.append(key)
                     last = skips.get(key, key)

@@ -5,9 +5,13 @@ watchdog therefore uses a signal handler. A thread would not work: a long call i
 regular expression match, holds the GIL and blocks all other threads.
 
 While the event loop is running, it keeps postponing a SIGALRM timer. If the loop is stuck, the
-alarm rings every second. When it has rung `STUCK_S` times during the same entry, the handler logs
-the entry and the stack. It then ends the process with the exit code `EXIT_STUCK`, which tells the
-operator what happened.
+alarm rings every second. When it has rung `STUCK_S` times since the entry last advanced, the
+handler logs the entry and the stack. It then ends the process with the exit code `EXIT_STUCK`,
+which tells the operator what happened.
+
+An entry *advances* while the store reads records from its file. For a large delete with a cold
+cache, that can take minutes. Reads by a user's state machine do not count, because we cannot tell
+them from an endless loop.
 
 The entry may just be slow, like a large data migration. So before it exits, the process writes the
 entry's index to a *note* file in the volume. After the restart, that entry has no time limit.
@@ -30,6 +34,8 @@ from dwcp_replica.node.config import EXIT_STUCK
 from dwcp_replica.store.store import Store
 
 STUCK_S: Final = 10
+READS_MAX: Final = 100_000_000
+"""After this many reads in one entry, we assume that it reads the same records over and over."""
 POSTPONE_EVERY_S: Final = 1.0
 STACK_FRAMES_MAX: Final = 30
 
@@ -44,6 +50,8 @@ class Watchdog:
         self._current_store = current_store
         self._rings = 0
         self._ringing_index = 0
+        self._first_read_count = 0
+        self._last_read_count = 0
         self._excused_upto = 0
 
     async def run(self) -> None:
@@ -67,10 +75,15 @@ class Watchdog:
         if store is None or not store.in_entry:
             return
         index = store.applied_index
+        read_count = store.storage.read_count
         # Restart the count for each entry, so that a series of slow entries does not look stuck.
         if index != self._ringing_index:
             self._ringing_index = index
+            self._first_read_count = read_count
             self._rings = 0
+        elif store.machine.running is None and self._has_advanced(read_count):
+            self._rings = 0
+        self._last_read_count = read_count
         # Count alarms instead of elapsed time, so that a suspended process does not look stuck.
         self._rings += 1
         if self._rings != STUCK_S:
@@ -86,6 +99,9 @@ class Watchdog:
             with suppress(OSError):
                 self._note.write_text(str(index))
                 os._exit(EXIT_STUCK)
+
+    def _has_advanced(self, read_count: int) -> bool:
+        return self._last_read_count < read_count <= self._first_read_count + READS_MAX
 
 
 def _describe(store: Store) -> str:

@@ -106,6 +106,11 @@ class StateRecords(BulkRecords, Protocol):
     """Records with the functions for commits, views and state transfers."""
 
     @property
+    def read_count(self) -> int:
+        """How many records have been read from the state's file. It differs between members."""
+        ...
+
+    @property
     def target(self) -> Target | None:
         """The checkpoint that a state transfer is fetching, or None if no transfer is running.
 

@@ -1,14 +1,20 @@
-"""The watchdog counts the time of each entry on its own."""
+"""The watchdog counts the time of each entry on its own, from its last advance."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from dwcp.wire.operations import PutRequest
-from dwcp_replica.node.watchdog import STUCK_S, Watchdog
+from dwcp.machine import Moment
+from dwcp.wire.operations import DeleteRangeRequest, DeleteRangeResponse, PutRequest
+from dwcp_replica.durable.lmdb_records import LmdbRecords
+from dwcp_replica.node.watchdog import READS_MAX, STUCK_S, Watchdog
+from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch
+from support.store.driver import GENESIS, NOW_MS, envelope, open_envelope, results_of
 from support.store.failing import Log
 
 
@@ -22,10 +28,60 @@ def test_slow_entries_in_a_row_are_not_stuck(
         batch = Batch(log.stamp_ms, (log.signed(PutRequest(b"a")),))
         for _outcome in log.store.steps(log.store.applied_index + 1, batch):
             for _ in range(rings):
-                watchdog._ring(0, None)  # noqa: SLF001 - a real alarm takes a second
+                ring(watchdog)
 
     execute(STUCK_S - 1)
     execute(STUCK_S - 1)
     assert "execution-stuck" not in caplog.messages
     execute(STUCK_S)
+    assert "execution-stuck" in caplog.messages
+
+
+def ring(watchdog: Watchdog) -> None:
+    watchdog._ring(0, None)  # noqa: SLF001 - a real alarm takes a second
+
+
+class ColdRecords(LmdbRecords):
+    """Listing a key takes so long that the alarm rings."""
+
+    watchdog: Watchdog
+
+    def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
+        for key in super().keys(low, high):
+            ring(self.watchdog)
+            yield key
+
+
+def test_a_delete_from_a_slow_disk_is_not_stuck(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    puts = [PutRequest(b"k%d" % number) for number in range(3 * STUCK_S)]
+    with closing(ColdRecords(tmp_path)) as records:
+        store = Store(GENESIS, records=records)
+        records.watchdog = Watchdog(tmp_path / "missing", lambda: store)
+        store.apply(1, Batch(NOW_MS, (open_envelope(1), envelope(1, 1, *puts))))
+        records.commit()
+        delete = envelope(1, 2, DeleteRangeRequest(b"k", b"l"))
+        (outcome,) = store.apply(2, Batch(NOW_MS, (delete,)))
+    (result,) = results_of(outcome)
+    assert isinstance(result, DeleteRangeResponse)
+    assert result.deleted == len(puts)
+    assert "execution-stuck" not in caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("command", "reads_per_ring"),
+    [(Moment(1, NOW_MS, "client"), 1), (None, READS_MAX // 2)],
+    ids=["in-a-machine", "in-the-store"],
+)
+def test_an_endless_loop_is_stuck_although_it_reads(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, command: Moment | None, reads_per_ring: int
+) -> None:
+    log = Log()
+    log.store.in_entry = True
+    log.store.machine.running = command
+    watchdog = Watchdog(tmp_path / "missing", lambda: log.store)
+    for _ in range(2 * STUCK_S):
+        log.records.read_count += reads_per_ring
+        ring(watchdog)
     assert "execution-stuck" in caplog.messages

@@ -79,6 +79,8 @@ class MemoryRecords:
     `committed` is the state that a restart would load. It is replaced and never modified.
     """
 
+    read_count = 0
+
     def __init__(self, committed: MemoryView | None = None) -> None:
         committed = committed or MemoryView({}, {}, EMPTY, None)
         self.committed = committed
