@@ -36,7 +36,7 @@ from dwcp_gateway import backend, json_mapping, watch_quota
 from dwcp_gateway.auth import rights, tokens
 from dwcp_gateway.grpc import http2, http2_headers
 from dwcp_gateway.limits import GatewayLimits
-from dwcp_gateway.services import messages
+from dwcp_gateway.services import messages, ranges
 from dwcp_operator.kube import platform
 from dwcp_operator.kube.console import site
 from dwcp_operator.resource.access import PREFIXES_BYTES_MAX
@@ -376,6 +376,20 @@ ROWS: Final = (
         "List in pages, or add gateways",
         Shown.IF_LASTING,
         "too-much-memory",
+    ),
+    Row(
+        "lists at a gateway",
+        f"{_size(_GATEWAY.lists_bytes_max)} together, and "
+        f"{_size(_GATEWAY.small_lists_reserve_bytes)} more for lists of up to "
+        f"{_size(_GATEWAY.small_list_bytes_max)}. With JSON, gzip, sorting or filters, one list "
+        f"can have {_size(_GATEWAY.converted_list_bytes_max)}, and each key adds "
+        f"{ranges.DECODED_KEY_BYTES} bytes",
+        "`etcdctl get --prefix` in a large store",
+        "Code 8, with the advice to set a limit. A large answer can be cancelled after "
+        f"{_GATEWAY.unread_list_s_max:g} s without a read",
+        "List in pages, or use `dwcp get --prefix`",
+        Shown.ONE_REQUEST,
+        "too-large",
     ),
     Row(
         "open calls on one HTTP/2 connection",

@@ -28,6 +28,7 @@ from dwcp_gateway.auth.rights import Rights, WatchRights
 from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS
 from dwcp_gateway.json_mapping import BadMessageError
 from dwcp_gateway.limits import GatewayLimits
+from dwcp_gateway.list_budget import ListBudget, ListReservation
 from dwcp_gateway.presence import Presence
 from dwcp_gateway.proto.rpc_pb2 import PutResponse as EmptyAnswer
 from dwcp_gateway.proto.rpc_pb2 import ResponseHeader, WatchResponse
@@ -84,6 +85,7 @@ class Backend:
         self.presence = Presence()
         self.rights = Rights()
         self.watch_quota = WatchQuota()
+        self.list_budget = ListBudget()
         self.counts: dict[tuple[bytes, int], int] = {}
         """How many keys remain in each recent paginated read. All callers share this."""
         self.halfway_s: dict[int, float] = {}
@@ -131,6 +133,10 @@ class Backend:
         watch = self.driver.watch(key, range_end, **how)
         watch.guard = guard
         return watch
+
+    def reserve_list(self, bytes_max: int) -> ListReservation:
+        """Start to count the memory of a list that may grow to `bytes_max`."""
+        return ListReservation(self.list_budget, self.limits, bytes_max)
 
     def limited_to(self, rights: Rights) -> Backend:
         """A copy of this backend for a caller with these rights."""

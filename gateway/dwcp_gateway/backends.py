@@ -163,6 +163,7 @@ async def open_backends(
         backend.driver.history_guard = own.driver.history_guard
         backend.presence = own.presence
         backend.limits = own.limits
+        backend.list_budget = own.list_budget
         backend.accounts = accounts
         backend.progress_notify_ms = progress_notify_ms
     return Backends(own, by_client)

@@ -6,7 +6,7 @@ waiting times.
 
 from dataclasses import dataclass
 
-from dwcp_runtime.listener import TRUSTED, PoolLimits
+from dwcp_runtime.listener import ANSWER_BYTES_MAX, MIB, TRUSTED, PoolLimits
 
 
 @dataclass(slots=True)
@@ -34,6 +34,23 @@ class GatewayLimits:
     """
     counts_max: int = 1024
     """The size of the cache that remembers how many keys remain in each paginated range read."""
+
+    # Lists, as explained in list_budget.py
+    lists_bytes_max: int = 224 * MIB
+    """The memory for all lists together. A single list may use all of it.
+
+    Kubernetes' API server fills its caches in pages of 10,000 objects, which must fit.
+    """
+    small_list_bytes_max: int = 8 * MIB
+    small_lists_reserve_bytes: int = 24 * MIB
+    """Additional memory that only small lists may use."""
+    converted_list_bytes_max: int = ANSWER_BYTES_MAX
+    """The limit for a list that is sorted, filtered, compressed or sent as JSON.
+
+    Such a list is copied several times.
+    """
+    unread_list_s_max: float = 30.0
+    """A large list is cancelled if its caller reads none of it in an interval of this length."""
 
     # Watches
     responses_waiting_max: int = 64

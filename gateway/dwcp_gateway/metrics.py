@@ -23,12 +23,13 @@ from dwcp_gateway.auth.rights import TOO_MANY_LISTED
 from dwcp_gateway.auth.tokens import TOO_MANY_LOGINS
 from dwcp_gateway.backend import TOO_LARGE, Backend, code_of
 from dwcp_gateway.json_mapping import TOO_MANY_ITEMS, TOO_MANY_OPERATIONS
+from dwcp_gateway.list_budget import LIST_IN_PAGES
 from dwcp_gateway.services.methods import WRITES, Method
 from dwcp_runtime.certificates import TlsMonitor
 from dwcp_runtime.metrics import new_registry
 from dwcp_runtime.refusals import Refusals
 
-_TOO_LARGE: Final = (TOO_LARGE, TOO_MANY_OPERATIONS, TOO_MANY_ITEMS, TOO_MANY_LISTED)
+_TOO_LARGE: Final = (TOO_LARGE, TOO_MANY_OPERATIONS, TOO_MANY_ITEMS, TOO_MANY_LISTED, LIST_IN_PAGES)
 _SECONDS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 _BOUNDS: Final = (*map(str, _SECONDS), "+Inf")
 _LABELS: Final = ("grpc_service", "grpc_method", "grpc_type")

@@ -55,8 +55,9 @@ from dwcp_gateway.grpc.http2_headers import header_block
 from dwcp_gateway.grpc.http_bridge import Http1, HttpBridge
 from dwcp_gateway.json_mapping import BadMessageError
 from dwcp_gateway.metrics import GatewayMetrics
+from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.locks import join_wait_ms
-from dwcp_gateway.services.messages import range_response
+from dwcp_gateway.services.messages import range_of, range_response
 from dwcp_gateway.services.methods import DIRECT, METHODS, STREAMS, UNARY, Direct, Method
 from dwcp_gateway.services.ranges import is_list, read_large_range, read_list
 from dwcp_runtime.listener import Accepted
@@ -214,12 +215,23 @@ class RpcServer:
         if is_compressed:
             data = await _decompress(stream, method, data)
         request = call.decode(data)
+        if (asked := self._plain_list(stream, request)) is not None:
+            await call.send_list(backend, asked)
+            return
         if method is health.CHECK:
             answer: Message = await health.check(self._backends.health, request)
         else:
             handler, _ = self.unary[method.name]
             answer = await handler(backend, request)
         await _send(stream, call.encode(answer), _OK)
+
+    def _plain_list(self, stream: Stream, request: Message) -> RangeRequest | None:
+        """Convert a request that `send_list` can answer, which needs the least memory."""
+        has_own_handlers = self.unary is UNARY  # the migration proxy replaces them
+        if not isinstance(request, pb.RangeRequest) or not has_own_handlers or _uses_gzip(stream):
+            return None
+        asked = range_of(request)
+        return asked if is_list(asked) else None
 
     async def _stream(self, stream: Stream, method: Method, call: _Call) -> None:
         backend = await self._choose(stream, method)
@@ -369,16 +381,34 @@ class _Call:
 
         The pages are already encoded. A large answer is sent page by page, to avoid a copy.
         """
+        limits = backend.limits
+        with backend.reserve_list(limits.lists_bytes_max) as reservation:
+            self._send_parts(await read_list(backend, asked, reservation))
+            # The listener counts only a part of a large answer, so keep the reservation for it.
+            await self._wait_for_reader(limits.small_list_bytes_max, limits.unread_list_s_max)
+        self._stream.answer(b"", b"", _OK)
+
+    def _send_parts(self, parts: list[bytes]) -> None:
         stream = self._stream
-        parts = await read_list(backend, asked)
         size_bytes = sum(map(len, parts))
         parts.insert(0, prefix_of(size_bytes))
         self._metrics.sent(self._method, size_bytes)
         if size_bytes <= _LARGE_BYTES:
-            return stream.answer(_HEAD, b"".join(parts), _OK)
+            parts = [b"".join(parts)]
         for part in parts:
             stream.answer(b"" if stream.begun else _HEAD, part, b"")
-        return stream.answer(b"", b"", _OK)
+
+    async def _wait_for_reader(self, unsent_bytes_max: int, stall_s: float) -> None:
+        """Wait until little of the answer is unsent. Cancel the call if nobody reads it."""
+        stream = self._stream
+        while stream.is_full and stream.unsent_bytes > unsent_bytes_max:
+            before_bytes = stream.unsent_bytes
+            with suppress(TimeoutError):
+                async with asyncio.timeout(stall_s):
+                    await stream.wait_for_room()
+            if stream.unsent_bytes == before_bytes:
+                stream.connection.reset(stream.number, CANCEL)
+                return
 
 
 class _RpcConnection(Http2Connection):

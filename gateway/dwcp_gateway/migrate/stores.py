@@ -22,6 +22,7 @@ from dwcp.wire.codes import Code
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.backends import Backends, open_backends
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.migrate.channel import INVALID_TOKEN, GrpcChannel, tls_context
 from dwcp_gateway.migrate.endpoints import Endpoint, Sides
 from dwcp_gateway.proto import rpc_pb2 as pb
@@ -198,7 +199,12 @@ async def open_stores(sides: Sides) -> AsyncIterator[tuple[EtcdApi, EtcdApi]]:
         if sides.target is not None:
             yield etcd, remote("DWCP", sides.target)
         else:
-            own = await open_backends(stack, sides.data_dir, TIMEOUT_MS, None, PROGRESS_NOTIFY_MS)
+            # The proxy decodes every list, but must serve the same programs as a gateway.
+            limits = GatewayLimits()
+            limits.converted_list_bytes_max = limits.lists_bytes_max
+            own = await open_backends(
+                stack, sides.data_dir, TIMEOUT_MS, None, PROGRESS_NOTIFY_MS, limits
+            )
             yield etcd, LocalStore(own)
 
 
@@ -231,9 +237,14 @@ async def pages(
     """
     limit = PAGE_KEYS
     while True:
-        page = await store.call(
-            "KV.Range", pb.RangeRequest(key=key, range_end=end, limit=limit, revision=revision)
-        )
+        request = pb.RangeRequest(key=key, range_end=end, limit=limit, revision=revision)
+        try:
+            page = await store.call("KV.Range", request)
+        except errors.Refused as refused:
+            if refused.code != Code.RESOURCE_EXHAUSTED or limit == 1:
+                raise
+            limit = max(1, limit // 10)  # the values are too large for this many keys
+            continue
         yield page
         if not page.more:
             return

@@ -34,7 +34,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import messages
 from dwcp_gateway.services.maintenance import wait_for_status
 from dwcp_gateway.services.pipeline import pipelined
-from dwcp_gateway.services.ranges import is_list, read_list, read_range
+from dwcp_gateway.services.ranges import is_list, read_decoded_list, read_range
 
 WAITS_PER_TTL: Final = 40
 """A renewal is delayed by at most the lease's TTL divided by this number (see `keep_alive`)."""
@@ -45,7 +45,7 @@ async def get(backend: Backend, request: pb.RangeRequest) -> pb.RangeResponse:
     """KV.Range."""
     asked = messages.range_of(request)
     if is_list(asked):
-        return pb.RangeResponse.FromString(b"".join(await read_list(backend, asked)))
+        return await read_decoded_list(backend, asked)
     header, result = await read_range(backend, asked)
     return messages.range_response(result, backend.header(header.revision))
 

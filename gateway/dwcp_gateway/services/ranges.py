@@ -1,4 +1,4 @@
-"""Answers etcd's Range requests of any size, although the cluster limits the size of an answer.
+"""Answers etcd's Range requests, even if they exceed the cluster's limit on an answer's size.
 
 A large range is read in pages, all at the same revision. The first page is small, and is usually
 the only page. It is read with the consistency that the caller asked for, and its revision is used
@@ -7,6 +7,8 @@ for all later pages.
 Later pages are large. They need no proof that they are up to date, because the data at a given
 revision never changes. Up to f members may lie, so we accept a later page as soon as f+1 members
 agree on it (see `dwcp._session.reads`).
+
+The pages stay in memory until the answer is complete. list_budget.py limits their size.
 """
 
 from __future__ import annotations
@@ -27,8 +29,11 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.operations import KeyValue, PageResponse, RangeRequest, RangeResponse
 from dwcp.wire.signing import digest
 from dwcp_gateway.backend import Backend
+from dwcp_gateway.list_budget import ListReservation
 from dwcp_gateway.proto import rpc_pb2 as pb
 
+DECODED_KEY_BYTES: Final = 128
+"""Added to the size of each key that is decoded, because its objects need memory too."""
 _BYTES: Final = [bytes((number,)) for number in range(256)]
 _Part = TypeVar("_Part")
 
@@ -55,6 +60,15 @@ class Pages(Generic[_Part]):
     parts: list[_Part] = field(default_factory=list)
     more: bool = False
     count: int = 0
+    """The number of keys read so far. In the end, the number of keys in the whole range."""
+
+
+class _Matches:
+    """Keys that have passed a request's filters, and the memory that they need."""
+
+    def __init__(self, kvs: list[KeyValue]) -> None:
+        self.kvs = kvs
+        self.size_bytes = sum(DECODED_KEY_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
 
 
 def is_list(asked: RangeRequest) -> bool:
@@ -64,19 +78,32 @@ def is_list(asked: RangeRequest) -> bool:
     return asked.sort_target == "KEY" and asked.sort_order != "DESCEND"
 
 
-async def read_list(backend: Backend, asked: RangeRequest) -> list[bytes]:
+async def read_list(
+    backend: Backend, asked: RangeRequest, reservation: ListReservation, key_overhead_bytes: int = 0
+) -> list[bytes]:
     """Read a plain list (see `is_list`). Raises errors.DWCPError.
 
     Returns chunks of bytes that together form etcd's encoded RangeResponse.
     """
-    pages = await read_pages(backend, asked, _protobuf_of)
+
+    def reserve(pages: Pages[bytes]) -> None:
+        reservation.resize(sum(map(len, pages.parts)) + key_overhead_bytes * pages.count)
+
+    pages = await read_pages(backend, asked, _protobuf_of, reserve)
     head = pb.RangeResponse(header=backend.header(pages.header.revision))
     tail = pb.RangeResponse(more=pages.more, count=pages.count)
     return [head.SerializeToString(), *pages.parts, tail.SerializeToString()]
 
 
+async def read_decoded_list(backend: Backend, asked: RangeRequest) -> pb.RangeResponse:
+    """Like `read_list`, but returns a message."""
+    with backend.reserve_list(backend.limits.converted_list_bytes_max) as reservation:
+        data = b"".join(await read_list(backend, asked, reservation, DECODED_KEY_BYTES))
+    return pb.RangeResponse.FromString(data)
+
+
 async def read_range(backend: Backend, asked: RangeRequest) -> tuple[Header, RangeResponse]:
-    """Read a range of any size. Raises errors.DWCPError."""
+    """Read a range, in pages if necessary. Raises errors.DWCPError."""
     # With a limit or a filter, the answer is usually small, so try a single request first.
     is_selective = asked.limit > 0 or asked.count_only or is_filtered(asked)
     if is_selective or not asked.range_end:
@@ -92,13 +119,25 @@ async def read_range(backend: Backend, asked: RangeRequest) -> tuple[Header, Ran
 async def read_large_range(backend: Backend, asked: RangeRequest) -> tuple[Header, RangeResponse]:
     """Read all keys of a range, and filter and sort them here. Raises errors.DWCPError."""
 
-    def wanted(data: bytes) -> list[KeyValue]:
+    def wanted(data: bytes) -> _Matches:
         kvs = () if asked.count_only else decode_kvs(data)
-        return [kv for kv in kvs if not is_pruned(kv, asked)]
+        return _Matches([kv for kv in kvs if not is_pruned(kv, asked)])
+
+    def in_order(pages: Pages[_Matches]) -> list[KeyValue]:
+        return sorted_kvs([kv for part in pages.parts for kv in part.kvs], asked)
+
+    def reserve(pages: Pages[_Matches]) -> None:
+        # Drop the keys beyond the limit, except for one that shows that there are more.
+        kept_count = asked.limit + 1
+        if asked.limit > 0 and sum(len(part.kvs) for part in pages.parts) > kept_count:
+            pages.parts = [_Matches(in_order(pages)[:kept_count])]
+        reservation.resize(sum(part.size_bytes for part in pages.parts))
 
     keys_only = asked.count_only or (asked.keys_only and asked.sort_target != "VALUE")
-    pages = await read_pages(backend, replace(asked, limit=0, keys_only=keys_only), wanted)
-    kvs = sorted_kvs([kv for part in pages.parts for kv in part], asked)
+    whole_range = replace(asked, limit=0, keys_only=keys_only)
+    with backend.reserve_list(backend.limits.converted_list_bytes_max) as reservation:
+        pages = await read_pages(backend, whole_range, wanted, reserve)
+    kvs = in_order(pages)
     more = 0 < asked.limit < len(kvs)
     if more:
         del kvs[asked.limit :]
@@ -108,9 +147,14 @@ async def read_large_range(backend: Backend, asked: RangeRequest) -> tuple[Heade
 
 
 async def read_pages(
-    backend: Backend, asked: RangeRequest, convert: Callable[[bytes], _Part]
+    backend: Backend,
+    asked: RangeRequest,
+    convert: Callable[[bytes], _Part],
+    on_growth: Callable[[Pages[_Part]], None] = lambda _pages: None,
 ) -> Pages[_Part]:
     """Read a range up to its limit, and pass each page to `convert`.
+
+    `on_growth` is called after each page but the first, with all pages so far.
 
     A compaction between two pages can remove the revision that we are reading. If the caller asked
     for the newest revision, we then start again. etcd never returns a "compacted" error for such a
@@ -119,15 +163,18 @@ async def read_pages(
     restarts = RESTARTS_MAX if asked.revision <= 0 else 0
     for _ in range(restarts):
         try:
-            return await _try_pages(backend, asked, convert)
+            return await _try_pages(backend, asked, convert, on_growth)
         except errors.Refused as refused:
             if refused.code != Code.OUT_OF_RANGE:
                 raise
-    return await _try_pages(backend, asked, convert)
+    return await _try_pages(backend, asked, convert, on_growth)
 
 
 async def _try_pages(
-    backend: Backend, asked: RangeRequest, convert: Callable[[bytes], _Part]
+    backend: Backend,
+    asked: RangeRequest,
+    convert: Callable[[bytes], _Part],
+    on_growth: Callable[[Pages[_Part]], None],
 ) -> Pages[_Part]:
     # Each answer must include the number of keys in the whole range, regardless of the limit. We
     # cache counts, so that the members need not count again for each call. Suppose that a caller
@@ -136,7 +183,7 @@ async def _try_pages(
     known = backend.counts.get(_rest_of(asked.key, asked.range_end, asked.revision))
     request = replace(first_page(asked), count=known is None)
     header, page = await backend.ask(request, PageResponse)
-    pages = Pages(header, [convert(page.kvs)])
+    pages = Pages(header, [convert(page.kvs)], count=page.length)
     revision = asked.revision if asked.revision > 0 else header.revision
     before = 0
     while page.next_key:
@@ -145,9 +192,11 @@ async def _try_pages(
             break
         before += page.length
         request = next_page(request, page, revision)
+        del page  # only its converted copy is counted, so don't hold it while we wait
         _, page = await backend.ask(request, PageResponse)
         pages.parts.append(convert(page.kvs))
-    pages.count = before + page.length
+        pages.count += page.length
+        on_growth(pages)
     if page.next_key:
         pages.more = True
         returned_count = pages.count
