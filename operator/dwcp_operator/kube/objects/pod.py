@@ -221,7 +221,9 @@ def _container(
         "env": [*environment({"DWCP_STAY_ON_REFUSAL": "1", **tracing}), *_copy_checks()],
         "ports": [{"name": name, "containerPort": port} for name, port in ports.items()],
         "resources": with_defaults(template.resources, MEMBER_REQUESTS),
-        **probes(client_port_name, CLIENT_PORT, "/healthz", tls=True),
+        # A large delete can block all members for minutes, and would begin again after a restart.
+        # The member's own watchdog ends an entry that does not advance.
+        **probes(client_port_name, CLIENT_PORT, "/healthz", tls=True, blocked_s_max=WAIT_S_MAX),
     }
 
 
@@ -305,20 +307,23 @@ def anti_affinity(selector: Object) -> Object:
     return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
 
 
-def probes(port_name: str, port: int, live_path: str, *, tls: bool = False) -> Object:
+def probes(
+    port_name: str, port: int, live_path: str, *, tls: bool = False, blocked_s_max: int = 60
+) -> Object:
     """The three probes of a server that answers /readyz and `live_path`.
 
     No probe fails during a normal start or stop.
     """
     where = {"port": port_name, "scheme": "HTTPS" if tls else "HTTP"}
     ready_path = f"/readyz?{QUERY}=1"
+    live_period_s = 10
     return {
         "startupProbe": startup(f"{'https' if tls else 'http'}://localhost:{port}{ready_path}"),
         "livenessProbe": {
             "httpGet": {"path": live_path, **where},
-            "periodSeconds": 10,
+            "periodSeconds": live_period_s,
             "timeoutSeconds": 5,
-            "failureThreshold": 6,
+            "failureThreshold": blocked_s_max // live_period_s,
         },
         "readinessProbe": {
             "httpGet": {"path": ready_path, **where},

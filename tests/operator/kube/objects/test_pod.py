@@ -72,6 +72,11 @@ def test_liveness_probes_healthz_and_readiness_probes_readyz() -> None:
     assert inner["readinessProbe"]["httpGet"]["port"] in ports
 
 
+def test_the_liveness_probe_outlasts_a_large_delete() -> None:
+    probe = container(pod_of())["livenessProbe"]
+    assert probe["periodSeconds"] * probe["failureThreshold"] >= 3600
+
+
 def test_the_pod_has_a_name_in_dns_and_its_own_volume() -> None:
     spec = pod_of()["spec"]
     assert (spec["hostname"], spec["subdomain"]) == ("demo-1", "demo-members")
