@@ -37,9 +37,11 @@ class GatewayLimits:
 
     # Lists, as explained in list_budget.py
     lists_bytes_max: int = 224 * MIB
-    """The memory for all lists together. A single list may use all of it.
+    """The memory for all lists together. A single list may use all of it."""
+    paged_list_bytes_max: int = 2047 * MIB
+    """One list at a time may grow to this size, as in etcd, if its caller has set a limit.
 
-    Kubernetes' API server fills its caches in pages of 10,000 objects, which must fit.
+    Kubernetes' API server asks for 10,000 objects of any size, and cannot ask for fewer.
     """
     small_list_bytes_max: int = 8 * MIB
     small_lists_reserve_bytes: int = 24 * MIB

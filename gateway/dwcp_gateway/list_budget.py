@@ -49,10 +49,12 @@ class ListReservation:
             problem = f"the answer needs more than {self._bytes_max / 2**20:g} MiB in the gateway"
             raise errors.Refused(Code.RESOURCE_EXHAUSTED, f"{problem}: {LIST_IN_PAGES}")
         total_bytes_max = self._limits.lists_bytes_max
+        # A list that outgrows the whole budget must still leave the reserve to small lists.
+        size_bytes = min(size_bytes, total_bytes_max)
         if size_bytes <= self._limits.small_list_bytes_max:
             total_bytes_max += self._limits.small_lists_reserve_bytes
         total_bytes = self._budget.held_bytes - self._size_bytes + size_bytes
-        if total_bytes > total_bytes_max:
+        if size_bytes > self._size_bytes and total_bytes > total_bytes_max:
             text = f"other lists are using the gateway's memory: try again, or {LIST_IN_PAGES}"
             raise errors.Refused(Code.RESOURCE_EXHAUSTED, text)
         self._budget.held_bytes = total_bytes

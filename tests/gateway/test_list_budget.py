@@ -98,6 +98,17 @@ async def test_a_list_may_use_the_whole_budget_but_no_more(
     assert await listed(channel, FITTING_KEYS) == FITTING_KEYS
 
 
+async def test_one_page_at_a_time_may_exceed_the_budget(
+    gateway: Running, channel: grpc.aio.Channel
+) -> None:
+    gateway.backend.limits.lists_bytes_max = 500_000
+    assert await listed(channel, len(KEYS)) == len(KEYS)
+    async with raw_client(gateway) as client:
+        await list_without_reading(client)
+        assert "other lists" in str(await listed(channel, len(KEYS)))
+        assert await listed(channel, 2) == 2
+
+
 async def test_of_several_lists_at_once_some_are_answered(channel: grpc.aio.Channel) -> None:
     answers = await asyncio.gather(*(listed(channel, FITTING_KEYS) for _ in range(4)))
     refusal = f"other lists are using the gateway's memory: try again, or {LIST_IN_PAGES}"

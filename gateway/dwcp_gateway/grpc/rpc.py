@@ -382,7 +382,8 @@ class _Call:
         The pages are already encoded. A large answer is sent page by page, to avoid a copy.
         """
         limits = backend.limits
-        with backend.reserve_list(limits.lists_bytes_max) as reservation:
+        bytes_max = limits.paged_list_bytes_max if asked.limit > 0 else limits.lists_bytes_max
+        with backend.reserve_list(bytes_max) as reservation:
             self._send_parts(await read_list(backend, asked, reservation))
             # The listener counts only a part of a large answer, so keep the reservation for it.
             await self._wait_for_reader(limits.small_list_bytes_max, limits.unread_list_s_max)
