@@ -9,6 +9,7 @@ loss. The implementation is in dwcp_operator/local/recovery.py.
 from __future__ import annotations
 
 import sys
+import time
 from contextlib import ExitStack, closing, suppress
 from functools import cache, partial
 from pathlib import Path
@@ -28,8 +29,8 @@ from dwcp_cli.common.exit_codes import (
     exit_on_admin_errors,
     fail,
 )
-from dwcp_cli.common.interrupt import if_interrupted
-from dwcp_cli.common.options import data_option, timeout_option
+from dwcp_cli.common.interrupt import if_interrupted, interrupted_after
+from dwcp_cli.common.options import Duration, data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
 from dwcp_cli.common.progress import byte_progress, progress_line
 from dwcp_cli.common.trust import ACCEPT_UNPROVEN, GENESIS_HASH, MACHINES, exit_on_backup_errors
@@ -38,8 +39,8 @@ from dwcp_runtime.progress import OnProgress, Progress
 if TYPE_CHECKING:
     from dwcp_operator.backups.replay import Verified
     from dwcp_operator.local.layout import Layout
-    from dwcp_operator.local.recovery import Stop
-    from dwcp_operator.local.site_recovery import SharedBackup
+    from dwcp_operator.local.recovery import Request, Stop
+    from dwcp_operator.local.site_recovery import SharedBackup, SiteRequest
     from dwcp_operator.resource.cluster import DWCPCluster
 
 
@@ -84,15 +85,24 @@ class _ReadingLine:
 @GENESIS_HASH
 @MACHINES
 @ACCEPT_UNPROVEN
-@timeout_option(60.0, "The time limit for replaying one log entry.")
+@timeout_option(None, "The time limit for the whole recovery.")
+@click.option(
+    "--entry-timeout",
+    "entry_s_max",
+    type=Duration(0.1),
+    default="60s",
+    show_default=True,
+    help="A log entry whose replay takes longer counts as stuck, and becomes part of the loss.",
+)
 @RESULT
 @exit_on_admin_errors()
 def recover(
     data_dir: Path,
     backups: tuple[str, ...],
     key_file: Path | None,
-    timeout_s: float,
+    timeout_s: float | None,
     *,
+    entry_s_max: float,
     yes: bool,
     file: Path | None,
     genesis: bytes | None,
@@ -119,6 +129,7 @@ def recover(
     from dwcp_operator.local.ports import NoFreePortsError
     from dwcp_operator.resource.manifest import ManifestError
 
+    deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
     if (file or genesis) and not backups:
         raise click.UsageError("-f and --genesis need --backup")
     wanted = None if file is None else read_manifest(file, data_dir)
@@ -140,22 +151,42 @@ def recover(
             key=read_key(key_file),
             machines=machines,
             accepts_unproven=accepts_unproven,
-            entry_s_max=timeout_s,
+            entry_s_max=entry_s_max,
             on_progress=line.report,
         )
+        site = site_recovery.SiteRequest(wanted, genesis, emit=cache(_print_note))
         click.echo("Reading what is left of the cluster.", err=True)
-        if not site_recovery.is_site(layout, request):
-            if file or genesis:
-                raise click.UsageError("-f and --genesis are only for a cluster with sites")
-            stop = recovery.replace_cluster(layout, draft, request)
-        elif layout.genesis.exists() and not backups:
-            _print_shared(line, layout, site_recovery.share_backup(layout, draft, request))
-            return
-        else:
-            site = site_recovery.SiteRequest(wanted, genesis, emit=cache(_print_note))
-            stop = site_recovery.replace_site(layout, draft, request, site)
+        with interrupted_after(timeout_s, partial(_state_after_timeout, layout)):
+            stop = _replace(line, layout, draft, request, site)
         line.close()
-        _start(data_dir, layout, stop)
+        if stop is not None:
+            _start(data_dir, layout, stop, deadline_s)
+
+
+def _replace(
+    line: _ReadingLine, layout: Layout, draft: Path, request: Request, site: SiteRequest
+) -> Stop | None:
+    """Replace the cluster's files. Returns None after a site's first run, which only backs up."""
+    from dwcp_operator.local import recovery, site_recovery
+
+    if not site_recovery.is_site(layout, request):
+        if site.wanted or site.genesis:
+            raise click.UsageError("-f and --genesis are only for a cluster with sites")
+        return recovery.replace_cluster(layout, draft, request)
+    if layout.genesis.exists() and not request.backups:
+        _print_shared(line, layout, site_recovery.share_backup(layout, draft, request))
+        return None
+    return site_recovery.replace_site(layout, draft, request, site)
+
+
+def _state_after_timeout(layout: Layout) -> str:
+    from dwcp_operator.local.recovery import is_unfinished
+
+    if layout.recovery_plan.exists() or is_unfinished(layout):
+        state = "The old cluster is stopped, and the recovery is unfinished"
+    else:
+        state = "The old cluster's data is unchanged, but its members may be stopped"
+    return f"{state}. Run the command again, with a longer --timeout or without one"
 
 
 def _open(data_dir: Path, wanted: DWCPCluster | None, backups: tuple[str, ...]) -> Layout:
@@ -209,15 +240,16 @@ def _consents(line: _ReadingLine, verified: Verified, *, yes: bool) -> bool:
     return sys.stdin.isatty() and click.confirm(question, err=True)
 
 
-def _start(data_dir: Path, layout: Layout, stop: Stop) -> None:
+def _start(data_dir: Path, layout: Layout, stop: Stop, deadline_s: float | None) -> None:
     from dwcp_operator.local import recovery
     from dwcp_operator.local.control import waits_for_sites
     from dwcp_operator.local.gateway import requested_port
 
     say(f"The old volumes are kept in {data_dir / layout.former.name}.")
     warn(OLD_EXPORTS_WARNING)
+    left_s = None if deadline_s is None else max(1, round(deadline_s - time.monotonic()))
     with progress_line() as show_progress:
-        status = recovery.start(layout, stop, partial(click.echo, err=True), show_progress)
+        status = recovery.start(layout, stop, left_s, partial(click.echo, err=True), show_progress)
     print_up(layout, status)
     if layout.genesis.exists():  # a site has none until the other sites agree
         print_new_genesis(layout.root)

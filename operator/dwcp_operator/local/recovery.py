@@ -477,7 +477,9 @@ def stopped(layout: Layout) -> Iterator[Stop]:
         lock.release()
 
 
-def start(layout: Layout, stop: Stop, emit: Emit, show_progress: Emit) -> ClusterStatus:
+def start(
+    layout: Layout, stop: Stop, timeout_s: float | None, emit: Emit, show_progress: Emit
+) -> ClusterStatus:
     """Start the new cluster, and wait until it serves requests. Raises LocalError."""
     supervisor = None
     if stop.is_service:
@@ -487,4 +489,4 @@ def start(layout: Layout, stop: Stop, emit: Emit, show_progress: Emit) -> Cluste
             lock = SupervisorLock.take(layout)
             supervisor = control.start_detached(layout, lock)
             lock.release()  # the supervisor has inherited the lock
-    return control.wait_available(layout, supervisor, None, emit, show_progress)
+    return control.wait_available(layout, supervisor, timeout_s, emit, show_progress)

@@ -193,7 +193,11 @@ def test_the_data_survives_an_entry_that_never_ends(
         tree["metadata"]["annotations"] |= orders
         tree["metadata"]["annotations"]["example.com/owner"] = "ann"
         (old / "manifest.yaml").write_text(yaml.safe_dump(tree))
-        output = dwcp("recover", "--data", old, "--timeout", 1, "--yes")
+        output = dwcp("recover", "--data", old, "--timeout", 3, "--yes", code=1)
+        assert "timed out after 3 s. The old cluster's data is unchanged" in output
+        assert "Loss" not in output, "a timeout must not make an entry count as stuck"
+        assert contents(old / "members") == before
+        output = dwcp("recover", "--data", old, "--entry-timeout", 1, "--timeout", 200, "--yes")
         assert f"commands from entry {stuck}" in output
         metadata = yaml.safe_load((old / "manifest.yaml").read_text())["metadata"]
         assert metadata["annotations"].pop("dwcp.dev/last-applied"), "the user's file is known"

@@ -72,7 +72,7 @@ def recover(local: Local, acknowledged: dict[bytes, int], *, may_end_early: bool
     With `may_end_early`, the proven log may end before the bad command.
     """
     local.wait("advice", lambda: "`dwcp recover" in local.condition("Available")["message"])
-    done = local.dwcp("recover", "--yes", "--timeout=2s")
+    done = local.dwcp("recover", "--yes", "--entry-timeout=2s")
     assert done.returncode == 0, done.stderr
     assert "check the keys" not in done.stderr
     local.wait("health", lambda: local.status()["summary"] == "Healthy")
