@@ -68,6 +68,7 @@ from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Reason
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.sites import pending_text
+from dwcp_runtime.progress import STALL_S
 from dwcp_runtime.wire.notices import Notice, sign_notice
 from dwcp_runtime.wire.site_rules import approvals_missing, order_problem
 
@@ -79,6 +80,12 @@ CHECKS_FAILED_SHOWN: Final = 5
 _UNSIGNED: Final = bytes(SIGNATURE_BYTES)
 STALE_REPORT_S: Final = 20.0
 """How long the other sites may keep reporting a problem after it has been fixed."""
+OTHERS_COPY_S: Final = STALL_S / 2
+"""How long commands wait for another site's new members to copy the data.
+
+We do not follow their progress, which a hostile site could invent. So we report that we are waiting
+for other sites, before a command would fail for lack of progress. The copy itself has no deadline.
+"""
 
 
 class SiteAgent:
@@ -97,6 +104,7 @@ class SiteAgent:
         self._failed_checks: dict[Member, int] = {}
         self._orders: list[SitesOrder] = []
         self._unreported_s = time.monotonic()
+        self._no_copy_s = time.monotonic()
         self.notices: Notices | None = None
         """The result of the last `observe`, with this site's own notice."""
 
@@ -318,6 +326,9 @@ class SiteAgent:
         standing = notices.standing
         lists = notices.lists()
         problem = None
+        now_s = time.monotonic()
+        if not notices.only_others_copy():
+            self._no_copy_s = now_s
         if (policy := standing.pending) is None:
             if standing.record is None:
                 yield WaitFor(WaitReason.SITES, ("add all sites, including ours, to spec.policy",))
@@ -336,8 +347,9 @@ class SiteAgent:
         text = "; ".join(filter(None, (pending_text(notices), problem)))
         # The change is stuck if a person at another site must act, or if sites keep reporting a
         # problem. For example, the other sites may report that our firewall blocks them.
-        is_stuck = notices.needs_people() or time.monotonic() - self._unreported_s > STALE_REPORT_S
-        yield WaitFor(WaitReason.SITES if is_stuck else WaitReason.SETTINGS, (text,))
+        is_stuck = notices.needs_people() or now_s - self._unreported_s > STALE_REPORT_S
+        is_long = now_s - self._no_copy_s > OTHERS_COPY_S
+        yield WaitFor(WaitReason.SITES if is_stuck or is_long else WaitReason.SETTINGS, (text,))
 
     def _prepare(self, notices: Notices, order: SitesOrder) -> str | None:
         """Queue an order for `act`. If the members would refuse it, return the reason instead."""

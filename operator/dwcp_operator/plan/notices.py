@@ -230,6 +230,15 @@ class Notices:
         newer = (policy for policy in applied if policy.version > agreed.version)
         return max(newer, key=lambda policy: len(self.supporters(policy)), default=None)
 
+    def only_others_copy(self) -> bool:
+        """True if the pending policy waits for other sites' new members, but not for ours."""
+        copying = set()
+        for site in self.standing.signers:
+            notice = self.of(site)
+            if notice and notice.listed and notice.listed.is_learning:
+                copying.add(site.key)
+        return bool(copying) and self.standing.key not in copying
+
     def needs_people(self) -> bool:
         """True if the pending policy cannot proceed until a person at another site acts."""
         standing = self.standing

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from dwcp.net.http import open_session
 from dwcp.wire.records import Settings
 from dwcp.wire.sites import Policy, SiteList, SitesOrder, sites_of
 from dwcp_operator.plan.agreement import has_settled
@@ -26,11 +27,14 @@ from dwcp_operator.plan.observation import (
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.roll import DRAIN_RETRY_MS, may_drain
 from dwcp_operator.plan.site import ListContent, Standing, first_policy_problem, own_changes
-from dwcp_operator.plan.steps import RollMember
+from dwcp_operator.plan.steps import RollMember, WaitReason
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.status.sites import pending_text
+from dwcp_runtime.progress import STALL_S
 from dwcp_runtime.wire.notices import Notice
 from support.consensus.sites import HONEST, SITES, SitesConversation
+from support.kube.apiserver import serving
+from support.kube.genesis_setup import reconciler
 from support.kube.reports import healthy_report
 from support.seeds import seeds
 
@@ -102,6 +106,30 @@ def test_a_new_site_with_a_mistake_is_not_approved(talk: SitesConversation) -> N
         notices = seen_by(talk, "paris", policy, {"lima": good | fields})
         assert notices.lists() is None
         assert words in (pending_text(notices) or "")
+
+
+@pytest.mark.parametrize(
+    ("name", "is_learning", "waited_s", "reason"),
+    [
+        ("paris", True, 0, WaitReason.SETTINGS),
+        ("paris", True, STALL_S - 30, WaitReason.SITES),
+        ("paris", False, STALL_S, WaitReason.SETTINGS),
+        ("lima", True, STALL_S, WaitReason.SETTINGS),
+    ],
+)
+async def test_commands_stop_waiting_for_another_sites_copy_before_they_would_fail(
+    talk: SitesConversation, name: str, *, is_learning: bool, waited_s: float, reason: WaitReason
+) -> None:
+    policy = talk.policy(2, (*HONEST, "lima"))
+    listed = replace(talk.listed(policy, "lima", 3), is_learning=is_learning)
+    shown: dict[str, dict[str, Any]] = {site: {} for site in HONEST}
+    shown["lima"] = {"listed": listed.signed(talk.genesis.hash(), talk.key("lima"))}
+    notices = seen_by(talk, name, policy, shown)
+    async with serving() as (_, api), open_session() as http:
+        agent = reconciler(api, http)._site  # noqa: SLF001
+        agent._no_copy_s -= waited_s  # noqa: SLF001
+        (wait,) = agent._change_policy(notices, Notice(cluster="talk", wall_ms=0))  # noqa: SLF001
+    assert wait.reason is reason
 
 
 def test_the_status_says_who_has_applied_a_policy(talk: SitesConversation) -> None:
