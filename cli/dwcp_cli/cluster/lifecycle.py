@@ -295,7 +295,8 @@ def _apply(
     with exit_on(EXIT_REFUSED, LocalError):
         check_gateway_port(layout, new_port)
         old_port = running_port(layout)
-        apply(layout, wanted, partial(_announce, data_dir))
+        with byte_progress() as on_progress:
+            apply(layout, wanted, partial(_announce, data_dir), on_progress)
         with if_interrupted(CHANGE_CONTINUES), progress_line() as show_progress:
             status = wait_applied(layout, timeout_s, _print_event, show_progress)
     if new_port is not None:
@@ -378,8 +379,8 @@ def _preview(wanted: DWCPCluster, data_dir: Path) -> None:
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.up import dry_run
 
-    with exit_on(EXIT_REFUSED, LocalError):
-        update = dry_run(data_dir, wanted)
+    with exit_on(EXIT_REFUSED, LocalError), byte_progress() as on_progress:
+        update = dry_run(data_dir, wanted, on_progress)
     _announce(data_dir, update)
     ending = (
         "This was a dry run: nothing was changed." if update.changes else "Nothing would change."

@@ -315,7 +315,7 @@ def prepare(
         # Read it only now. Until we had the lock, a recovery could replace the stored manifest.
         wanted = wanted or open_layout(path).manifest
         if layout.cluster_file.exists() and not _starts_over(layout, wanted):
-            apply(layout, wanted, announce)
+            apply(layout, wanted, announce, on_progress)
         else:
             _make(layout, wanted, on_progress)
     except BaseException:
@@ -425,8 +425,10 @@ def _make(layout: Layout, wanted: DWCPCluster, on_progress: OnProgress) -> None:
         cluster_id=secrets.token_hex(CLUSTER_ID_BYTES),
         members=tuple(MemberPorts(name, client, peer) for name, client, peer in members),
     )
+    if wanted.spec.site is not None:
+        write_once(layout.site_key, new_key())
     annotations = {APPLIED_ANNOTATION: as_applied(wanted), **wanted.metadata.annotations}
-    _store_manifest(layout, _with(wanted, wanted.spec, annotations), 1)
+    write_manifest(layout, _with(wanted, wanted.spec, annotations), 1)
     # Write cluster.json last. Its existence tells other commands that the directory is complete.
     store_cluster(layout, cluster)
 
@@ -439,7 +441,12 @@ def changing(layout: Layout) -> Iterator[None]:
         yield
 
 
-def apply(layout: Layout, wanted: DWCPCluster, announce: Announce = lambda _: None) -> int:
+def apply(
+    layout: Layout,
+    wanted: DWCPCluster,
+    announce: Announce = lambda _: None,
+    on_progress: OnProgress = ignore_progress,
+) -> int:
     """Merge the user's manifest into the stored manifest, and return the new generation.
 
     `announce` is called before anything changes. Raises RefusedChangeError.
@@ -447,7 +454,7 @@ def apply(layout: Layout, wanted: DWCPCluster, announce: Announce = lambda _: No
     with changing(layout):
         update = preview(layout, wanted)
         announce(update)
-        return replace_manifest(layout, update.cluster)
+        return replace_manifest(layout, update.cluster, on_progress)
 
 
 def preview(layout: Layout, wanted: DWCPCluster) -> Update:
@@ -512,7 +519,9 @@ def _merged_annotations(
     return merged
 
 
-def replace_manifest(layout: Layout, wanted: DWCPCluster) -> int:
+def replace_manifest(
+    layout: Layout, wanted: DWCPCluster, on_progress: OnProgress = ignore_progress
+) -> int:
     """Store a manifest for the supervisor, and return its generation. Raises RefusedChangeError."""
     before = open_layout(layout.root).manifest
     _check_change(layout, before, wanted)
@@ -520,7 +529,8 @@ def replace_manifest(layout: Layout, wanted: DWCPCluster) -> int:
     if before.spec != wanted.spec or _without_applied(before) != _without_applied(wanted):
         generation += 1
     if wanted != before:
-        _store_manifest(layout, wanted, generation)
+        _prepare_site(layout, wanted.spec, on_progress)
+        write_manifest(layout, wanted, generation)
     return generation
 
 
@@ -566,11 +576,6 @@ def _with(cluster: DWCPCluster, spec: ClusterSpec, annotations: dict[str, str]) 
 def store_cluster(layout: Layout, cluster: ClusterFile) -> None:
     """Write cluster.json."""
     replace_file(layout.cluster_file, msgspec.json.format(msgspec.json.encode(cluster)) + b"\n")
-
-
-def _store_manifest(layout: Layout, wanted: DWCPCluster, generation: int) -> None:
-    _prepare_site(layout, wanted.spec)
-    write_manifest(layout, wanted, generation)
 
 
 def write_manifest(layout: Layout, wanted: DWCPCluster, generation: int) -> None:
@@ -667,7 +672,7 @@ def _newest_record(layout: Layout) -> EpochRecord:
         raise RefusedChangeError(f"the records in {layout.root} cannot be read: {error}") from None
 
 
-def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
+def _prepare_site(layout: Layout, spec: ClusterSpec, on_progress: OnProgress) -> None:
     """Create the site's key. If the policy names a backup to restore, verify and copy the backup.
 
     Raises RefusedChangeError.
@@ -676,7 +681,7 @@ def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
         return
     write_once(layout.site_key, new_key())
     if spec.policy and spec.policy.origin and spec.restore and not layout.record.exists():
-        _take_backup(layout, spec, ignore_progress)
+        _take_backup(layout, spec, on_progress)
 
 
 def public_key(file: Path) -> bytes:

@@ -35,7 +35,7 @@ from dwcp_operator.resource.cluster import ClusterSpec, ClusterStatus, DWCPClust
 from dwcp_operator.resource.sites import HOW_TO, policy_line
 from dwcp_operator.status.readiness import inconsistency_in
 from dwcp_runtime.large_files import scratch_directory
-from dwcp_runtime.progress import STALL_S, ignore_progress
+from dwcp_runtime.progress import STALL_S, OnProgress, ignore_progress
 
 _DEFAULT_DIRECTORY: Final = Path(".dwcp")
 _PROBLEMS: Final = (("Available", "False"), ("Degraded", "True"))
@@ -65,7 +65,9 @@ def implied_manifest(data_dir: Path, default: Path, *, create: bool) -> Path | N
     return None
 
 
-def dry_run(data_dir: Path, wanted: DWCPCluster) -> Update:
+def dry_run(
+    data_dir: Path, wanted: DWCPCluster, on_progress: OnProgress = ignore_progress
+) -> Update:
     """Check the manifest, and return what applying it would change. Raises LocalError."""
     layout = Layout(data_dir.absolute())
     if layout.cluster_file.exists():
@@ -75,7 +77,7 @@ def dry_run(data_dir: Path, wanted: DWCPCluster) -> Update:
         from dwcp_operator.local.restore import check_backup  # slow to import
 
         with scratch_directory() as scratch:
-            check_backup(wanted.spec, scratch / "backup")
+            check_backup(wanted.spec, scratch / "backup", on_progress)
     if wanted.spec.site is None:
         change = f"create a cluster with {wanted.spec.replicas} members in {data_dir}"
     else:

@@ -6,9 +6,11 @@ import os
 import shutil
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from dwcp.trusted_history import TrustedHistory
+from dwcp.wire.records import Origin
 from dwcp_operator.backups import attempt
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import NotTakenError
@@ -17,10 +19,13 @@ from dwcp_operator.backups.local_restore import BACKUP_FILE, prepare_restore
 from dwcp_operator.backups.runs import TimeLimitError, time_limited
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.storage import DirectoryStorage
-from dwcp_operator.local.layout import prepare
+from dwcp_operator.local.layout import prepare, public_key
+from dwcp_operator.local.up import dry_run
 from dwcp_operator.resource.manifest import load_manifest
+from dwcp_operator.resource.sites import PolicyOrigin
 from dwcp_runtime.progress import OnProgress, Progress, ignore_progress
 from support.backups.ledger import Ledger, save
+from support.cli.sites import NAMES, Site, policy_of
 
 
 def restore_into(new_dir: Path, on_progress: OnProgress) -> None:
@@ -42,6 +47,31 @@ def test_a_restore_checks_its_backup_once(tmp_path: Path, *, is_changed: bool, p
     _, lock = prepare(new_dir, manifest, on_progress=reports.append)
     lock.release()
     assert sum(report.done_bytes == report.total_bytes for report in reports) == passes
+
+
+def test_a_site_reports_each_check_of_its_backup(tmp_path: Path) -> None:
+    ledger = Ledger()
+    file = save(tmp_path / "demo", ledger.checkpoint())
+    sites = []
+    for number, name in enumerate(NAMES, 1):
+        site = Site(tmp_path / name, name, f"127.0.0.{number}:7000")
+        site.line = site.spec["site"] | {"key": str(number) * 64}
+        sites.append(site)
+    paris = sites[0]
+    paris.spec["bootstrap"] = {"backup": {"file": str(file), "genesisHash": ledger.hash.hex()}}
+    reports: list[Progress] = []
+    manifest = load_manifest(Path(paris.manifest()))
+    dry_run(paris.root, manifest, reports.append)
+    layout, lock = prepare(paris.root, manifest, on_progress=reports.append)
+    lock.release()
+
+    paris.line["key"] = public_key(layout.site_key).hex()
+    origin = msgspec.msgpack.decode(layout.origin.read_bytes(), type=Origin)
+    policy = policy_of(sites, origin=PolicyOrigin.of(origin).model_dump())
+    manifest = load_manifest(Path(paris.manifest(policy=policy)))
+    _, lock = prepare(paris.root, manifest, on_progress=reports.append)
+    lock.release()
+    assert sum(report.done_bytes == report.total_bytes for report in reports) == 3
 
 
 def test_a_restore_needs_room_for_its_members(
