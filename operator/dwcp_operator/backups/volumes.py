@@ -129,9 +129,14 @@ class Volumes:
                 documents = DocumentImporter(contents.chain, SHARED_VERIFIER)
                 documents.follow_epochs()
                 edits = EditPool(contents.volumes, documents.rules)
-                for warning in contents.warnings():
+                shown = contents.warnings()
+                for warning in shown:
                     self.warn(warning)
                 yield contents, edits
+                # The records of a large state have been read only now.
+                for warning in contents.warnings():
+                    if warning not in shown:
+                        self.warn(warning)
         except (sqlite3.Error, DiskFull) as error:
             raise OSError(
                 f"the volumes' data cannot be kept in the temporary directory ({error}): free "

@@ -140,6 +140,24 @@ def test_large_states_are_pooled_only_as_far_as_damage_requires(
     assert reports[-1].done_bytes == reports[-1].total_bytes
 
 
+@pytest.mark.parametrize("small_bytes_max", [0, stopped_member.SMALL_STATE_BYTES_MAX])
+def test_unreadable_records_cause_one_warning_at_any_size(
+    stopped: Stopped, intact: Origin, monkeypatch: pytest.MonkeyPatch, small_bytes_max: int
+) -> None:
+    monkeypatch.setattr(stopped_member, "SMALL_STATE_BYTES_MAX", small_bytes_max)
+    file = stopped.volumes[0] / STATE
+    data = bytearray(file.read_bytes())
+    while (position := data.find(value(1))) >= 0:
+        start = position - position % mmap.PAGESIZE
+        data[start : start + mmap.PAGESIZE] = bytes(mmap.PAGESIZE)
+    file.write_bytes(data)
+    warnings: list[str] = []
+    sources = Sources(TrustedHistory(stopped.genesis), warnings.append, revision=10**13)
+    assert sources.recover([str(stopped.folder)], [], stopped.folder / "backup").origin == intact
+    (warning,) = (warning for warning in warnings if "the state's file is damaged" in warning)
+    assert stopped.volumes[0].name in warning
+
+
 def test_each_volume_lacks_another_value_entry_and_edit(stopped: Stopped, intact: Origin) -> None:
     for number, volume in enumerate(stopped.volumes):
         destroy(volume / STATE, value(number))
