@@ -336,6 +336,13 @@ class StateDirectory:
             self.is_copying = False
             raise DiskFull(f"cannot copy the state in {self.path}: {error}") from error
 
+    def copied_bytes(self) -> int:
+        """How much the running copy has written."""
+        try:
+            return (self.path / _COPY / DATA).stat().st_size
+        except OSError:  # the file does not exist yet, or `copy` will report the problem
+            return 0
+
     def end_copy(self) -> bool:
         """Switch to the copy, if it was not cancelled. Always call `remove_copy` afterwards.
 

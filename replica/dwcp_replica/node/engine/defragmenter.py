@@ -26,6 +26,7 @@ from typing import Final
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.startup import Recovered
+from dwcp_runtime.progress import PLAIN_LINE_S, Progress, ProgressMeter
 from dwcp_runtime.wire.volume import MIB, Shares
 
 DEFRAGMENT_EVERY_S: Final = 600.0
@@ -61,10 +62,13 @@ class _Copying:
 
     During the copy, changes are saved only in the consensus log, and not in the state file. So the
     log cannot be compacted. If it grows beyond `log_bytes_max`, the copy is abandoned.
+    The copy has no time limit, and continues even if the member's turn ends.
     """
 
     copy: asyncio.Future[None]
     log_bytes_max: int
+    total_bytes: int
+    meter: ProgressMeter
 
 
 class Defragmenter:
@@ -83,6 +87,7 @@ class Defragmenter:
         self._threads = threads
         self._phase: _Idle | _Requested | _Copying = _Idle()
         self._last_copy_s = -math.inf
+        self._logged_s = -math.inf
         self._worthwhile_since_s = math.inf
 
     @property
@@ -155,15 +160,25 @@ class Defragmenter:
         is_settled = now_s - self._worthwhile_since_s >= settle_s
         return may_repeat and is_settled and not self._checkpoints.is_backed_up
 
-    def begin_copy(self, shares: Shares) -> None:
+    def begin_copy(self, shares: Shares, unused_bytes: int) -> None:
         """Start the copy, unless a write, a backup or another copy is in progress."""
         if self.is_copying or self._state.records.is_writing or self._checkpoints.is_backed_up:
             return
+        live_bytes = self._state.records.used_bytes - unused_bytes
         self._state.begin_copy()
         log_bytes_max = self._compactor.log_bytes + shares.log_growth_bytes
         loop = asyncio.get_running_loop()
         copy = loop.run_in_executor(self._threads, self._state.copy)
-        self._phase = _Copying(copy, log_bytes_max)
+        self._logged_s = time.monotonic()
+        self._phase = _Copying(copy, log_bytes_max, live_bytes, ProgressMeter(self._logged_s))
+
+    def _log_progress(self, phase: _Copying) -> None:
+        now_s = time.monotonic()
+        progress = Progress("copying the file", self._state.copied_bytes(), phase.total_bytes)
+        phase.meter.update(progress, now_s)
+        if now_s - self._logged_s >= PLAIN_LINE_S:
+            self._logged_s = now_s
+            _log.info("defragmenting", extra={"detail": phase.meter.describe()})
 
     def finish_copy(self) -> bool:
         """Switch to the copy if it is complete. Returns True if copying has finished or failed."""
@@ -174,6 +189,8 @@ class Defragmenter:
         if self._compactor.log_bytes > phase.log_bytes_max or self._checkpoints.is_backed_up:
             state.is_copying = False  # abandon the copy, so that the state can be saved again
         if not phase.copy.done():
+            if state.is_copying:
+                self._log_progress(phase)
             return False
         detail = "too much was written meanwhile, or a backup or a state transfer began"
         try:

@@ -235,7 +235,7 @@ class VolumeKeeper:
         )
         has_turn = disks.queue[:1] == (me,)
         if wants_turn and has_turn:
-            defragmenter.begin_copy(self._shares)
+            defragmenter.begin_copy(self._shares, self._unused_bytes)
         self._report(wants_turn=wants_turn)
         return wants_turn or defragmenter.served < self._store.key_store.keys.head.defragments
 

@@ -4,8 +4,11 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 import os
+import re
 import subprocess
+import threading
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from functools import partial
@@ -84,6 +87,37 @@ async def test_space_goes_back_one_member_at_a_time(
         await until(lambda: reported_bytes() < 2 * MIB, what="the smaller files are reported")
         assert await cluster.http.metric(cluster.places[0], "dwcp_disk_used_bytes") < 3 * MIB
         assert await run(cluster, client, wire.PutRequest(b"k", b"v")) == wire.PutResponse()
+
+
+async def test_a_long_copy_shows_its_progress_and_outlasts_its_turn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    monkeypatch.setattr("dwcp_replica.node.engine.defragmenter.PLAIN_LINE_S", 0.1)
+    monkeypatch.setattr("dwcp_replica.node.engine.volume_keeper.REPEAT_S", 0.5)
+    monkeypatch.setattr("dwcp_replica.store.kv.disks.TURN_MS_MIN", 0)
+    may_finish = threading.Event()
+    copy = StateDirectory.copy
+
+    def slow_copy(state: StateDirectory) -> None:
+        copy(state)
+        may_finish.wait(60)
+
+    monkeypatch.setattr(StateDirectory, "copy", slow_copy)
+    async with Tasks(tmp_path, limits=quick(settle_s=1000.0)) as cluster:
+        client = await cluster.bootstrap(SMALL)
+        await run(cluster, client, wire.PutRequest(b"stays", os.urandom(500_000)))
+        for number in range(12):
+            await run(cluster, client, wire.PutRequest(b"k%d" % number, os.urandom(500_000)))
+        await delete_all(cluster, client)
+        await run(cluster, client, wire.DefragmentRequest())
+        states = [member._recovered.state for member in members(cluster)]
+        await until(lambda: sum(state.is_copying for state in states) > 1, what="the next turn")
+        may_finish.set()
+        await until(lambda: caplog.messages.count("defragmented") == 4, what="all copies")
+    assert "defragment-put-off" not in caplog.messages
+    lines = [vars(record)["detail"] for record in caplog.records if record.msg == "defragmenting"]
+    assert re.search(r"copying the file: 0\.[5-9] ", "".join(lines))
 
 
 async def test_the_members_end_an_epoch_whose_evidence_is_too_large(
