@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from dwcp.wire.operations import RangeRequest, RangeResponse
+from dwcp.wire.records import Settings
+from dwcp_replica.limits import NodeLimits
 from support.durable.logs import read_archive
 from support.replica.harness import Place, RawClient, Tasks
 from support.wait import until
@@ -169,4 +171,30 @@ async def test_a_member_reports_its_progress_until_it_has_the_state(
                 await asyncio.sleep(0.001 if is_reading else 0)
         assert "reading the log" in done_bytes
         assert done_bytes[task] > 0
+        assert status.progress is None
+
+
+@pytest.mark.slow
+async def test_a_member_reports_its_progress_through_a_backlog(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As after a long copy of the state, the entries were not in its log when it started."""
+    monkeypatch.setattr("dwcp.limits.channel.QUEUE_FRAMES_MAX", 16)
+    monkeypatch.setattr("dwcp_replica.node.readiness.USUAL_BACKLOG_MAX", 5)
+    async with Tasks(tmp_path, limits=NodeLimits(execute_s_max=0)) as cluster:
+        # With a checkpoint among the entries, the member could copy the state instead.
+        client = await cluster.bootstrap(Settings(checkpoint_interval=100))
+        away = cluster.places[3]
+        await cluster.stop(away)
+        await write(cluster, client, cluster.places[:3], 60)
+        goal = (await cluster.http.status(cluster.places[0]))["appliedIndex"]
+        process = cluster.start(away)
+        done_bytes = []
+        async with asyncio.timeout(60):
+            while (status := process.status()).applied_index < goal:
+                if status.progress is not None and status.progress.task == "replaying the log":
+                    done_bytes.append(status.progress.done_bytes)
+                await asyncio.sleep(0.001 if process.running is None else 0)
+        assert len(set(done_bytes)) > 10
+        assert done_bytes == sorted(done_bytes)
         assert status.progress is None
