@@ -122,10 +122,11 @@ def test_the_advised_command_recovers_from_two_of_four_volumes(cluster: Local) -
 
 def test_the_next_boot_starts_the_recovered_cluster(stopped: Local, tmp_path: Path) -> None:
     former = Local(switch.former_folder(Layout(stopped.root)))
-    stopped.ok("recover", "--yes")
+    assert "delete it once all members are ready" in stopped.ok("recover", "--yes")
+    Layout(stopped.root).backup.unlink()
     stopped.here("put", "balance", "4")
     stopped.here("down")
-    stopped.ok("up", "--detach")
+    assert "dwcpbackup" not in stopped.ok("up", "--detach")
     assert balance(stopped) == "4"
 
     former.refused("up", code=3)
