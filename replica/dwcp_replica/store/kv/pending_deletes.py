@@ -435,8 +435,20 @@ class KeyRecords:
             self._limit_gaps()
 
     def _limit_gaps(self) -> None:
-        if self._gaps.size_bytes > self._gaps_bytes_max:
-            self._gaps = _Gaps()
+        """Shrink the cache of gaps if it is too large, but try to keep the long gaps.
+
+        An undo of a large delete leaves a tiny gap after each key. If we dropped the long gap of
+        the remaining keys too, the next scan would read all of them from disk in one step.
+        """
+        if self._gaps.size_bytes <= self._gaps_bytes_max:
+            return
+        kept = _Gaps()
+        for key_list in self._lists.values():
+            last_key = next(filter(None, reversed(key_list.keys)))
+            low, high, is_gap = self._gaps.around(LIVE + last_key)
+            if is_gap:
+                kept.mark(low, high, is_gap=True)
+        self._gaps = kept if kept.size_bytes <= self._gaps_bytes_max // 2 else _Gaps()
 
     @property
     def _gaps_bytes_max(self) -> int:

@@ -332,6 +332,19 @@ def test_keys_that_came_and_went_do_not_slow_down_scans(
 
 
 @pytest.mark.thorough
+def test_putting_the_deleted_keys_back_does_not_make_scans_read_the_rest(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    log = filled(1000, limits=KeyLimits(at_once_keys_max=1, gaps_bytes_min=1000))
+    log.run(DeleteRangeRequest(*ALL))
+    log.settle()
+    log.run(*(PutRequest(b"%05d" % number) for number in range(300)))
+    passed = note_reads(log, monkeypatch)
+    assert run(log.store.key_store, RangeRequest(b"00300", b"\0")).count == 0
+    assert len(passed) < 20
+
+
+@pytest.mark.thorough
 def test_an_undone_delete_of_short_keys_keeps_the_gaps_of_long_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
