@@ -124,7 +124,8 @@ class DwcpCopy:
     def __init__(self, name: str, author: int) -> None:
         clock = partial(next, typing_clock(author))
         rules = Rules(GENESIS, Ed25519Verifier(remembered_max=0), Members(), now_ms=clock)
-        self.document, self._signer = Document(name, rules), signers(8)[author]
+        self.document = Document(name, rules)
+        self._signer = signers(8)[author]
 
     def edit(self, patches: list[Any]) -> Operation | None:
         with self.document.edit(self._signer, epoch=0) as edit:
@@ -145,17 +146,20 @@ class PycrdtCopy:
         # Ids decide the order of concurrent inserts. These are as long as pycrdt's random ones.
         self.document: Any = pycrdt.Doc(client_id=2**52 + author)
         self.document["text"] = self._text = pycrdt.Text()
-        self._update, self._is_ascii = b"", True
+        self._update = b""
+        self._is_ascii = True
         self.document.observe(lambda event: setattr(self, "_update", event.update))
 
     def edit(self, patches: list[Any]) -> bytes:
         with self.document.transaction():
             for position, deleted, inserted in patches:
-                start, end = position, position + deleted
+                start = position
+                end = position + deleted
                 if not self._is_ascii:
                     text = self.text()
                     self._is_ascii = text.isascii()
-                    start, end = len(text[:start].encode()), len(text[:end].encode())
+                    start = len(text[:start].encode())
+                    end = len(text[:end].encode())
                 if deleted:
                     del self._text[start:end]
                 if inserted:
@@ -197,13 +201,16 @@ def new_client(genesis: EpochRecord, key: Ed25519Signer, name: str, text: str) -
     """Connect, open a document, and read it. Then load it as after a restart, and edit that."""
 
     async def run() -> dict[str, float]:
-        began_s, began_cpu_s = time.perf_counter(), time.process_time()
+        began_s = time.perf_counter()
+        began_cpu_s = time.process_time()
         async with Client.connect(genesis, key) as client:
             doc = client.doc(name)
             await doc.synced(WAIT_S * 1000)
             assert doc.view() == {"text": text}, f"{name} shows another text"
-            open_s, open_cpu_s = time.perf_counter() - began_s, time.process_time() - began_cpu_s
-        stored, copy = doc.document.dump(), DwcpCopy(name, 0)
+            open_s = time.perf_counter() - began_s
+            open_cpu_s = time.process_time() - began_cpu_s
+        stored = doc.document.dump()
+        copy = DwcpCopy(name, 0)
         began_s = time.perf_counter()
         copy.document = Document.restore(stored, Rules(GENESIS, Ed25519Verifier(), Members()))
         copy.text()
@@ -271,7 +278,8 @@ async def send(here: Cluster, name: str, steps: list[list[Any]]) -> None:
 
 async def measure(here: Cluster, session: Session, rounds: int, *, live: bool) -> dict[str, Any]:
     """One session's figures, as medians."""
-    name, text = session.name, session.text
+    name = session.name
+    text = session.text
     state = await in_new_process(pycrdt_state, session)
     if live:
         await send(here, name, [patches for _, _, patches in session.steps])
@@ -339,7 +347,8 @@ def plot(rows: list[dict[str, Any]]) -> str:
     for at, row in enumerate(rows):
         lines.append(f'<text x="190" y="{34 + 44 * at}" text-anchor="end">{row["session"]}</text>')
         for offset, (name, key, colour) in enumerate(bars):
-            y, width = 14 + 44 * at + 17 * offset, round(row[key] * scale)
+            y = 14 + 44 * at + 17 * offset
+            width = round(row[key] * scale)
             lines += [
                 f'<rect x="200" y="{y}" width="{width}" height="15" fill="{colour}"/>',
                 f'<text x="{206 + width}" y="{y + 12}">{name} {row[key] / 1000:.0f} kB</text>',

@@ -29,8 +29,10 @@ class RealTime:
 def possess(member: Any, strategy: str) -> None:
     """Insert a liar between a running member's engine and its connections."""
     liar = GOALS[strategy].liar(Context(member.genesis, member.me, member.signer, Random(0)))
-    send, receive = member.send, member.intake.receive
-    admit, entered = member.admission.admit, member._entered
+    send = member.send
+    receive = member.intake.receive
+    admit = member.admission.admit
+    entered = member._entered
 
     def say(out: Outbound) -> None:
         send([out])

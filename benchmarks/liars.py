@@ -63,7 +63,9 @@ class LyingPlace(Place):
 
 async def write(client: Client, seconds: float) -> tuple[int, float]:
     """Write for this long. Returns the writes completed in time, and the longest wait."""
-    writes, longest_s, end_s = 0, 0.0, time.monotonic() + seconds
+    writes = 0
+    longest_s = 0.0
+    end_s = time.monotonic() + seconds
     while (began_s := time.monotonic()) < end_s:
         with suppress(errors.DWCPError):
             await client.put("key", "value", timeout_ms=int(2000 * WAIT_S_MAX))

@@ -56,7 +56,8 @@ class Control:
     """The proxy's control port."""
 
     def __init__(self, http: aiohttp.ClientSession, url: str) -> None:
-        self._http, self._url = http, url
+        self._http = http
+        self._url = url
 
     async def ask(self, method: str, path: str) -> Any:
         """An answer's JSON. Raises AssertionError if the step was refused."""

@@ -79,7 +79,9 @@ def cpu_s(processes: Processes) -> float:
 async def range_all(client: Client) -> tuple[int, float]:
     """Page through all keys: how many there are, and the seconds it took."""
     began_s = time.monotonic()
-    start, end, key_count = b"million/", b"million0", 0
+    start = b"million/"
+    end = b"million0"
+    key_count = 0
     while True:
         page = await client.range(start, end, limit=PAGE, timeout_ms=120_000)
         key_count += len(page.kvs)
@@ -90,7 +92,8 @@ async def range_all(client: Client) -> tuple[int, float]:
 
 def memory(processes: Processes) -> tuple[float, float]:
     """Anonymous and resident MiB of the replica that uses the most."""
-    anonymous, resident = 0, 0
+    anonymous = 0
+    resident = 0
     for process in processes._running.values():
         status = Path(f"/proc/{process.pid}/status").read_text()
         sizes = dict(

@@ -115,7 +115,8 @@ class Signer:
 
 async def be_signer() -> None:
     async with await KubeApi.connect() as api:
-        signer, app = Signer(api), web.Application()
+        signer = Signer(api)
+        app = web.Application()
         app.router.add_route("*", "/{path:.*}", signer.answer)
         runner = web.AppRunner(app, access_log=None)
         await runner.setup()
@@ -213,8 +214,10 @@ def process(*words: str, ready: bool = False) -> Iterator[None]:
 async def measure(clusters: int, seconds: float) -> dict[str, float]:
     """Run the operator's handlers in this process, as `python -m dwcp_operator` does."""
     os.environ |= {"DWCP_LEASE_NAMESPACE": "default", "DWCP_HTTP_PORT": "0"}
-    operator.KubeApi, reconciler.RequestCheck = Counted, scale.PassingCheck
-    memo, stop = kopf.Memo(), asyncio.Event()
+    operator.KubeApi = Counted
+    reconciler.RequestCheck = scale.PassingCheck
+    memo = kopf.Memo()
+    stop = asyncio.Event()
     async with await KubeApi.connect() as other:
         await prepare(other, clusters)
         running = asyncio.create_task(kopf.operator(clusterwide=True, memo=memo, stop_flag=stop))
@@ -234,11 +237,14 @@ async def observe(
         await asyncio.sleep(2)
     made_s = time.monotonic() - began
     await asyncio.sleep(15)  # wait until the initial burst of rounds is over
-    metrics, me = memo.operator.metrics, psutil.Process()
+    metrics = memo.operator.metrics
+    me = psutil.Process()
     metrics.rounds.clear()
-    before, cpu_s = Counted.requests, sum(me.cpu_times()[:2])
+    before = Counted.requests
+    cpu_s = sum(me.cpu_times()[:2])
     await asyncio.sleep(seconds)
-    asked, used_s = Counted.requests - before, sum(me.cpu_times()[:2]) - cpu_s
+    asked = Counted.requests - before
+    used_s = sum(me.cpu_times()[:2]) - cpu_s
     return {
         "clusters": clusters,
         "available_s": round(made_s, 1),

@@ -167,7 +167,8 @@ class World:
     def _run(self, server: ApiServer, pod: dict[str, Any]) -> None:
         number = next(self._addresses)
         address = f"127.{1 + number // 62500}.{number // 250 % 250}.{number % 250 + 1}"
-        name, where = pod["metadata"]["name"], pod["metadata"]["namespace"]
+        name = pod["metadata"]["name"]
+        where = pod["metadata"]["namespace"]
         (secret,) = (v["secret"]["secretName"] for v in pod["spec"]["volumes"] if "secret" in v)
         held = server.objects["secrets", where, secret]["data"]["token"]
         self._members[address] = Member(name, base64.b64decode(held))
@@ -291,9 +292,11 @@ async def steady(
 ) -> dict[str, float]:
     metrics.rounds.clear()
     me = psutil.Process()
-    before, cpu_s = await count(http), me.cpu_times()
+    before = await count(http)
+    cpu_s = me.cpu_times()
     await asyncio.sleep(seconds)
-    asked, used = await count(http) - before, me.cpu_times()
+    asked = await count(http) - before
+    used = me.cpu_times()
     spent_s = used.user + used.system - cpu_s.user - cpu_s.system
     return {
         "p50_s": quantile(metrics, 0.5),

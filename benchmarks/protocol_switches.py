@@ -108,7 +108,8 @@ async def kills(data: Path, count: int) -> Part:
         await set_mode(data, "Datacenter")
         load = Steady(client, CLIENTS, "kill")
         load.begin()
-        since_s, killed = time.monotonic(), 0
+        since_s = time.monotonic()
+        killed = 0
         while len(pauses) < count:
             leader = await leading(data, killed)
             killed = leader["pid"]

@@ -26,7 +26,9 @@ def main() -> None:
     parser.add_argument("--replicas", type=int, default=4)
     parser.add_argument("--seed", type=int, default=secrets.randbelow(2**32))
     options = parser.parse_args()
-    minutes, replicas, seed = options.minutes, options.replicas, options.seed
+    minutes = options.minutes
+    replicas = options.replicas
+    seed = options.seed
     command = f"dwcp torture --minutes {minutes:g} --replicas {replicas} --seed {seed}"
     root = Path(tempfile.mkdtemp(prefix="dwcp-torture-"))
     print(f"Files: {root}\nRepeat: {command}", flush=True)

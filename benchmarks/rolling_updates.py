@@ -81,7 +81,8 @@ def locally(mode: str, updates: int) -> Rolled:
         "spec": {"replicas": MEMBERS, "mode": mode},
     }
     with tempfile.TemporaryDirectory() as directory:
-        data, file = Path(directory) / "d", Path(directory) / "cluster.yaml"
+        data = Path(directory) / "d"
+        file = Path(directory) / "cluster.yaml"
         file.write_text(json.dumps(manifest))
         dwcp(data, "up", "-f", str(file), "--detach", "--gateway", "off")
         try:

@@ -229,7 +229,8 @@ class Soak:
         ):
             async for response in watch:
                 for event in response.events:
-                    key, version = event.kv.key, event.kv.version
+                    key = event.kv.key
+                    version = event.kv.version
                     if versions.get(key, version - 1) != version - 1:
                         self.failures["the watch missed a write"] += 1
                     versions[key] = version
@@ -329,7 +330,8 @@ def plot(parts: dict[str, Lines]) -> str:
         top = 1024 if number == 0 else 100 * (int(highest) // 100 + 1)
         svg.append(f'<text x="50" y="{base - 180}" font-size="13">{title}, in MiB</text>')
         for step in range(5):
-            x, y = 50 + 155 * step, base - 42 * step
+            x = 50 + 155 * step
+            y = base - 42 * step
             svg.append(f'<path d="M50 {y}h620" stroke="#ddd"/>')
             svg.append(f'<text x="44" y="{y + 4}" text-anchor="end">{top * step // 4}</text>')
             svg.append(f'<text x="{x}" y="{base + 16}" text-anchor="middle">{25 * step}%</text>')
@@ -374,10 +376,12 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1.0)
     parser.add_argument("--plot", type=Path, help="draw disk and memory into this SVG file")
     options = parser.parse_args()
-    root, [port] = Path(tempfile.mkdtemp(prefix="dwcp-soak-")), ports.choose(1)
+    root = Path(tempfile.mkdtemp(prefix="dwcp-soak-"))
+    [port] = ports.choose(1)
     print(f"Files: {root}", flush=True)
     with cluster(root, port) as layout:
-        soak, began_s = Soak(layout, port, options.scale), time.monotonic()
+        soak = Soak(layout, port, options.scale)
+        began_s = time.monotonic()
         with asyncio.Runner(loop_factory=EventLoop) as runner:
             runner.run(soak.run())
     parts = {part: lines_of(soak.samples, part.lower()) for part in ("Disk", "Memory")}

@@ -85,7 +85,8 @@ class Row:
 
     def targets(self) -> list[TargetResult]:
         """The run with many clients, compared with the targets."""
-        site, many = self.site, self.many
+        site = self.site
+        many = self.many
         what = f"{site.mode} ({site.name}), {MANY} clients"
         return [
             TargetResult(
@@ -99,7 +100,8 @@ class Row:
 async def measured(site: Site, seconds: float) -> Row:
     """Bring four members up at a site, and load them."""
     with tempfile.TemporaryDirectory() as directory, Processes(Path(directory)) as processes:
-        root, places = Path(directory), processes.places
+        root = Path(directory)
+        places = processes.places
         async with contextlib.AsyncExitStack() as stack:
             if site.round_trip_ms is not None:
                 await stack.enter_async_context(proxied(places, site.round_trip_ms / 2000))

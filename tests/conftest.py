@@ -130,7 +130,8 @@ def no_hidden_faults(request: pytest.FixtureRequest) -> Iterator[None]:
     a test in which a member was accused of lying, unless it is marked with `liars`.
     """
     directory = request.getfixturevalue("tmp_path") if "tmp_path" in request.fixturenames else None
-    handler, accused = FaultHandler(), AccusationHandler()
+    handler = FaultHandler()
+    accused = AccusationHandler()
     handlers: list[tuple[str, logging.Handler]] = [
         ("dwcp_replica", handler),
         ("aiohttp.server", handler),

@@ -456,7 +456,8 @@ def _site_rules() -> Iterator[Schema]:
         yield _rule(rule, SHARED.message(f"spec.{field}"), f".{field}")
     yield _rule("!has(self.policy) || !has(self.machine)", SHARED.message("spec.machine"))
     counts = "self.policy.sites.map(s, has(s.members) ? s.members : 1)"
-    size, most = f"{counts}.sum()", f"{counts}.max()"
+    size = f"{counts}.sum()"
+    most = f"{counts}.max()"
     allows = "!has(self.policy) || has(self.policy.{0}) && self.policy.{0}".format
     yield _rule(
         f"!has(self.policy) || {size} >= 3 && {size} <= 13", "spec.policy needs 3 to 13 members"
@@ -475,7 +476,8 @@ def _literal(value: str | int) -> str:
 
 def _unchanged(path: tuple[str, ...]) -> str:
     """True when the field is absent on both sides or equal on both."""
-    new, old = ".".join(("self", *path)), ".".join(("oldSelf", *path))
+    new = ".".join(("self", *path))
+    old = ".".join(("oldSelf", *path))
     has_new, has_old = (_has(root, path) for root in ("self", "oldSelf"))
     return f"{has_new} == {has_old} && (!{has_new} || {new} == {old})"
 

@@ -45,7 +45,8 @@ def build_image(wheel: Path, version: str, archive: Path) -> list[tuple[str, str
             "--storage-driver=vfs",
         )
         for name, machine in MACHINES.items():
-            base, build = work / name / "base", work / name / "build"
+            base = work / name / "base"
+            build = work / name / "build"
             _unpack_wheels(machine, wheel, build / "opt/dwcp")
             (build / "empty").mkdir()
             _compile(work / native / "base", base, f"usr/lib/python{PYTHON}")

@@ -110,7 +110,8 @@ def _helps(program: str, group: LazyGroup) -> Iterator[str]:
 
 def metrics_page() -> Iterator[str]:
     """Yield the paragraphs of the page with all Prometheus metrics."""
-    replica, gateway = ReplicaMetrics(), GatewayMetrics()
+    replica = ReplicaMetrics()
+    gateway = GatewayMetrics()
     replica.committed(0.0)  # some metrics appear only after the first request
     gateway.calls[METHODS["KV.Put"]].started += 1
     yield "# Metrics"

@@ -114,7 +114,8 @@ def run(part: str, groups: Sequence[Sequence[str]], options: argparse.Namespace)
             about["goal"] = goal.measure(options.rounds, options.place)
     else:
         figures = rates(part, options)
-        reached, about = list(targets.of_loads(figures, part)), {"keys": loads.KEYS}
+        reached = list(targets.of_loads(figures, part))
+        about = {"keys": loads.KEYS}
     print(*(outcome.row() for outcome in reached), sep="\n", flush=True)
     if options.write:
         about |= {"rounds": options.rounds, "commit": results.commit(options.commit)}

@@ -59,7 +59,8 @@ def etcd(address: str, start: Barrier, seconds: float) -> tuple[list[float], int
         put(pb.PutRequest(key=_key(0), value=VALUE), wait_for_ready=True)
         start.wait(PATIENCE_S)
         taken: list[float] = []
-        errors, end_s = 0, time.perf_counter() + seconds
+        errors = 0
+        end_s = time.perf_counter() + seconds
         while (began_s := time.perf_counter()) < end_s:
             try:
                 put(pb.PutRequest(key=_key(len(taken)), value=VALUE))
@@ -81,18 +82,21 @@ def _work(caller: Caller, target: str, start: Barrier, seconds: float, results: 
 def main() -> None:
     kind, target, clients, seconds = sys.argv[1:]
     fork = multiprocessing.get_context("fork")
-    start, results = fork.Barrier(int(clients)), fork.Queue()
+    start = fork.Barrier(int(clients))
+    results = fork.Queue()
     work = ({"dwcp": dwcp, "etcd": etcd}[kind], target, start, float(seconds), results)
     processes = [fork.Process(target=_work, args=work, daemon=True) for _ in range(int(clients))]
     for process in processes:
         process.start()
-    latencies, errors = Latencies(), 0
+    latencies = Latencies()
+    errors = 0
     for _ in processes:
         taken, failed = results.get(timeout=PATIENCE_S * 2)
         errors += failed
         for one in taken:
             latencies.add(one)
-    p50_ms, p99_ms = latencies.percentile_ms(50), latencies.percentile_ms(99)
+    p50_ms = latencies.percentile_ms(50)
+    p99_ms = latencies.percentile_ms(99)
     summary = {"operations": latencies.count, "errors": errors, "p50_ms": p50_ms, "p99_ms": p99_ms}
     print(json.dumps(summary))
 

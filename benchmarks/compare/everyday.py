@@ -49,17 +49,22 @@ def send(
     term = store.term()
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as program:
         program.stdout.readline()
-        before_s, began_s = system.cpu_s(), time.perf_counter()
+        before_s = system.cpu_s()
+        began_s = time.perf_counter()
         line = program.stdout.readline()
-        used_s, took_s = system.cpu_s() - before_s, time.perf_counter() - began_s
+        used_s = system.cpu_s() - before_s
+        took_s = time.perf_counter() - began_s
     assert program.returncode == 0, "the load program has failed"
     result = json.loads(line)
     assert result["operations"], "no operation has completed"
-    cost.seconds, cost.cpu_s = round(took_s, 3), round(used_s / result["operations"], 8)
+    cost.seconds = round(took_s, 3)
+    cost.cpu_s = round(used_s / result["operations"], 8)
     cost.per_second = round(result["operations"] / took_s, 1)
-    cost.failed, cost.leader_changes = result["failed"], store.term() - term
+    cost.failed = result["failed"]
+    cost.leader_changes = store.term() - term
     if load != "renew":  # the client does not report how long a renewal took
-        cost.p50_ms, cost.p99_ms = result["p50_ms"], result["p99_ms"]
+        cost.p50_ms = result["p50_ms"]
+        cost.p99_ms = result["p99_ms"]
 
 
 def _idle(store: Store, cost: Cost) -> None:

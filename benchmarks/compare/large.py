@@ -108,7 +108,8 @@ class Store:
         def write(first: int) -> None:
             request = pb.TxnRequest()
             for number in range(first, min(keys, first + together)):
-                key, value = b"%s%08d" % (prefix, number), os.urandom(value_bytes)
+                key = b"%s%08d" % (prefix, number)
+                value = os.urandom(value_bytes)
                 request.success.add(request_put=pb.PutRequest(key=key, value=value, lease=lease))
             self.call("KV/Txn", request, pb.TxnResponse)
 
@@ -170,7 +171,9 @@ def _write(system: System, pipe: Connection) -> None:
         put(request, timeout=TIMEOUT_S, wait_for_ready=True)
         pipe.send(None)
         while True:
-            pause_s, slowest_s, failed = pipe.recv(), 0.0, 0
+            pause_s = pipe.recv()
+            slowest_s = 0.0
+            failed = 0
             while True:
                 began_s = time.perf_counter()
                 try:
@@ -202,7 +205,8 @@ def _span(prefix: bytes) -> dict[str, bytes]:
 
 def _read_pages(store: Store, first: pb.RangeRequest, keys: int) -> None:
     """List as a Kubernetes API server does: every page at the revision of the first."""
-    request, left = pb.RangeRequest.FromString(first.SerializeToString()), keys
+    request = pb.RangeRequest.FromString(first.SerializeToString())
+    left = keys
     while True:
         page = store.call("KV/Range", request, pb.RangeResponse)
         assert page.count == left, f"a page counts {page.count} keys instead of {left}"
@@ -237,12 +241,15 @@ def _progress(store: Store, cost: Cost) -> None:
     """Write, ask for progress, and wait for that revision, as Kubernetes' consistent reads do."""
     requests: SimpleQueue[pb.WatchRequest | None] = SimpleQueue()
     requests.put(pb.WatchRequest(create_request=pb.WatchCreateRequest(**_span(b"/quiet/"))))
-    responses, waits_s = store.watch(iter(requests.get, None)), []
+    responses = store.watch(iter(requests.get, None))
+    waits_s = []
     store.wait_until_quiet()
     with store.timed(cost), _attempt(cost):
         assert next(responses).created
         for _ in range(PROGRESS_REQUESTS):
-            revision, began_s, reached = store.touch(), time.perf_counter(), 0
+            revision = store.touch()
+            began_s = time.perf_counter()
+            reached = 0
             while reached < revision:
                 requests.put(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
                 reached = next(responses).header.revision
@@ -266,7 +273,8 @@ def _removing(store: Store, cost: Cost, prefix: bytes) -> Iterator[None]:
 
 
 def _delete(store: Store, cost: Cost) -> None:
-    prefix, keys = b"/deleted/%d/" % store.touch(), store.scaled(100_000)
+    prefix = b"/deleted/%d/" % store.touch()
+    keys = store.scaled(100_000)
     store.fill(prefix, keys, SMALL_BYTES)
     with _removing(store, cost, prefix):
         request = pb.DeleteRangeRequest(**_span(prefix))

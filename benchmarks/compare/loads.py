@@ -58,10 +58,12 @@ class Ran:
 
 async def measured(system: System, load: str, clients: int, work: Any) -> Figure:
     """Run a load, and measure the servers' resource usage during it."""
-    cpu, fsyncs = system.cpu_s(), system.fsyncs()
+    cpu = system.cpu_s()
+    fsyncs = system.fsyncs()
     mine = children_cpu_s()
     ran = await work
-    cpu, after = system.cpu_s() - cpu, system.fsyncs()
+    cpu = system.cpu_s() - cpu
+    after = system.fsyncs()
     thousands = max(ran.operations, 1) / 1000
     waited = None if after is None or fsyncs is None else round((after - fsyncs) / thousands, 2)
     return Figure(

@@ -29,7 +29,8 @@ Runs = Mapping[str, Run]
 def generated(root: Path, runs: Runs) -> dict[Path, str]:
     """What each file with figures must contain."""
     # These blocks get only this data file, so they cannot mix runs or commits.
-    run, shown = runs.get("etcd"), {"expect": _expect, "loads": _loads, "large": _large}
+    run = runs.get("etcd")
+    shown = {"expect": _expect, "loads": _loads, "large": _large}
     blocks: dict[str, dict[str, Iterable[str]]] = {
         PERFORMANCE: {name: lines(run) if run else () for name, lines in shown.items()},
         "README.md": {"figures": _summary(run, runs.get("regions")) if run else ()},
@@ -56,7 +57,9 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
 
 def target_row(outcome: Mapping[str, Any]) -> str:
     """A figure beside its target, for the terminal."""
-    measured, bound, target = outcome["measured"], outcome["bound"], outcome["target"]
+    measured = outcome["measured"]
+    bound = outcome["bound"]
+    target = outcome["target"]
     if measured is None:
         return row(outcome["what"], "failed", f"{bound} {target:,g}", "no")
     is_reached = measured <= target if bound == "at most" else measured >= target

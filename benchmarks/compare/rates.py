@@ -58,7 +58,8 @@ class Rates:
 
     async def _benchmark(self, system: System, clients: int) -> Coroutine[Any, Any, Ran]:
         """Prepare a run of etcd's benchmark. It needs a total, so short runs estimate the rate."""
-        address, place = system.addresses[:1], (system.name, clients)
+        address = system.addresses[:1]
+        place = (system.name, clients)
 
         async def run(total: int) -> Ran:
             ran = await loads.etcd(address, clients, total, seconds=self._seconds)

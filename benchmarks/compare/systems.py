@@ -119,7 +119,8 @@ class Dwcp(Cluster):
             await wait_for_page(f"{place.url}/healthz", lambda _text: True)
         async with Http() as http:
             operator = Operator(http, [self._processes.client])
-            operator.protocol, operator.trust = self.protocol, self._trust
+            operator.protocol = self.protocol
+            operator.trust = self._trust
             genesis = await operator.bootstrap(places, settings)
         (self.directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
         self._processes.client.save(self.directory / "client.key")
@@ -143,7 +144,8 @@ class Dwcp(Cluster):
         pid = self._start(self._place / "gateway.log", [*command, "--listen", self.gateway])
         scheme = "https" if tls else "http"
         await wait_for_page(f"{scheme}://{self.gateway}/health", lambda text: '"true"' in text)
-        about, pids = f"`dwcp gateway` and {replicas.about}", [*replicas.pids, pid]
+        about = f"`dwcp gateway` and {replicas.about}"
+        pids = [*replicas.pids, pid]
         return replace(
             replicas, name="DWCP gateway", about=about, pids=pids, addresses=[self.gateway]
         )

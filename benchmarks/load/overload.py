@@ -48,7 +48,9 @@ from support.cli.pauses import moments
 from support.replica.ports import free_port
 
 DEADLINE_S = TTL_S = 5
-CALLERS, FACTOR, SHARE_MIN = 128, 4, 0.8
+CALLERS = 128
+FACTOR = 4
+SHARE_MIN = 0.8
 CAPACITY_S = 30
 """Long enough to include checkpoints, which a run of a few seconds would leave for later."""
 SLOW_DISK = """import os, time
@@ -71,7 +73,8 @@ class ThroughGateway:
     """Calls over gRPC. grpcio would need more processor time than the gateway."""
 
     def __init__(self, channel: GrpcChannel, kind: str) -> None:
-        self._channel, self._requests = channel, cycle(map(framed, requests(kind)))
+        self._channel = channel
+        self._requests = cycle(map(framed, requests(kind)))
         self._head = _head(f"/etcdserverpb.KV/{'Txn' if kind == 'writes' else 'Range'}", "")
         self._head += header_block((b"grpc-timeout", b"%dS" % DEADLINE_S))
 
@@ -93,7 +96,8 @@ class ThroughClient:
 
     def __init__(self, client: Client, kind: str) -> None:
         convert = messages.txn_of if kind == "writes" else messages.range_of
-        self._client, self._requests = client, cycle(list(map(convert, requests(kind))))
+        self._client = client
+        self._requests = cycle(list(map(convert, requests(kind))))
         self._answer = TxnResponse if kind == "writes" else RangeResponse
 
     async def call(self) -> None:
@@ -129,7 +133,8 @@ async def open_route(stack: AsyncExitStack, cluster: Local, kind: str, through: 
 
 async def timed(route: Route) -> tuple[str, float]:
     """How a call ended, and how many seconds it took."""
-    began_s, ended = time.monotonic(), "in time"
+    began_s = time.monotonic()
+    ended = "in time"
     try:
         await route.call()
     except errors.DWCPError as error:
@@ -146,7 +151,8 @@ async def latency_ms(route: Route) -> float:
 
 async def capacity_per_s(routes: list[Route], seconds: int) -> float:
     """The rate of callers that wait for their answers."""
-    began_s, ends = time.monotonic(), []
+    began_s = time.monotonic()
+    ends = []
 
     async def caller(route: Route) -> None:
         while time.monotonic() < began_s + seconds:
@@ -173,12 +179,12 @@ async def hold(route: Route, lease: int) -> None:
 
 async def overload(routes: list[Route], client: Client, seconds: int) -> bool:
     """Measure one load and print the figures. Returns True if they meet the targets."""
-    before_ms, capacity = (
-        await latency_ms(routes[0]),
-        await capacity_per_s(routes, min(seconds, CAPACITY_S)),
-    )
+    before_ms = await latency_ms(routes[0])
+    capacity = await capacity_per_s(routes, min(seconds, CAPACITY_S))
     holder = asyncio.create_task(hold(routes[0], (await client.lease_grant(TTL_S)).id))
-    began_s, ends, good = time.monotonic(), Counter[str](), []
+    began_s = time.monotonic()
+    ends = Counter[str]()
+    good = []
 
     async def call(route: Route) -> None:
         ended, took_s = await timed(route)
@@ -194,7 +200,8 @@ async def overload(routes: list[Route], client: Client, seconds: int) -> bool:
         await asyncio.sleep(began_s + seconds + 2 - time.monotonic())
         is_drained = ends.total() == number + 1
         after_ms = await latency_ms(routes[0])
-    is_kept, share = holder.cancel(), len(good) / seconds / capacity
+    is_kept = holder.cancel()
+    share = len(good) / seconds / capacity
     print(f"  capacity {capacity:.0f}/s, answered in time {share:.0%} of it; calls: {dict(ends)}")
     parts = [[took for at, took in good if at // 5 == n] for n in range(seconds // 5)]
     print("  by 5 s:", ", ".join(f"{len(p) / 5:.0f}/s in {median(p or [0]):.1f} s" for p in parts))

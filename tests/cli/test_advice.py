@@ -286,7 +286,8 @@ def test_advice_about_a_running_cluster_works(shared: Local) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_advice_leads_from_no_cluster_to_a_first_key(tmp_path: Path) -> None:
-    user, port = User(Path("my cluster")), free_port()
+    user = User(Path("my cluster"))
+    port = free_port()
     with (
         local_cluster(tmp_path / "my cluster") as cluster,
         socket.create_server(("127.0.0.1", port)),
@@ -307,7 +308,8 @@ def test_advice_leads_from_no_cluster_to_a_first_key(tmp_path: Path) -> None:
         assert json.loads(measured.stdout)["protocol"] == "raft", "the genesis says pbft"
 
         cluster.settle()
-        already, has_quorum = user.types("up", 1), user.types("recover", 4)
+        already = user.types("up", 1)
+        has_quorum = user.types("recover", 4)
         stopped = user.follows(has_quorum, "down")
         assert "nothing runs" in user.follows(already, "down")
         user.follows(user.types("links", 4), "status", code=1)

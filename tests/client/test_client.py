@@ -89,7 +89,9 @@ async def test_a_member_is_reached_after_its_dns_name_gets_a_new_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The name of a recreated Pod briefly resolves to its old, dead address."""
-    resolve, place, asked = socket.getaddrinfo, ["127.0.0.9"], []
+    resolve = socket.getaddrinfo
+    place = ["127.0.0.9"]
+    asked = []
 
     def look_up(host: object, *rest: Any, **options: Any) -> object:
         if host != "moving.test":

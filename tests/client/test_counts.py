@@ -42,7 +42,8 @@ from support.client.members import OK, Members, results
 
 replace = msgspec.structs.replace
 KEYS = Members(9)
-REQUEST, UNSIGNED = bytes(32), bytes(64)
+REQUEST = bytes(32)
+UNSIGNED = bytes(64)
 Count = Iterator[Callable[..., Any]]
 
 
@@ -107,7 +108,9 @@ def through_the_log(history: History, kind: str) -> Count:
     collector = Collector(history.checker, REQUEST, UNSIGNED)
 
     def say(key: int, epoch: int) -> None:
-        number, scope, signer = history.number(key, epoch), history.scopes[epoch], KEYS.signers[key]
+        number = history.number(key, epoch)
+        scope = history.scopes[epoch]
+        signer = KEYS.signers[key]
         reply = Reply(REQUEST, 7, 3, OK, epoch, 1, number, UNSIGNED)
         busy = BusyReply(REQUEST, 1000, epoch, number, UNSIGNED)
         rejected = Rejected(REQUEST, "malformed", "no", epoch, number, UNSIGNED)
@@ -133,7 +136,8 @@ def read(history: History, *, serializable: bool) -> Count:
     request = core.poll(0).send[0][1].digest()
 
     def say(key: int, epoch: int) -> None:
-        number, content = history.number(key, epoch), results(RangeResponse())
+        number = history.number(key, epoch)
+        content = results(RangeResponse())
         reply = QueryReply(request, 7, 3, content, epoch, 1, number, UNSIGNED)
         core.received(history.peer(key), history.signed(key, reply, query_reply_signing_bytes), 0)
 
@@ -180,7 +184,8 @@ def receipts(history: History) -> Count:
     outbox.add(operation)
 
     def say(key: int, epoch: int) -> None:
-        number, signer = history.number(key, epoch), KEYS.signers[key]
+        number = history.number(key, epoch)
+        signer = KEYS.signers[key]
         outbox.receive(make_receipt("notes", operation.hash(), number, voters[epoch], signer))
 
     yield say
@@ -243,7 +248,8 @@ def test_liars_and_stolen_keys_cannot_choose_an_old_record(
 def test_signatures_of_the_newest_records_members_count(count: str, change: Change) -> None:
     """The first of them has not entered the new epoch yet."""
     steps = COUNTS[count](History(change))
-    say, believed = next(steps), next(steps)
+    say = next(steps)
+    believed = next(steps)
     for key in change.after:
         say(key, int(key != change.after[0]))
     assert believed()
@@ -273,7 +279,8 @@ def test_a_repeated_reply_is_counted_again_after_the_cluster_has_shrunk() -> Non
 @pytest.mark.parametrize("epoch", [0, 1])
 def test_a_linearizable_read_needs_members_that_have_entered_the_newest_epoch(epoch: int) -> None:
     steps = COUNTS["linearizable reads"](History(CHANGES["shrunk"]))
-    say, believed = next(steps), next(steps)
+    say = next(steps)
+    believed = next(steps)
     for key in CHANGES["shrunk"].after:
         say(key, epoch)
     assert bool(believed()) == (epoch == 1)

@@ -98,8 +98,10 @@ async def test_a_waiting_pull_passes_a_compaction_that_cancels_a_new_pull(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(recent_writes, "WRITES_MAX", 2)
-    driver, pages = Driver(), list[PulledEvents]()
-    session, answer = driver.open(), pages.append
+    driver = Driver()
+    pages = list[PulledEvents]()
+    session = driver.open()
+    answer = pages.append
     pulls = PendingPulls(
         driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
     )

@@ -151,7 +151,8 @@ async def test_a_watch_outlives_a_killed_primary_and_sees_a_lease_end(tmp_path: 
         primary = await primary_of(processes, client)
         processes.kill(primary)
         async with asyncio.timeout(60):
-            first, second = await anext(watch), await anext(watch)
+            first = await anext(watch)
+            second = await anext(watch)
         assert [event.type for event in (*first.events, *second.events)] == ["PUT", "DELETE"]
         for i in range(5):
             await client.put("k", str(i))

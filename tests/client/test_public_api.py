@@ -32,7 +32,8 @@ METHODS = {
 
 
 def undocumented_parts(method: Any) -> list[str]:
-    sections, signature = sections_of(method), inspect.signature(method)
+    sections = sections_of(method)
+    signature = inspect.signature(method)
     parameters = set(signature.parameters) - {"self"}
     missing = sorted(parameters ^ set(entries_of(sections.get("Args", ""))))
     if signature.return_annotation != "None" and not sections.get("Returns"):

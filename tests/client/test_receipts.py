@@ -160,7 +160,8 @@ def test_receipts_are_right_after_retries_and_lies_and_cannot_be_replayed(seed: 
     world.connect()
     tickets = [world.core.submit([put(n)], receipt=True) for n in range(8)]
     world.run(steps=40_000)
-    receipts, stored = [world.outcomes[ticket].receipt for ticket in tickets], world.read_all()
+    receipts = [world.outcomes[ticket].receipt for ticket in tickets]
+    stored = world.read_all()
     for n, receipt in enumerate(receipts):
         assert verified(receipt, world.members.genesis).revision == stored[put(n).key].mod_revision
     for wait_ms in (0, 10**9):  # also when the session is forgotten
@@ -257,7 +258,8 @@ def test_a_strangers_request_and_unchecked_records_are_refused() -> None:
 
 
 async def test_a_receipt_of_another_cluster_is_refused(client: Client, tmp_path: Path) -> None:
-    receipt, ours = (await client.put("a", "1", receipt=True)).receipt, History()
+    receipt = (await client.put("a", "1", receipt=True)).receipt
+    ours = History()
     sources = {"genesis": ours.hash, "anchor": ours.anchor(), "data_dir": ours.directory(tmp_path)}
     for name, source in sources.items():
         with pytest.raises(BadReceipt, match="belongs to the cluster"):
@@ -297,7 +299,8 @@ def mutated(value: Any, rng: random.Random) -> Any:
 
 @pytest.mark.parametrize("count", [1000, pytest.param(30_000, marks=pytest.mark.slow)])
 def test_fuzzed_receipts_are_refused_with_a_printable_reason(count: int) -> None:
-    history, rng = History(), random.Random(count)
+    history = History()
+    rng = random.Random(count)
     history.replace_member(3)
     good = history.receipt()
     tree = msgspec.msgpack.decode(good.removeprefix(FIRST_LINE))
@@ -312,7 +315,8 @@ def test_fuzzed_receipts_are_refused_with_a_printable_reason(count: int) -> None
 
 @pytest.mark.parametrize("source", ["anchor", "data_dir"])
 def test_stolen_keys_cannot_forge_a_current_receipt(source: str, tmp_path: Path) -> None:
-    history, thief = History(), History()
+    history = History()
+    thief = History()
     for number in range(3):
         history.replace_member(number)
     trusted = {source: history.anchor() if source == "anchor" else history.directory(tmp_path)}

@@ -84,7 +84,8 @@ def test_puts_and_renewals_do_not_wait_for_a_backlog_of_large_reads() -> None:
     for read in reads:
         world.submit(read)
     ((_, envelope),) = world.poll()
-    large, renewal = PutRequest(b"k", prev_kv=True), LeaseKeepAliveRequest(7)
+    large = PutRequest(b"k", prev_kv=True)
+    renewal = LeaseKeepAliveRequest(7)
     for operation in (large, renewal, PUT):
         world.submit(operation)
     answer(world, envelope, PutResponse(), Deferred(), Deferred(), members=(0, 1))
@@ -104,7 +105,8 @@ def test_a_call_that_was_partly_executed_is_never_reported_as_not_executed() -> 
     assert isinstance(world.outcomes[ticket], Unknown)
 
     world = opened()
-    partly, not_at_all = world.submit(PUT, PUT), world.submit(PUT)
+    partly = world.submit(PUT, PUT)
+    not_at_all = world.submit(PUT)
     ((_, envelope),) = world.poll()
     answer(world, envelope, PutResponse(), Deferred(), Deferred(), members=(0, 1))
     assert not world.core.cancel(partly)
@@ -114,7 +116,8 @@ def test_a_call_that_was_partly_executed_is_never_reported_as_not_executed() -> 
 def test_deferred_reads_are_repeated_without_the_log() -> None:
     asking = Asking()
     a, b = (RangeRequest(key, serializable=True) for key in (b"a", b"b"))
-    first, second = asking.core.submit([a]), asking.core.submit([a, b])
+    first = asking.core.submit([a])
+    second = asking.core.submit([a, b])
     query = asking.poll()[0][1]
     assert isinstance(query, Query)
     for member in range(3):
@@ -138,7 +141,8 @@ def test_a_lost_answer_is_repeated_without_the_large_results_of_others() -> None
     world.connect()
     world.submit(PutRequest(b"large", VALUE))
     world.run()
-    read, written = world.submit(RangeRequest(b"large")), world.submit(PUT)
+    read = world.submit(RangeRequest(b"large"))
+    written = world.submit(PUT)
     swapped = world.submit(PutRequest(b"large", VALUE, prev_kv=True))
     world.now_ms += 100
     ((_, envelope),) = world.poll()

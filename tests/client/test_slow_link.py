@@ -52,7 +52,8 @@ async def behind_proxy(
             place.client_proxy_port = free_port()
             await links.add(place.name, place.client_proxy_port, place.client_port)
         if trust == "Crash":
-            tasks.operator.trust, tasks.operator.protocol = trust, "raft"
+            tasks.operator.trust = trust
+            tasks.operator.protocol = "raft"
             tasks.operator.modes = ModePolicy(first="Datacenter")
         await tasks.bootstrap(Settings(request_timeout_ms=20_000))
         (path / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(tasks.genesis))
@@ -70,7 +71,9 @@ async def carrying(
     client: Client, links: Links, size_bytes: int, mbit: float = 1
 ) -> AsyncIterator[None]:
     """Slow the link down, and check that the block needs little more than `size_bytes`."""
-    links.rate_bps, links.delay_s, links.carried_bytes = mbit * 10**6, 0.05, 0
+    links.rate_bps = mbit * 10**6
+    links.delay_s = 0.05
+    links.carried_bytes = 0
     yield
     await client.put("last", "")  # its replies come after any repeated ones
     print(f"{links.carried_bytes / size_bytes:.2f} times the bytes")
@@ -186,8 +189,11 @@ async def test_a_gateway_keeps_a_lease_while_its_one_link_is_full(
         # About 10 s at 10 Mbit/s. One long reply comes from two members, because it is so slow.
         keys = [f"k/{n}" for n in range(300 if load == "delete" else 400)]
         await asyncio.gather(*(client.put(key, VALUE[:20_000]) for key in keys))
-        link.rate_bps, link.delay_s, link.carried_bytes = 10**7, 0.05, 0
-        lease, waits_bytes = (await call("lease/grant", TTL=5))["ID"], []
+        link.rate_bps = 10**7
+        link.delay_s = 0.05
+        link.carried_bytes = 0
+        lease = (await call("lease/grant", TTL=5))["ID"]
+        waits_bytes = []
         async with asyncio.TaskGroup() as group:
             downloading = group.create_task(download())
             while not downloading.done():
@@ -206,7 +212,8 @@ async def test_renewals_outlast_the_window_of_a_session_behind_a_large_reply(
     async with behind_proxy(tmp_path, limits=Limits(window=3)) as (client, links):
         lease = await client.lease_grant(60)
         await asyncio.gather(*(client.put(f"k/{n}", VALUE) for n in range(10)))
-        links.rate_bps, links.carried_bytes = 4 * 10**6, 0
+        links.rate_bps = 4 * 10**6
+        links.carried_bytes = 0
         large = asyncio.create_task(client.delete(prefix="k/", prev_kv=True, timeout_ms=60_000))
         await until(lambda: links.carried_bytes > 10_000, what="the reply is under way")
         for _ in range(6):

@@ -87,7 +87,8 @@ def members() -> Iterator[Loopback]:
 @pytest.fixture
 def client(members: Loopback, tmp_path: Path) -> Iterator[SyncClient]:
     """These members serve no documents, so the client edits offline."""
-    genesis, key = members.members.genesis, members.members.client
+    genesis = members.members.genesis
+    key = members.members.client
     with SyncClient.connect(genesis, key, documents_dir=tmp_path) as started:
         yield started
 
@@ -113,7 +114,8 @@ def test_scans_watches_and_leases_block(client: SyncClient) -> None:
 def test_locks_elections_updates_and_mirrors_block(client: SyncClient) -> None:
     lost = pytest.raises(dwcp.LockLost, match="key was deleted")
     with lost, client.mirror("k/") as mirror, client.election("post", "ann") as election:
-        snapshots, leaders = mirror.snapshots(), election.observe()
+        snapshots = mirror.snapshots()
+        leaders = election.observe()
         assert (dict(next(snapshots)), next(leaders).value) == ({}, b"ann")
         client.update("k/a", lambda _: {"k/a": election.leader().value}, guard=election.guard)
         assert next(snapshots)["k/a"] == mirror.get("k/a") == b"ann"
@@ -129,7 +131,8 @@ def test_other_threads_never_see_half_an_edit(client: SyncClient) -> None:
     assert next(changes).view == {}
     with ThreadPoolExecutor() as pool, doc.edit() as edit:
         edit.set("a", 1)
-        seen, changed = pool.submit(doc.view), pool.submit(next, doc.changes())
+        seen = pool.submit(doc.view)
+        changed = pool.submit(next, doc.changes())
         with pytest.raises(TimeoutError):
             seen.result(0.05)
         edit.set("b", 2)
@@ -167,7 +170,8 @@ def test_a_callback_runs_in_the_callers_thread_and_may_use_the_client(client: Sy
 
 
 def test_an_interrupted_call_is_cancelled() -> None:
-    thread, cancelled = LoopThread(), threading.Event()
+    thread = LoopThread()
+    cancelled = threading.Event()
 
     async def forever() -> None:
         try:
@@ -212,7 +216,8 @@ def test_an_interrupt_just_after_a_lock_is_acquired_releases_it(client: SyncClie
 @pytest.mark.slow
 def test_renewals_continue_during_an_edit_and_an_update(client: SyncClient) -> None:
     def wait_for_a_renewal(*_: object) -> dict[str, str]:
-        keeper, now_s = lock._inner._keeper, time.monotonic()
+        keeper = lock._inner._keeper
+        now_s = time.monotonic()
         asyncio.run(until(lambda: keeper._renewed_s > now_s, what="a renewal"))
         return {}
 

@@ -88,7 +88,8 @@ def test_allocated_space_has_the_size_that_was_asked_for(tmp_path: Path) -> None
 
 
 def test_offline_edits_are_kept_in_a_file_that_one_client_uses_at_a_time(tmp_path: Path) -> None:
-    genesis, path = genesis_at(1), tmp_path / "my données"
+    genesis = genesis_at(1)
+    path = tmp_path / "my données"
     with SyncClient.connect(genesis, KEY, documents_dir=path) as client:
         with client.doc("notes").edit() as edit:
             edit.set("title", "déjà\nvu")

@@ -12,8 +12,12 @@ from dwcp.sync import SyncClient
 from support.console import browser as browsing
 from support.console.cluster import Cluster, running
 
-browser, context, page = browsing.browser, browsing.context, browsing.page
-packages, axe, picture = browsing.packages, browsing.axe, browsing.picture
+browser = browsing.browser
+context = browsing.context
+page = browsing.page
+packages = browsing.packages
+axe = browsing.axe
+picture = browsing.picture
 
 
 @pytest.fixture(scope="module")

@@ -41,7 +41,8 @@ async def test_the_lease_of_a_lock_or_election_names_its_program(tmp_path: Path)
 @pytest.mark.thorough
 async def test_a_panel_costs_what_it_shows(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
-        gateway, lease = await members.gateway(), await members.admin.lease_grant(600)
+        gateway = await members.gateway()
+        lease = await members.admin.lease_grant(600)
         for value in ("old" * 1000, "new"):
             await members.admin.put("key", value)
         for folder in range(5):

@@ -79,12 +79,11 @@ async def test_a_keystroke_that_is_repeated_after_a_timeout_is_applied_once() ->
 @pytest.mark.slow
 async def test_documents_are_dropped_at_the_limit_and_no_edit_is_lost(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members, members.client(0) as client, asyncio.timeout(120):
-        backend, console = (
-            Backend(client, 60_000),
-            documents.OpenDocuments(open_max=4, sync_ms=60_000),
-        )
+        backend = Backend(client, 60_000)
+        console = documents.OpenDocuments(open_max=4, sync_ms=60_000)
         first = await console.open(backend, "a")
-        window, copy = first.versions(backend), weakref.ref(synchronizer_of(first.doc))
+        window = first.versions(backend)
+        copy = weakref.ref(synchronizer_of(first.doc))
         await anext(window)
         for name in "bcd":
             await console.open(backend, name)

@@ -15,7 +15,8 @@ def at_revision(*revisions: int) -> Overview:
 
 @pytest.mark.thorough
 def test_every_span_is_covered_by_a_bounded_number_of_samples() -> None:
-    history, now_s = ChartHistory(), 1
+    history = ChartHistory()
+    now_s = 1
     for step_s in [300] * 600 + [5] * 800 + [1] * 400:
         now_s += step_s
         history.note(at_revision(*[10 * now_s] * 4), now_s)

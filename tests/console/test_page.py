@@ -404,7 +404,8 @@ def test_another_site_cannot_start_an_action(page: Page, console: str) -> None:
 def test_actions_are_previewed_and_change_the_manifest(
     page: Page, context: BrowserContext, console: str, cluster: Cluster, axe: Check, picture: Keep
 ) -> None:
-    manifest, overview = cluster.root / "manifest.yaml", context.new_page()
+    manifest = cluster.root / "manifest.yaml"
+    overview = context.new_page()
     overview.goto(console)
     before = manifest.read_text()
     page.goto(f"{console}#/actions")
@@ -438,7 +439,8 @@ def test_actions_are_previewed_and_change_the_manifest(
     expect(members.get_by_role("row", name=new)).to_contain_text("Votes", timeout=90_000)
     expect(members).not_to_contain_text("quickstart-1")
     timeline = overview.get_by_role("region", name="Timeline")
-    joined, more = timeline.get_by_text(f"{new} joined"), timeline.get_by_text("Show all")
+    joined = timeline.get_by_text(f"{new} joined")
+    more = timeline.get_by_text("Show all")
     expect(joined.or_(more).first).to_be_visible()
     if not joined.is_visible():  # members that pause for the switch can fill the short list
         more.click()

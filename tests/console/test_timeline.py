@@ -11,7 +11,8 @@ HEALTHY = overview_of(*map(report, NAMES))
 
 
 def test_epochs_between_two_polls_are_all_described_by_their_records() -> None:
-    epochs, timeline = Epochs(), Timeline()
+    epochs = Epochs()
+    timeline = Timeline()
     more = tuple(epochs.replace_member(0).record.members[0] for _ in range(3))
     records = [RECORD]
     for change in ({"members": RECORD.members + more}, {"protocol": "raft"}):
@@ -30,7 +31,8 @@ def test_epochs_between_two_polls_are_all_described_by_their_records() -> None:
 
 
 def test_earlier_epochs_have_no_time_and_dropped_records_are_mentioned() -> None:
-    epochs, timeline = Epochs(), Timeline()
+    epochs = Epochs()
+    timeline = Timeline()
     newest = [epochs.next() for _ in range(3)][-1].record
     timeline.note(overview_of(*(report(name, epoch=3) for name in NAMES)), RECORD, 10)
     timeline.note(overview_of(), newest, 20)
@@ -42,7 +44,8 @@ def test_earlier_epochs_have_no_time_and_dropped_records_are_mentioned() -> None
 
 def test_each_change_is_shown_once() -> None:
     newer = [report(name, view=2, primary=NAMES[1]) for name in NAMES[1:]]
-    disagreeing, timeline = overview_of(newer[0], report(NAMES[2])), Timeline()
+    disagreeing = overview_of(newer[0], report(NAMES[2]))
+    timeline = Timeline()
     for current in (HEALTHY, disagreeing, overview_of(*newer), overview_of(*newer)):
         timeline.note(current, RECORD, 1)
     assert [event.text for event in timeline.events([])] == [

@@ -103,7 +103,8 @@ def test_linked_functions_exist() -> None:
 
 
 def test_every_page_can_be_reached_from_the_index() -> None:
-    reached, left = set(), [ROOT / "docs" / "README.md"]
+    reached = set()
+    left = [ROOT / "docs" / "README.md"]
     while left:
         page = left.pop()
         reached.add(page)

@@ -87,7 +87,8 @@ def test_every_command_is_run(name: str) -> None:
 
 
 def test_a_command_without_a_test_is_reported(tmp_path: Path) -> None:
-    name, page = "how-to/members.md", tmp_path / "members.md"
+    name = "how-to/members.md"
+    page = tmp_path / "members.md"
     added = "1. Then:\n   ```sh\n   dwcp scale \\\n     --replicas 10  # more\n   ```\n"
     page.write_text((pages.DOCS / name).read_text() + added)
     assert unrun(name, page) == ["dwcp scale --replicas 10"]

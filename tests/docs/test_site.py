@@ -24,7 +24,9 @@ ROOT = Path(__file__).resolve().parents[2]
 OTHER_HOST = re.compile(r"(?i)(?:^|[\s,])(?:https?:)?//\S+")
 LOADED_BY_STYLE = re.compile(r"""(?i)(?:url\(|@import)\s*["']?((?:https?:)?//[^\s"')]+)""")
 
-browser, context, page = browsing.browser, browsing.context, browsing.page
+browser = browsing.browser
+context = browsing.context
+page = browsing.page
 packages = browsing.packages
 
 

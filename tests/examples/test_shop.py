@@ -57,7 +57,9 @@ class Service:
     """The shop under one kind of server, with the sales that it has confirmed."""
 
     def __init__(self, kind: str, folder: Path) -> None:
-        self.kind, self.folder, (self.port,) = kind, folder, ports.choose(1)
+        self.kind = kind
+        self.folder = folder
+        (self.port,) = ports.choose(1)
         self.confirmed: dict[str, Sale] = {}
         self.closing = threading.Event()
         self.env = {
@@ -118,7 +120,8 @@ class Service:
 
     @contextmanager
     def _by_queue(self) -> Iterator[Buy]:
-        command, pipe = ["python", "-c", CELERY_BUYER], subprocess.PIPE
+        command = ["python", "-c", CELERY_BUYER]
+        pipe = subprocess.PIPE
         with subprocess.Popen(
             command, cwd=self.folder, env=self.env, stdin=pipe, stdout=pipe, text=True
         ) as buyer:

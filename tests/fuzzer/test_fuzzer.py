@@ -86,7 +86,8 @@ def test_no_operation_changes_an_append_only_key() -> None:
 def test_the_fuzzer_finds_a_hole_in_append_only_prefixes(
     owner: type, name: str, right: str, wrong: str, finding: str
 ) -> None:
-    method, planted = getattr(owner, name), {}
+    method = getattr(owner, name)
+    planted = {}
     source = textwrap.dedent(inspect.getsource(method))
     assert source.count(right) == 1
     exec(source.replace(right, wrong), method.__globals__, planted)

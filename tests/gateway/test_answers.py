@@ -356,7 +356,8 @@ async def test_errors_users_and_roles_match_etcd(etcd: aiohttp.ClientSession) ->
 async def test_etcd_and_dwcp_give_the_same_answers(
     etcd: aiohttp.ClientSession, tell: Callable[[str], None]
 ) -> None:
-    cases, different = load(), set()
+    cases = load()
+    different = set()
     async with running() as gateway, aiohttp.ClientSession(gateway.url) as dwcp:
         stores = Store(etcd), Store(dwcp)
         for case in cases:

@@ -64,8 +64,10 @@ class Ports:
 async def serving(files: TlsFiles) -> AsyncIterator[Ports]:
     async with AsyncExitStack() as stack:
         gateway = await stack.enter_async_context(running())
-        backends, metrics = Backends(gateway.backend), gateway.metrics
-        runner, rpc = JsonServer(backends, metrics).runner(), RpcServer(backends, metrics)
+        backends = Backends(gateway.backend)
+        metrics = gateway.metrics
+        runner = JsonServer(backends, metrics).runner()
+        rpc = RpcServer(backends, metrics)
         port = await stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0, files))
         probes = HttpServer(probes_runner(gateway.backend, metrics, KubeletProbes(lambda: False)))
         stack.push_async_callback(probes.close)
@@ -112,7 +114,8 @@ async def test_refused_clients_are_counted_and_a_new_authority_needs_no_restart(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "next").mkdir()
-    authority, following = Authority(tmp_path), Authority(tmp_path / "next")
+    authority = Authority(tmp_path)
+    following = Authority(tmp_path / "next")
     trusted = tmp_path / "clients.crt"
     trusted.write_bytes((tmp_path / "ca.crt").read_bytes())
     newcomer = trusting(authority, following.issue("newcomer"))
@@ -135,7 +138,8 @@ async def test_refused_clients_are_counted_and_a_new_authority_needs_no_restart(
 @pytest.mark.thorough
 async def test_a_migration_uses_a_renewed_client_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
-    pair, trusted = authority.issue("proxy", days=-0.5), tmp_path / "ca.crt"
+    pair = authority.issue("proxy", days=-0.5)
+    trusted = tmp_path / "ca.crt"
     async with serving(replace(authority.issue("gateway"), authority=trusted)) as ports:
         channel = GrpcChannel(
             [ports.url], partial(tls_context, trusted, pair.certificate, pair.key)

@@ -184,7 +184,8 @@ async def test_etcdctl_manages_users_and_roles(ctl: Etcdctl, gateway: Running) -
     await ctl.run("user", "add", "ann", "--new-user-password", "secret")
     await ctl.run("user", "grant-role", "ann", "web")
     assert "Authentication Enabled" in await ctl.run("auth", "enable"), "it gives root its role"
-    root, ann = ("--user", "root:secret"), ("--user", "ann:secret")
+    root = ("--user", "root:secret")
+    ann = ("--user", "ann:secret")
     assert await ctl.run(*root, "user", "get", "ann") == ["User: ann", "Roles: web"]
     shown = await ctl.run(*root, "role", "get", "web")
     assert "\t[web/, web0) (prefix web/)" in shown

@@ -14,7 +14,8 @@ from dwcp_gateway.proto.health_pb2 import HealthCheckRequest, HealthCheckRespons
 from dwcp_gateway.services import maintenance
 from support.gateway.harness import Running
 
-SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
+SERVING = HealthCheckResponse.SERVING
+NOT_SERVING = HealthCheckResponse.NOT_SERVING
 CODEC = (HealthCheckRequest.SerializeToString, HealthCheckResponse.FromString)
 PATHS = (
     "/health",
@@ -42,7 +43,8 @@ async def test_health_follows_alarms_and_outages(
         await maintenance.alarm(gateway.backend, pb.AlarmRequest(action=action, alarm=name))
 
     async with aiohttp.ClientSession(gateway.url) as http, asyncio.timeout(60):
-        watching, other = watch(HealthCheckRequest()), HealthCheckRequest(service="other")
+        watching = watch(HealthCheckRequest())
+        other = HealthCheckRequest(service="other")
         assert (await watching.read()).status == SERVING
         assert (await watch(other).read()).status == HealthCheckResponse.SERVICE_UNKNOWN
         assert await check(other).code() is grpc.StatusCode.NOT_FOUND

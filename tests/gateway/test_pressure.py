@@ -43,7 +43,8 @@ from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import PUT, RANGE, RANGE_MESSAGE, RawClient, raw_client
 from support.wait import until
 
-WATCH, AUTHENTICATE = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Auth/Authenticate"
+WATCH = "/etcdserverpb.Watch/Watch"
+AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 STALL_S_MAX = 0.5
 """Processor time, so a busy machine does not matter. Without limits, a case takes seconds."""
 CANCEL = (8).to_bytes(4)
@@ -70,11 +71,14 @@ def message_prefix(size: int) -> bytes:
 @asynccontextmanager
 async def no_stall() -> AsyncIterator[None]:
     """Fails if one iteration of the event loop takes too long meanwhile."""
-    longest_s, last_s, loop = 0.0, thread_time(), asyncio.get_running_loop()
+    longest_s = 0.0
+    last_s = thread_time()
+    loop = asyncio.get_running_loop()
 
     def tick() -> None:
         nonlocal longest_s, last_s, timer
-        longest_s, last_s = max(longest_s, thread_time() - last_s), thread_time()
+        longest_s = max(longest_s, thread_time() - last_s)
+        last_s = thread_time()
         timer = loop.call_later(0.001, tick)
 
     timer = loop.call_later(0.001, tick)
@@ -155,7 +159,8 @@ def test_the_largest_flat_transaction_fits_into_a_json_request() -> None:
 
 async def test_nothing_is_decompressed() -> None:
     async with running() as gateway, aiohttp.ClientSession(gateway.url) as http:
-        body, headers = gzip.compress(b'{"key": "aw=="}'), {"Content-Encoding": "gzip"}
+        body = gzip.compress(b'{"key": "aw=="}')
+        headers = {"Content-Encoding": "gzip"}
         async with http.post("/v3/kv/range", data=body, headers=headers) as answer:
             assert answer.status == 400
         async with http.ws_connect("/v3/watch", compress=15) as socket:
@@ -188,7 +193,8 @@ async def test_a_client_that_does_not_read_is_disconnected(size: int) -> None:
             opened(client, 40),
             *(frame(DATA, END_STREAM, number, RANGE_MESSAGE) for number in range(1, 80, 2)),
         )
-        name, reason = "dwcp_refusals_total", {"limit": "too-much-memory", "owner": "other"}
+        name = "dwcp_refusals_total"
+        reason = {"limit": "too-much-memory", "owner": "other"}
         await until(
             lambda: gateway.metrics.registry.get_sample_value(name, reason), what="eviction"
         )
@@ -216,7 +222,8 @@ async def test_an_event_for_many_streams_is_not_kept_beyond_the_memory_limit(
     monkeypatch: pytest.MonkeyPatch, encoding: str
 ) -> None:
     limits = GatewayLimits(trusted=replace(listener.TRUSTED, held_bytes=3_000_000))
-    queued, answer = [], http2.Http2Connection.answer
+    queued = []
+    answer = http2.Http2Connection.answer
 
     def count(connection: Any, stream: Any, head: bytes, data: bytes, tail: bytes) -> None:
         queued.append(len(data))
@@ -226,7 +233,8 @@ async def test_an_event_for_many_streams_is_not_kept_beyond_the_memory_limit(
     async with running(limits=limits) as gateway, raw_client(gateway) as client:
         await open_watches(client, 100, encoding)
         await gateway.client.put(b"k", bytes(500_000))
-        name, reason = "dwcp_refusals_total", {"limit": "too-much-memory", "owner": "other"}
+        name = "dwcp_refusals_total"
+        reason = {"limit": "too-much-memory", "owner": "other"}
         await until(
             lambda: gateway.metrics.registry.get_sample_value(name, reason), what="eviction"
         )
@@ -238,9 +246,11 @@ async def test_answers_are_compressed_in_turns_and_then_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     limits = GatewayLimits(trusted=replace(listener.TRUSTED, turn_s=1e-6))
-    loop, compressobj = asyncio.get_running_loop(), zlib.compressobj
+    loop = asyncio.get_running_loop()
+    compressobj = zlib.compressobj
     answers: list[Any] = []
-    at_once, peaks = [], []
+    at_once = []
+    peaks = []
 
     def compressor(*arguments: Any, **keywords: Any) -> Any:
         at_once.append(None)
@@ -304,7 +314,8 @@ async def test_the_console_takes_only_a_small_body_from_strangers(tmp_path: Path
 
 
 async def test_callers_of_health_share_checks_that_began_after_they_asked() -> None:
-    began, may_end = [], asyncio.Event()
+    began = []
+    may_end = asyncio.Event()
 
     async def check() -> str:
         began.append(number := len(began))
@@ -327,7 +338,8 @@ async def test_a_flood_of_health_checks_does_not_fill_the_log() -> None:
             async with http.get("/health") as answer:
                 return answer.status
 
-        checks, ask = [], gateway.client.store_status
+        checks = []
+        ask = gateway.client.store_status
         gateway.client.store_status = lambda **how: checks.append(1) or ask(**how)  # type: ignore[method-assign,func-returns-value]
         assert set(await asyncio.gather(*(status() for _ in range(100)))) == {200}
         assert len(checks) < 50

@@ -43,7 +43,8 @@ class Endpoint:
     def __init__(self, directory: Path, processes: Processes) -> None:
         self.port = free_port()
         self.address = f"127.0.0.1:{self.port}"
-        self._processes, self._victim = processes, processes.places[0]
+        self._processes = processes
+        self._victim = processes.places[0]
         self._log = directory / "gateway.log"
         asyncio.run(self._bootstrap(directory))
         with self._log.open("wb") as out:
@@ -157,7 +158,8 @@ def test_coredns_resolves_the_stored_records(
     endpoint: Endpoint, tell: Tell, tmp_path: Path
 ) -> None:
     """A DNS record is created, changed and deleted."""
-    port, key = free_port(), "/skydns/test/web"
+    port = free_port()
+    key = "/skydns/test/web"
     (tmp_path / "Corefile").write_text(
         f"test:{port} {{\nbind 127.0.0.1\nerrors\netcd {{\nendpoint {endpoint.address}\n}}\n}}\n"
     )
@@ -215,7 +217,8 @@ def test_seaweedfs_stores_a_file_with_a_long_path(
     folder = "/" + "/".join(letter * 240 for letter in "abcdefgh")
 
     def call(method: str, path: str, data: bytes | None = None) -> bytes:
-        url, headers = f"http://127.0.0.1:{ports['filer']}{path}", {"Accept": "application/json"}
+        url = f"http://127.0.0.1:{ports['filer']}{path}"
+        headers = {"Accept": "application/json"}
         request = urllib.request.Request(url, data, headers, method=method)
         with urllib.request.urlopen(request, timeout=RUN_S) as answer:
             return bytes(answer.read())

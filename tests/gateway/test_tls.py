@@ -49,7 +49,8 @@ async def secured(files: TlsFiles) -> AsyncIterator[int]:
 def served_certificate(port: int) -> bytes:
     """The certificate served on a port, in DER format."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     with (
         socket.create_connection(("127.0.0.1", port), timeout=20) as plain,
@@ -64,7 +65,8 @@ def negotiated_protocol(port: int, *offered: str) -> str | None:
     """The protocol that the server selects from those that a client offers with TLS 1.2."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.maximum_version = ssl.TLSVersion.TLSv1_2
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(offered)
     with (
         socket.create_connection(("127.0.0.1", port), timeout=20) as plain,
@@ -192,7 +194,8 @@ http {{
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", PROXIES)
 async def test_grpc_and_json_work_through_a_proxy(tmp_path: Path, name: str) -> None:
-    program, front = debian_with(name) / "usr" / "sbin" / name, free_port()
+    program = debian_with(name) / "usr" / "sbin" / name
+    front = free_port()
     files = Authority(tmp_path).issue("gateway")
     (tmp_path / "both.pem").write_bytes(files.certificate.read_bytes() + files.key.read_bytes())
     trust = ssl.create_default_context(cafile=tmp_path / "ca.crt")

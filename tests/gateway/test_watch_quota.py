@@ -36,7 +36,8 @@ async def test_the_watch_quota_covers_all_streams_of_a_caller() -> None:
         grpc.aio.insecure_channel(gateway.address) as channel,
     ):
         Backends(gateway.backend).count_refusals(gateway.metrics.refusals)
-        first, second = WatchStream(channel), WatchStream(channel)
+        first = WatchStream(channel)
+        second = WatchStream(channel)
         await first.create(bytes(3 * WATCH_BYTES), watch_id=9)
         assert ended(await first.next()) == 9, "long keys count"
         for stream in (first, first, second, second, second):
@@ -80,7 +81,8 @@ async def test_a_caller_with_all_watches_loses_half_of_them_to_another() -> None
 async def test_a_large_event_is_not_copied_for_watches_whose_caller_does_not_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    built, build = [], watches.WatchCall._responses_of
+    built = []
+    build = watches.WatchCall._responses_of
 
     def counted(*arguments: Any) -> Any:
         built.append(1)

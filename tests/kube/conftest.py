@@ -69,7 +69,8 @@ def conditions_recover(request: pytest.FixtureRequest) -> Iterator[None]:
     if "namespace" not in request.fixturenames:
         yield
         return
-    sandbox, name = request.getfixturevalue("sandbox"), request.getfixturevalue("namespace")
+    sandbox = request.getfixturevalue("sandbox")
+    name = request.getfixturevalue("namespace")
     yield
     began = time.monotonic()
     sandbox.wait_until(lambda: "; ".join(product.unhealthy(sandbox, name)), 60)

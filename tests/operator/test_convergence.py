@@ -132,10 +132,14 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(what=st.sampled_from(FAULTS), number=numbers, then=rounds)
     def fail(self, what: str, number: int, then: int) -> None:  # noqa: C901 - a case each
-        kube, self.has_failed = self.world.kube, True
-        nodes, pods = [*kube.all("nodes").values()], [*kube.all("pods").values()]
-        node, pod = nodes[number % len(nodes)], pods[number % len(pods)] if pods else None
-        name, zone = node["metadata"]["name"], node["metadata"]["labels"][ZONE]
+        kube = self.world.kube
+        self.has_failed = True
+        nodes = [*kube.all("nodes").values()]
+        pods = [*kube.all("pods").values()]
+        node = nodes[number % len(nodes)]
+        pod = pods[number % len(pods)] if pods else None
+        name = node["metadata"]["name"]
+        zone = node["metadata"]["labels"][ZONE]
         claim = pod and kube.claim_of(pod)
         match what:
             case "pod" if pod:
@@ -230,7 +234,8 @@ class Cluster(RuleBasedStateMachine):
 
 def explore(examples: int, number: int, steps: int = 10) -> None:
     """DWCP_SEED repeats a run, and then shrinks its failure."""
-    given, test = os.environ.get("DWCP_SEED"), os.environ["PYTEST_CURRENT_TEST"].split()[0]
+    given = os.environ.get("DWCP_SEED")
+    test = os.environ["PYTEST_CURRENT_TEST"].split()[0]
     number = int(given or number)
     print(f"replay: DWCP_SEED={number} DWCP_TEST_FACTOR={FACTOR} .venv/bin/pytest '{test}'")
     chosen = settings(

@@ -92,7 +92,8 @@ def test_a_missing_or_changed_value_is_a_loss() -> None:
 
 
 def test_refusals_accusations_and_losses_reach_the_timeline(tmp_path: Path) -> None:
-    recorder, registry = Recorder(Sandbox(), tmp_path / "events"), CollectorRegistry()
+    recorder = Recorder(Sandbox(), tmp_path / "events")
+    registry = CollectorRegistry()
     Refusals(registry).count("logins")
     for _ in range(2):
         recorder.take_metrics("gateway", "a", generate_latest(registry).decode())

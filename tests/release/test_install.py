@@ -82,7 +82,8 @@ def empty_sandbox(files: Path) -> Iterator[Sandbox]:
 def test_the_files_run_a_cluster_on_kubernetes(
     files: Path, empty_sandbox: Sandbox, tool: str
 ) -> None:
-    sandbox, operator = empty_sandbox, f"{files}/dwcp-operator-{VERSION}"
+    sandbox = empty_sandbox
+    operator = f"{files}/dwcp-operator-{VERSION}"
     if tool == "kubectl":
         sandbox.kubectl("apply", f"--filename={operator}.yaml")
     else:
@@ -99,7 +100,8 @@ def test_the_files_run_a_cluster_on_kubernetes(
 @pytest.mark.parametrize("architecture", image.MACHINES)
 def test_the_image_runs(files: Path, architecture: str, tmp_path: Path) -> None:
     store = (f"--root={tmp_path}/store", f"--runroot={tmp_path}/run", "--storage-driver=vfs")
-    buildah, machine = partial(commands.run, "buildah", *store), image.MACHINES[architecture]
+    buildah = partial(commands.run, "buildah", *store)
+    machine = image.MACHINES[architecture]
     buildah("from", "--name=dwcp", f"--arch={architecture}", f"oci-archive:{files / ARCHIVE}")
     config = json.loads(buildah("inspect", "dwcp"))["OCIv1"]["config"]
     assert config["User"] == "65532:65532"

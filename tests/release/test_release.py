@@ -127,7 +127,8 @@ class Installed(NamedTuple):
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installed]:
-    folder, port = tmp_path_factory.mktemp("wheel"), free_port()
+    folder = tmp_path_factory.mktemp("wheel")
+    port = free_port()
     dwcp = install(folder / "venv", f"{release.build_wheel(folder)}[server]") / "dwcp"
     try:
         run_in(folder, dwcp, "up", "--detach", "--gateway", str(port))

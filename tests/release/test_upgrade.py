@@ -292,7 +292,8 @@ def test_a_cluster_with_another_format_is_refused_and_left_as_it_is(
     cluster: Local,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    old, folder = Local(cluster.root), tmp_path_factory.mktemp("other")
+    old = Local(cluster.root)
+    folder = tmp_path_factory.mktemp("other")
     constants = shutil.copytree(ROOT / "client/dwcp", folder / "dwcp") / "wire/constants.py"
     constants.write_text(
         constants.read_text().replace("STATE_FORMAT: Final =", "STATE_FORMAT = 1 +")

@@ -73,7 +73,9 @@ async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
 
 async def test_a_slow_start_does_not_prolong_the_next_fail_over(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
-        client, http, (slow, *others) = await cluster.bootstrap(), cluster.http, cluster.places
+        client = await cluster.bootstrap()
+        http = cluster.http
+        (slow, *others) = cluster.places
         for place in cluster.places:
             await cluster.stop(place)
         process = cluster.start(slow)

@@ -40,7 +40,8 @@ NEVER_REFUSED = {
 @pytest.mark.slow
 async def test_mutated_frames_change_nothing(tmp_path: Path) -> None:
     print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_TEST_FACTOR={FACTOR} pytest {__name__}")
-    tally, draw = Tally(FRAMES), Random(SEED)
+    tally = Tally(FRAMES)
+    draw = Random(SEED)
     for target in targets(tmp_path):
         target.disturb(tally, draw)
     print("\n".join(tally.lines()))

@@ -100,7 +100,8 @@ async def test_the_page_shows_what_a_lone_write_costs(tmp_path: Path, rewrite: b
     pbft, raft = [await _measured(tmp_path, protocol) for protocol in PROTOCOLS]
     lines = ["| four members together | PBFT | Raft |", "|---|---|---|"]
     lines += [f"| {about} | {pbft[what]} | {raft[what]} |" for what, about in ROWS.items()]
-    table, page = "\n".join(lines), PAGE.read_text()
+    table = "\n".join(lines)
+    page = PAGE.read_text()
     if rewrite:
         PAGE.write_text(rewritten(page, "lone-write", table))
     assert between(PAGE.read_text(), "lone-write").strip() == table

@@ -70,7 +70,9 @@ def test_a_port_without_a_host_serves_both_families(loop: Loop) -> None:
 
 def disable_ipv6_in_this_thread() -> None:
     """Let socket(AF_INET6) fail as it does with ipv6.disable=1, by a seccomp filter."""
-    load, jump_if_equal, give = 0x20, 0x15, 0x06
+    load = 0x20
+    jump_if_equal = 0x15
+    give = 0x06
     program = [
         (load, 0, 0, 0),  # the system call
         (jump_if_equal, 0, 3, SOCKET_CALL),
@@ -80,7 +82,10 @@ def disable_ipv6_in_this_thread() -> None:
         (give, 0, 0, 0x7FFF_0000),  # allow
     ]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *one) for one in program))
-    prctl, no_new_privileges, seccomp, by_filter = ctypes.CDLL(None).prctl, 38, 22, 2
+    prctl = ctypes.CDLL(None).prctl
+    no_new_privileges = 38
+    seccomp = 22
+    by_filter = 2
     assert prctl(no_new_privileges, *map(ctypes.c_ulong, (1, 0, 0, 0))) == 0
     assert prctl(seccomp, by_filter, struct.pack("HP", len(program), ctypes.addressof(code))) == 0
     assert not socket.has_dualstack_ipv6()

@@ -41,8 +41,10 @@ def test_uvloop_still_needs_the_workaround() -> None:
 
 
 async def connect_with_tls(pem: Path) -> tuple[asyncio.Transport, ssl.SSLSocket]:
-    ours, theirs = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    ours.check_hostname, ours.verify_mode = False, ssl.CERT_NONE
+    ours = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    theirs = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ours.check_hostname = False
+    ours.verify_mode = ssl.CERT_NONE
     theirs.load_cert_chain(pem)
     loop = asyncio.get_running_loop()
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -60,7 +62,8 @@ def test_only_plain_uvloop_logs_a_write_after_its_end(
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    key, pem = self_signed.make_key_pem(), tmp_path / "peer.pem"
+    key = self_signed.make_key_pem()
+    pem = tmp_path / "peer.pem"
     pem.write_bytes(key + self_signed.make_certificate_pem(key, "peer"))
     with asyncio.Runner(loop_factory=new_loop) as runner:
         transport, peer = runner.run(connect_with_tls(pem))

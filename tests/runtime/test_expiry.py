@@ -16,7 +16,8 @@ DAY_S = 86_400
 def test_a_chain_expires_with_its_first_certificate_and_authorities_may_be_old(
     tmp_path: Path,
 ) -> None:
-    authority, now_s = Authority(tmp_path), time.time()
+    authority = Authority(tmp_path)
+    now_s = time.time()
 
     def days_left(*listed: tuple[str, float], is_authority: bool) -> float:
         files = (authority.issue(name, days=days) for name, days in listed)

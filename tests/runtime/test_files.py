@@ -55,7 +55,8 @@ def test_an_unfinished_write_neither_shows_nor_blocks_another_writer(tmp_path: P
 def test_the_content_is_synced_before_the_rename_and_the_directory_after_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, syncs = tmp_path / "file", []
+    path = tmp_path / "file"
+    syncs = []
 
     def fsync(fd: int) -> None:
         status = os.fstat(fd)

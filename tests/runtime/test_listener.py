@@ -27,7 +27,8 @@ from dwcp_runtime.listener import Accepted, Listener
 from support.replica.authority import Authority
 from support.wait import until
 
-FLOODER, OTHER = "127.0.0.2", "127.0.0.1"
+FLOODER = "127.0.0.2"
+OTHER = "127.0.0.1"
 Run = Callable[[Coroutine[Any, Any, None]], None]
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -100,7 +101,8 @@ def test_all_data_arrives_in_order(
     run: Run, context: ssl.SSLContext | None, lift: Callable[[Accepted], None] | None
 ) -> None:
     """The server pauses after each slice, and lifts the limits while data is waiting."""
-    sent, received = os.urandom(600_000), bytearray()
+    sent = os.urandom(600_000)
+    received = bytearray()
 
     def take(connection: Accepted, data: bytes) -> None:
         received.extend(data)

@@ -44,7 +44,8 @@ def test_only_refusals_that_go_on_are_lasting(
 
 
 def test_a_gateway_reports_each_limit_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
-    counted, notes = Refusals(CollectorRegistry()), list[RefusalNote]()
+    counted = Refusals(CollectorRegistry())
+    notes = list[RefusalNote]()
     counted.on_note = notes.append
     for time_s in (0, 0.1, 0.9, 1.1, 1.2):
         monkeypatch.setattr(refusals, "monotonic", lambda time_s=time_s: time_s)

@@ -51,7 +51,8 @@ async def test_answers_within_the_measured_time_are_counted(kind: str) -> None:
 @pytest.mark.thorough
 async def test_refused_calls_do_not_count_as_part_of_an_envelope() -> None:
     async with Loopback(time.time_ns() // 1_000_000) as loopback:
-        members, limits = loopback.members, Limits(waiting_operations_max=1)
+        members = loopback.members
+        limits = Limits(waiting_operations_max=1)
         async with Client.connect(members.genesis, members.client, limits=limits) as client:
             load = Benchmark("write", 50, 8, 0.2, 0.0, 5, serializable=False)
             await load.run(client)

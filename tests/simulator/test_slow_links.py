@@ -41,7 +41,8 @@ class Cluster:
         )
         self.run = Simulation(scenario)
         self.world, self.hosts = self.run.world, self.run.hosts
-        self.world.narrow, self.world.steps_max = True, 10**6
+        self.world.narrow = True
+        self.world.steps_max = 10**6
         self.links: list[Link] = []
         self.puts = 0
         self.patience_ms = 120_000

@@ -79,7 +79,10 @@ def _fill(cluster: Local, folder: Path) -> None:
 
 
 def _without_logs(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
+    entry.uid = 0
+    entry.gid = 0
+    entry.uname = ""
+    entry.gname = ""
     return None if entry.name.endswith(".log") else entry
 
 

@@ -106,7 +106,8 @@ async def test_former_members_leave_no_connections_or_metrics(tmp_path: Path) ->
     limits = NodeLimits(former_shown_max=1)
     async with Tasks(tmp_path, limits=limits) as cluster:
         raw = await cluster.bootstrap()
-        http, places = cluster.http, list(cluster.places)
+        http = cluster.http
+        places = list(cluster.places)
         async with Client.connect(cluster.genesis, cluster.client) as client:
             client.doc("notes")
             tasks = task_count(client)
@@ -132,7 +133,8 @@ async def test_former_members_leave_no_connections_or_metrics(tmp_path: Path) ->
 
 
 def test_the_cache_of_signatures_forgets_the_oldest() -> None:
-    signer, verifier = Ed25519Signer.generate(), Ed25519Verifier(remembered_max=2)
+    signer = Ed25519Signer.generate()
+    verifier = Ed25519Verifier(remembered_max=2)
     signed = [(signer.public_key, message, signer.sign(message)) for message in (b"a", b"b", b"c")]
     assert all(verifier.verify(*one) for one in signed)
     assert [verifier.knows(*one) for one in signed] == [False, True, True]

@@ -110,7 +110,8 @@ def test_a_request_is_traced_from_client_to_members(
     monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", "32")
     monkeypatch.setenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "32")
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "300")
-    port, data = free_port(), tmp_path / ".dwcp"
+    port = free_port()
+    data = tmp_path / ".dwcp"
     with collecting() as collector:
         spec = {"mode": "Internet", "tracing": {"endpoint": collector.url, "samplePercent": 0}}
         head = {"apiVersion": "dwcp.dev/v1alpha1", "kind": "DWCPCluster", "metadata": {"name": "t"}}
@@ -143,7 +144,8 @@ def test_nothing_is_loaded_while_tracing_is_off() -> None:
 
 def test_the_hello_stays_compatible() -> None:
     older = msgspec.defstruct("Older", [("nonce", bytes), ("identity", bytes)])
-    fields, encode = (bytes(32), bytes(32)), msgspec.msgpack.encode
+    fields = (bytes(32), bytes(32))
+    encode = msgspec.msgpack.encode
     assert encode(ServerHello(*fields)) == encode(older(*fields))
     tracing = encode(ServerHello(*fields, traces=True))
     assert msgspec.msgpack.decode(tracing, type=older) == older(*fields)
@@ -151,7 +153,8 @@ def test_the_hello_stays_compatible() -> None:
 
 def test_pods_get_the_collector_from_the_manifest() -> None:
     traced = subject(gateway={}, tracing={"endpoint": "http://otel:4318", "samplePercent": 5})
-    settings, template = pod.PodSettings("dwcp:1"), traced.cluster.template
+    settings = pod.PodSettings("dwcp:1")
+    template = traced.cluster.template
     member = pod.pod(traced, "demo-1", settings, template, with_token=False)
     gateways = gateway.deployment(traced, traced.cluster.spec.gateway, settings)
     for template_or_pod in (member, gateways["spec"]["template"]):

@@ -37,7 +37,8 @@ async def write(client: Client, name: str, stop: asyncio.Event) -> list[Written]
     """Returns the revision, operation, key and outcome of each acknowledged write."""
     written: list[Written] = []
     for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count()):
-        key, other = f"{name}/{number}", f"shared/{number % 3}"
+        key = f"{name}/{number}"
+        other = f"shared/{number % 3}"
         lease = await client.lease_grant(3600, **PATIENT)
         put = await client.put(key, "v", lease=lease.id, **PATIENT)
         written.append((put.revision, "put", key, "ok"))
@@ -63,7 +64,8 @@ async def test_the_audit_matches_the_acknowledged_writes(
     monkeypatch.setattr(local, "LIES", ("lie",))  # and not only silence
     manifest = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "audit"}}
     cluster = Cluster(tmp_path, DWCPCluster.model_validate(manifest | {"spec": {"replicas": 4}}))
-    stop, tally = asyncio.Event(), Tally()
+    stop = asyncio.Event()
+    tally = Tally()
     location = Location(str(tmp_path / "history"), None)
     try:
         await cluster.start()

@@ -19,7 +19,8 @@ def history(dice: Random, operations: int = 200) -> tuple[list[Operation], list[
     events: list[WatchEvent] = []
     state: dict[str, WatchEvent] = {}
     for at in range(operations):
-        key, kind = dice.choice("ab"), dice.choice(["get", "put", "swap"])
+        key = dice.choice("ab")
+        kind = dice.choice(["get", "put", "swap"])
         now = state.get(key)
         value = now.value if now is not None else None
         call = Operation("get", key, 10 * at - 15, 10 * at + 15, value, revision=_revision(now))
@@ -57,7 +58,8 @@ def test_a_correct_store_passes() -> None:
 def test_a_stale_read_is_caught() -> None:
     calls, _ = history(Random(1))
     writes = [call for call in calls if call.kind == "put" and call.returned_us and call.key == "a"]
-    old, last = writes[0], calls[-1].called_us + 100
+    old = writes[0]
+    last = calls[-1].called_us + 100
     stale = Operation("get", "a", last, last + 1, old.value, revision=old.revision)
     (fault,) = stale_reads([*calls, stale])
     assert fault.startswith("a: no order of its")

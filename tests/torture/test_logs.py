@@ -24,7 +24,8 @@ def record(level: str, event: str, **fields: str) -> str:
 
 
 def test_only_unplanned_exits_are_reported(tmp_path: Path) -> None:
-    logs, layout = Logs(Layout(tmp_path)), Layout(tmp_path)
+    logs = Logs(Layout(tmp_path))
+    layout = Layout(tmp_path)
     logs.expect_kill("m-0")
     crash = "now m-1 stopped (exit code 70)"
     add(layout.supervisor_log, "now m-0 stopped (signal 9)", "now m-2 stopped (exit code 0)", crash)
@@ -48,7 +49,8 @@ def test_a_member_that_is_stopped_while_it_starts_has_not_crashed(tmp_path: Path
 
 
 def test_critical_messages_are_reported_once_also_across_a_rotation(tmp_path: Path) -> None:
-    logs, path = Logs(Layout(tmp_path)), Layout(tmp_path).log("m-0")
+    logs = Logs(Layout(tmp_path))
+    path = Layout(tmp_path).log("m-0")
     first, second, third = (record("critical", f"fault {number}") for number in range(3))
     add(path, record("info", "critical mass"), first)
     assert logs.unplanned() == [first]
@@ -60,7 +62,8 @@ def test_critical_messages_are_reported_once_also_across_a_rotation(tmp_path: Pa
 
 
 def test_an_unexpected_error_is_reported_unless_we_caused_it(tmp_path: Path) -> None:
-    logs, path = Logs(Layout(tmp_path)), Layout(tmp_path).log("m-0")
+    logs = Logs(Layout(tmp_path))
+    path = Layout(tmp_path).log("m-0")
     ours = record("error", "background-failure", exception="OSError: [Errno 27] File too large")
     cut = record("error", "request", exception="ClientConnectionResetError: closing transport")
     theirs = record("error", "background-failure", exception="ValueError: negative")
@@ -70,7 +73,8 @@ def test_an_unexpected_error_is_reported_unless_we_caused_it(tmp_path: Path) -> 
 
 def test_a_damaged_log_is_reported_unless_we_damaged_it(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
-    logs, line = Logs(Layout(tmp_path)), json.dumps({"level": "critical", "event": "log-damaged"})
+    logs = Logs(Layout(tmp_path))
+    line = json.dumps({"level": "critical", "event": "log-damaged"})
     logs.expect_log_damage("m-0")
     for name in ("m-0", "m-1"):
         (tmp_path / "logs" / f"{name}.log").write_text(f"{line}\n")

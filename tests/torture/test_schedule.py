@@ -68,7 +68,9 @@ class EndedError(Exception):
 
 
 async def play(seed: int, turns: int) -> tuple[FakeCluster, Tally]:
-    cluster, tally, lines = FakeCluster(turns), Tally(), list[str]()
+    cluster = FakeCluster(turns)
+    tally = Tally()
+    lines = list[str]()
     with pytest.raises(EndedError):
         await Schedule(cluster, Random(seed), tally, lines.append).run(float("inf"))  # type: ignore[arg-type]
     assert len(lines) == 2 * len(cluster.injected)

@@ -31,7 +31,8 @@ def manifest(folder: Path, *prefixes: str) -> str:
 
 
 def test_the_rule_holds_until_it_is_lifted_and_returns_with_an_earlier_time(tmp_path: Path) -> None:
-    port, backups = free_port(), f"{tmp_path}/backups/"
+    port = free_port()
+    backups = f"{tmp_path}/backups/"
     Path(backups).mkdir()
     with local_cluster(tmp_path / "old") as old, local_cluster(tmp_path / "new") as new:
         old.ok("up", "-f", manifest(tmp_path, "log/"), "--detach", "--gateway", str(port))

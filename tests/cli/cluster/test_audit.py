@@ -112,7 +112,8 @@ def test_a_rule_from_the_genesis_has_a_row(tmp_path: Path) -> None:
 
 
 def test_two_clusters_can_share_a_location(tmp_path: Path) -> None:
-    old, new = ArchivingLedger(), ArchivingLedger(cluster="second")
+    old = ArchivingLedger()
+    new = ArchivingLedger(cluster="second")
     old.write(put(b"old"))
     new.write(put(b"new"))
     old.archive(tmp_path)
@@ -126,7 +127,8 @@ def test_two_clusters_can_share_a_location(tmp_path: Path) -> None:
 
 
 def test_changes_of_sites_name_their_approvers(tmp_path: Path) -> None:
-    ledger, policy = ArchivingLedger(), policy_of(NAMES)
+    ledger = ArchivingLedger()
+    policy = policy_of(NAMES)
     members = zip(NAMES, ledger.record.members, strict=True)
     first, *rest = (list_of(policy, site, SiteMember(one, bytes(64))) for site, one in members)
     reader = replace(first.clients[0], rights=ClientRights(read=("k/",)))

@@ -60,7 +60,8 @@ def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path
         {"admin": True, "audit": True, "read": [""], "write": [""]},
         {"admin": False, "audit": False, "read": [], "write": ["web/"]},
     ]
-    first, second = tmp_path / "first", tmp_path / "second"
+    first = tmp_path / "first"
+    second = tmp_path / "second"
     client("export", "web", str(first))
     assert write(first, "web/a") == "written"
     assert "permission denied" in write(first, "other")

@@ -177,7 +177,8 @@ def test_watch_prints_each_change_until_ctrl_c(tmp_path: Path) -> None:
 
 
 def test_a_dry_run_shows_the_changes_and_makes_none(tmp_path: Path) -> None:
-    root, file = tmp_path / "d", tmp_path / "cluster.yaml"
+    root = tmp_path / "d"
+    file = tmp_path / "cluster.yaml"
     words = ["-f", str(file), "--data", str(root), "--dry-run"]
     file.write_text(DEFAULT_MANIFEST.read_text())
     assert "create a cluster with 4 members" in CliRunner().invoke(up, words).stdout

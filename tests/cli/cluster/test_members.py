@@ -82,7 +82,8 @@ def loaded(cluster: Local, prefix: str = "k") -> Iterator[Load]:
 def test_members_restart_one_at_a_time_and_the_leader_last(shared: Local) -> None:
     earlier = len(shared.log())
     shared.here("put", "restarted", "blue")
-    before, status = shared.pids(), shared.status()
+    before = shared.pids()
+    status = shared.status()
     out = shared.here("restart")
     assert "All 4 members were restarted" in out
     after = shared.pids()
@@ -101,7 +102,8 @@ def test_members_restart_one_at_a_time_and_the_leader_last(shared: Local) -> Non
 
 
 def test_a_member_is_replaced_and_another_changes_its_key_under_load(shared: Local) -> None:
-    first, epoch = shared.names(), shared.status()["epoch"]
+    first = shared.names()
+    epoch = shared.status()["epoch"]
     with loaded(shared, "replacement"):
         shared.here("admin replace", first[1])
         assert shared.names() == [first[0], "quickstart-4", first[2], first[3]]
@@ -129,13 +131,15 @@ def test_a_member_is_replaced_and_another_changes_its_key_under_load(shared: Loc
 @pytest.mark.slow
 def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Path) -> None:
     cluster.start()
-    stolen, anchor = tmp_path / "stolen", tmp_path / "anchor.json"
+    stolen = tmp_path / "stolen"
+    anchor = tmp_path / "anchor.json"
     cluster.here("admin client export", "default", str(stolen))
     shutil.copy(cluster.root / "admin.key", stolen)
     thief = Local(stolen)
     anchor.write_text(thief.here("admin anchor"))
     thief.here("backup create", "--to", str(stolen))
-    genesis, key = load_genesis(stolen).record, load_admin_key(stolen)
+    genesis = load_genesis(stolen).record
+    key = load_admin_key(stolen)
 
     async def add_client() -> None:
         clients = (*genesis.clients, ClientIdentity("spy", key.public_key, ALL_RIGHTS))
@@ -191,7 +195,8 @@ def test_a_running_member_that_loses_its_volume_is_replaced(cluster: Local) -> N
 def test_scaling_to_seven_members_and_back_loses_no_write(cluster: Local, tmp_path: Path) -> None:
     """`dwcp up -f` with another spec.replicas; nothing is lost."""
     cluster.start()
-    first, seven = cluster.names(), tmp_path / "seven.yaml"
+    first = cluster.names()
+    seven = tmp_path / "seven.yaml"
     seven.write_text(MANIFEST.read_text().replace("replicas: 4", "replicas: 7"))
     with loaded(cluster):
         output = cluster.here("up", "-f", str(seven))

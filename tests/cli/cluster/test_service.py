@@ -39,14 +39,16 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_an_upgrade_lets_the_service_start_the_new_supervisor(tmp_path: Path) -> None:
-    unit, local = ConfigParser(), Local(tmp_path / ".dwcp")
+    unit = ConfigParser()
+    local = Local(tmp_path / ".dwcp")
     unit.read_string(unit_in(tmp_path))
     command = ["env", unit["Service"]["Environment"], *shlex.split(unit["Service"]["ExecStart"])]
     started = [subprocess.Popen([*command, "--create"])]
     try:
         local.wait("it is founded", (local.root / "genesis.msgpack").exists, 90)
         local.settle()
-        before, file = local.pids(), local.root / "supervisor.json"
+        before = local.pids()
+        file = local.root / "supervisor.json"
         file.write_text(json.dumps(json.loads(file.read_text()) | {"version": "0.0.1"}))
         with ThreadPoolExecutor() as pool:
             restart = pool.submit(local.ok, "restart")

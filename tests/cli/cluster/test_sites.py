@@ -44,7 +44,8 @@ async def under_load(site: Site, change: Callable[[], object]) -> str:
 
 def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
     paris, *others = four = [sites.add(name) for name in NAMES]
-    policy, lines = policy_of(four), [site.line for site in others]
+    policy = policy_of(four)
+    lines = [site.line for site in others]
     assert "apply the same spec.policy" in paris.refused("put", "a", "b", code=3)
     for fields, words in (
         ({"sites": [paris.line | {"key": "ab" * 32}, *lines]}, "another key for paris"),

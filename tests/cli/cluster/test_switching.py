@@ -69,7 +69,8 @@ async def one_hung(cluster: Local) -> None:
         load = Steady(client, 4, "hung", REST_S)
         load.begin()
         for mode in ("Datacenter", "Internet"):
-            began_s, epoch = time.monotonic(), client.record.epoch
+            began_s = time.monotonic()
+            epoch = client.record.epoch
             await asyncio.to_thread(cluster.ok, "mode", mode)
             count = load.operations + 50
             await until(lambda count=count: load.operations > count, what="writes", timeout_s=30)

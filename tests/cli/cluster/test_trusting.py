@@ -32,7 +32,8 @@ def test_nothing_is_lost_when_the_leader_is_killed_or_the_epoch_ends(cluster: Lo
 def test_stopped_learners_start_again_if_a_record_names_them(
     cluster: Local, tmp_path: Path
 ) -> None:
-    manifest, file = tmp_path / "one.yaml", cluster.root / "cluster.json"
+    manifest = tmp_path / "one.yaml"
+    file = cluster.root / "cluster.json"
     manifest.write_text(TRUSTING.read_text().replace("replicas: 3", "replicas: 1"))
     cluster.start(manifest)
     cluster.here("scale", "--replicas", "3")

@@ -345,7 +345,8 @@ def test_members_outlive_failed_rounds_and_a_failed_supervisor(cluster: Local) -
                 raise failure
 
     cluster.start()
-    before, layout = cluster.pids(), open_layout(cluster.root)[0]
+    before = cluster.pids()
+    layout = open_layout(cluster.root)[0]
     os.kill(first := json.loads(layout.supervisor_file.read_text())["pid"], signal.SIGKILL)
     cluster.wait("no supervisor", lambda: not alive(first))
     with pytest.raises(Fatal):

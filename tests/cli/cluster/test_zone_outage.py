@@ -25,10 +25,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 def test_everything_works_without_one_zone(
     cluster: Local, tmp_path: Path, n: int, mode: str, next_mode: str
 ) -> None:
-    manifest, file = yaml.safe_load(QUICKSTART.read_text()), tmp_path / "zones.yaml"
+    manifest = yaml.safe_load(QUICKSTART.read_text())
+    file = tmp_path / "zones.yaml"
     file.write_text(yaml.safe_dump(manifest | {"spec": {"replicas": n, "mode": mode}}))
     cluster.start(file)
-    status, names, pids = cluster.status(), cluster.names(), cluster.pids()
+    status = cluster.status()
+    names = cluster.names()
+    pids = cluster.pids()
     assert status["tolerates"] == f"{n // 3} down, {n // 3 - 1} lying"
     zone = (2 * names)[names.index(status["leader"]) :][: n // 3]
     frozen = [pid for name in zone if (pid := pids[name])]

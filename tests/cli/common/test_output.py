@@ -94,7 +94,8 @@ def test_cells_are_not_read_as_markup() -> None:
 
 
 def test_control_characters_are_escaped_in_every_column() -> None:
-    cell, shown = "a\x1b[2J\n\x7f\x85\x9b\u2028b", r"a\x1b[2J\n\x7f\x85\x9b\u2028b"
+    cell = "a\x1b[2J\n\x7f\x85\x9b\u2028b"
+    shown = r"a\x1b[2J\n\x7f\x85\x9b\u2028b"
     assert table(None, [(cell, cell)]) == f"{shown}  {shown}"
 
 

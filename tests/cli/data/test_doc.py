@@ -85,8 +85,10 @@ def links(cluster: Local) -> Iterator[Links]:
 def test_two_sessions_edit_one_text_while_two_replicas_are_cut_off(
     cluster: Local, links: Links, tmp_path: Path, cut_s: float
 ) -> None:
-    sessions, names = Sessions(cluster, tmp_path, "notes"), cluster.names()
-    left, right = names[:2], names[2:]
+    sessions = Sessions(cluster, tmp_path, "notes")
+    names = cluster.names()
+    left = names[:2]
+    right = names[2:]
     near = [word for name in left for word in ("--via", name)]
     far = [word for name in right for word in ("--via", name)]
     assert sessions.doc("ann", "edit", "--append", "body=Together.", *near).strip() == "safe"

@@ -84,7 +84,8 @@ def test_a_receipt_outlives_all_members_and_can_be_renewed(cluster: Local, spec:
     text = MANIFEST.read_text().replace("replicas: 4", spec)
     manifest.write_text(text.replace("Internet", "Datacenter"))
     cluster.start(manifest)
-    first, genesis = cluster.names(), cluster.status()["genesisHash"]
+    first = cluster.names()
+    genesis = cluster.status()["genesisHash"]
     cluster.here("put", "bill", "paid", "--receipt", "old")
     for name in first:
         cluster.here("admin replace", name)

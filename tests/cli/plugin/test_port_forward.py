@@ -44,7 +44,8 @@ def cluster(tmp_path: Path, paths: list[str]) -> Iterator[KubeCluster]:
 
     def pod(tunnel: ServerConnection) -> None:
         paths.append(tunnel.request.path)
-        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        incoming = ssl.MemoryBIO()
+        outgoing = ssl.MemoryBIO()
         tls = context.wrap_bio(incoming, outgoing, server_side=True)
         with suppress(ConnectionClosed, ssl.SSLError):
             tunnel.send(b"\0\xfc\x1c")

@@ -108,7 +108,8 @@ def test_a_document_merges_soon_after_a_partition(sites: list[Site], network: In
                 stack.callback(stack.enter_context(subprocess.Popen(command, stdout=file)).kill)
         wait_for("start")
         for length_s in PARTITIONS_S:
-            network.cut_off, cut_s = {0, 1}, time.monotonic()
+            network.cut_off = {0, 1}
+            cut_s = time.monotonic()
             texts = {site: f"({site.name} {length_s})" for site in (sites[0], sites[3])}
             for site, text in texts.items():
                 # Neither side has a quorum, for which the command would wait without --via.
@@ -117,7 +118,8 @@ def test_a_document_merges_soon_after_a_partition(sites: list[Site], network: In
                 site.ok("doc edit", "notes", "--append", f"body={text}", *via)
             time.sleep(max(0, cut_s + length_s - time.monotonic()))
             assert texts[sites[0]] not in views[sites[3]].read_text()
-            network.cut_off, healed_s = set(), time.monotonic()
+            network.cut_off = set()
+            healed_s = time.monotonic()
             wait_for(*texts.values())
             merges_s.append(time.monotonic() - healed_s)
             print(f"merged {merges_s[-1]:.1f} s after a partition of {healed_s - cut_s:.0f} s")

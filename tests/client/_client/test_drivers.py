@@ -91,7 +91,8 @@ async def test_a_lock_can_be_used_in_one_loop_after_another(client: Client) -> N
 @pytest.mark.thorough
 async def test_what_runs_in_one_loop_raises_in_another(client: Client) -> None:
     async with client.watch("k") as watch, client.mirror("k") as mirror:
-        doc, scan = client.doc("notes"), client.scan(prefix="k")
+        doc = client.doc("notes")
+        scan = client.scan(prefix="k")
         for call in (anext(watch), anext(scan), mirror.wait_for_change(99), doc.safe()):
             with pytest.raises(dwcp.ClientClosed, match="another process or event loop"):
                 await asyncio.to_thread(asyncio.run, asyncio.wait_for(call, 10))
@@ -131,7 +132,8 @@ async def test_a_client_recovers_if_the_cluster_was_down_at_its_first_use(
 @pytest.mark.thorough
 async def test_a_blocked_thread_is_reported_and_an_exit_does_not_end_it(loopback: Loopback) -> None:
     client = SyncClient.connect(loopback.members.genesis, loopback.members.client)
-    loop, free = client._thread.start(), threading.Event()
+    loop = client._thread.start()
+    free = threading.Event()
     with pytest.raises(RuntimeError, match="could wait forever"):
         client._thread.call(client.get, "k")
     loop.call_soon_threadsafe(free.wait, 30)

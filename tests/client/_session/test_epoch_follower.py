@@ -26,7 +26,8 @@ from support.wait import until
 
 async def test_members_that_never_answer_delay_no_record() -> None:
     world = Watching()
-    checker, members = world.checker, world.members.genesis.members
+    checker = world.checker
+    members = world.members.genesis.members
     shown: list[CertifiedRecord] = []
     asked: list[str] = []
 
@@ -77,7 +78,8 @@ async def test_a_false_epoch_causes_few_requests_and_does_not_delay_a_real_one(
 ) -> None:
     monkeypatch.setattr(epoch_follower, "AGAIN", Backoff(1, 1))
     world = Watching()
-    checker, members = world.checker, world.members.genesis.members
+    checker = world.checker
+    members = world.members.genesis.members
     shown: list[CertifiedRecord] = []
     asked: Counter[int] = Counter()
     rounds_at_record: list[int] = []
@@ -125,7 +127,8 @@ def test_an_unknown_key_may_belong_to_an_evicted_site() -> None:
 
 async def test_each_member_has_one_try_to_send_the_next_record() -> None:
     world = Watching()
-    checker, certified = world.checker, world.next_record(world.members.genesis.members)
+    checker = world.checker
+    certified = world.next_record(world.members.genesis.members)
     forged = replace(certified, record=replace(certified.record, leader=3))
     faults: list[str | None] = []
 

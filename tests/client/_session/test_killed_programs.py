@@ -32,7 +32,8 @@ async def test_5000_killed_clients_lock_nobody_out(
         Http() as http,
     ):
         await idle.put("idle", "1")
-        session, began_ms = session_core_of(idle).session, session_core_of(idle).stamp_ms
+        session = session_core_of(idle).session
+        began_ms = session_core_of(idle).stamp_ms
         count = 0
 
         async def run_programs() -> None:

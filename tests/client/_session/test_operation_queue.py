@@ -55,7 +55,8 @@ def test_operations_that_replicas_would_refuse_are_refused_before_sending(
 
 
 def test_a_renewal_does_not_share_the_reply_of_a_read() -> None:
-    queue, renewal = OperationQueue(Limits(in_flight_max=1)), LeaseKeepAliveRequest(1)
+    queue = OperationQueue(Limits(in_flight_max=1))
+    renewal = LeaseKeepAliveRequest(1)
     queue.add(group_of(1, [renewal]))
     queue.add(group_of(2, [RangeRequest(b"large")]))
     assert [[one.ticket for one in queue.fold(0, [])] for _ in range(2)] == [[2], [1]]

@@ -23,7 +23,8 @@ CAPACITY_PER_S = 1000 // STEP_MS
 PUT = group_of(0, [PutRequest(b"k", bytes(5000))], 5000)
 RENEWAL = group_of(0, [LeaseKeepAliveRequest(1)], 1500)
 HEALTH = group_of(0, [StatusRequest()], 1500)
-ALICE, BOB = Owner("user", "alice"), Owner("user", "bob")
+ALICE = Owner("user", "alice")
+BOB = Owner("user", "bob")
 
 
 @dataclass
@@ -43,7 +44,8 @@ class Model:
 
     def call(self, like: Group = PUT, name: str = "put") -> None:
         ticket = next(self._tickets)
-        queue, told_ms = self.queues[ticket % self.clients], like.timeout_ms * self.tells_deadlines
+        queue = self.queues[ticket % self.clients]
+        told_ms = like.timeout_ms * self.tells_deadlines
         self.open[ticket] = name, queue, self.now_ms + like.timeout_ms
         try:
             queue.add(replace(like, ticket=ticket, began_ms=self.now_ms, timeout_ms=told_ms))
@@ -146,7 +148,8 @@ def test_a_leader_change_is_no_overload() -> None:
 
 
 def test_a_user_who_fills_the_queue_locks_nobody_out() -> None:
-    queue, tickets = OperationQueue(Limits(waiting_operations_max=10)), count(1)
+    queue = OperationQueue(Limits(waiting_operations_max=10))
+    tickets = count(1)
     for _ in range(10):
         queue.add(replace(PUT, ticket=next(tickets), owner=ALICE))
     with pytest.raises(errors.Busy):
@@ -157,7 +160,8 @@ def test_a_user_who_fills_the_queue_locks_nobody_out() -> None:
 
 
 def test_users_take_turns_if_members_defer_all_but_one_call() -> None:
-    queue, scan = OperationQueue(Limits()), group_of(0, [RangeRequest(b"a", b"z")])
+    queue = OperationQueue(Limits())
+    scan = group_of(0, [RangeRequest(b"a", b"z")])
     for ticket, owner in enumerate([ALICE] * 5 + [BOB] * 2, start=1):
         queue.add(replace(scan, ticket=ticket, owner=owner))
     executed = []
@@ -170,7 +174,8 @@ def test_users_take_turns_if_members_defer_all_but_one_call() -> None:
 
 
 def test_one_request_of_renewals_overtakes_a_full_window() -> None:
-    queue, sent = OperationQueue(Limits(in_flight_max=1)), []
+    queue = OperationQueue(Limits(in_flight_max=1))
+    sent = []
     for ticket, like in enumerate((PUT, PUT, RENEWAL, RENEWAL), start=1):
         queue.add(replace(like, ticket=ticket))
         sent += queue.fold(0, []) if queue.may_send else ()

@@ -166,7 +166,8 @@ def test_a_liar_cannot_force_the_log_and_is_left_out_next_time(lie: tuple[bytes,
 def test_members_that_are_behind_are_asked_again(revision: int) -> None:
     asking = Asking()
     ticket, query = asking.ask(AccountsGetRequest())
-    old, new = results(AccountsResponse(1)), results(AccountsResponse(2))
+    old = results(AccountsResponse(1))
+    new = results(AccountsResponse(2))
     for _ in range(2):  # a repeated reply must not count twice
         asking.say(0, query, new, revision=revision, index=8)
         for member in (1, 2):
@@ -393,7 +394,8 @@ class Growing(Asking):
         self.seven = self.members.genesis
         four = msgspec.structs.replace(self.seven, members=self.seven.members[:4])
         m = self.members
-        m.genesis, m.scope = four, scope_of(four, four)
+        m.genesis = four
+        m.scope = scope_of(four, four)
         self.core = SessionCore(four, m.client, m.verifier, None, bytes(SEED_BYTES))
         for member in range(4):
             self.core.connected(member)
@@ -461,7 +463,8 @@ def test_replies_under_the_old_record_count_towards_the_new_threshold() -> None:
 
 
 def test_equal_reads_of_one_query_are_asked_once() -> None:
-    asking, other = Asking(), RangeRequest(b"other")
+    asking = Asking()
+    other = RangeRequest(b"other")
     tickets = [asking.core.submit(reads) for reads in ([READ], [other, READ], [READ])]
     (_, query), *_ = asking.poll()
     assert isinstance(query, Query)
@@ -520,7 +523,8 @@ def test_fast_reads_that_wait_for_a_quorum_leave_room_for_a_serializable_one() -
 
 
 def test_the_read_before_a_renewal_waits_for_no_large_result() -> None:
-    asking, check = Asking(limits=Limits(in_flight_max=1)), LeaseTimeToLiveRequest(1, keys=True)
+    asking = Asking(limits=Limits(in_flight_max=1))
+    check = LeaseTimeToLiveRequest(1, keys=True)
     for read in (READ, check):
         asking.core.submit([read])
     queries = [query for member, query in asking.poll() if member == 0]

@@ -151,7 +151,8 @@ def test_a_contradicting_reply_names_its_member(late: bool) -> None:
 def test_a_member_that_contradicts_itself_is_named_and_its_votes_are_gone() -> None:
     members = Members()
     collected = collector(members)
-    one, two = members.reply(3, REQUEST, content=OTHER), members.reply(3, REQUEST)
+    one = members.reply(3, REQUEST, content=OTHER)
+    two = members.reply(3, REQUEST)
     assert not collected.add(3, one).lies
     (lie,) = collected.add(3, two).lies
     assert (lie.member, lie.signed, lie.accepted) == (3, (one, two), ())

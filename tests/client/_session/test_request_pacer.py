@@ -127,7 +127,8 @@ def test_64_callers_cost_one_envelope_one_signature_and_two_verifications(
     """The cost is per round, with all four members answering. f+1 = 2 matching answers suffice."""
     world = opened(Limits())
     counts: Counter[str] = Counter()
-    sign, check = Ed25519Signer.sign, Ed25519Verifier.check
+    sign = Ed25519Signer.sign
+    check = Ed25519Verifier.check
 
     def counting_sign(self: Ed25519Signer, message: bytes) -> bytes:
         counts["signatures"] += self is world.members.client

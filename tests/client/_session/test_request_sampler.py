@@ -7,13 +7,18 @@ from dwcp._session.request_sampler import SAMPLE_BYTES_MAX, RequestSampler
 
 def requests(with_ms: int, without_ms: int, size_bytes: int = 100) -> tuple[int, int]:
     """Send one request after another for 30 s. Count those to all, and those to the leader."""
-    sampler, now_ms, to_all, to_leader = RequestSampler(), 0, 0, 0
+    sampler = RequestSampler()
+    now_ms = 0
+    to_all = 0
+    to_leader = 0
     while now_ms < 30_000:
         if sampler.should_broadcast(size_bytes, now_ms):
-            now_ms, to_all = now_ms + with_ms, to_all + 1
+            now_ms = now_ms + with_ms
+            to_all = to_all + 1
             sampler.broadcast_answered(with_ms)
         else:
-            now_ms, to_leader = now_ms + without_ms, to_leader + 1
+            now_ms = now_ms + without_ms
+            to_leader = to_leader + 1
             sampler.leader_only_answered(without_ms, now_ms)
     return to_all, to_leader
 

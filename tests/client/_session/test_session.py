@@ -149,7 +149,8 @@ def test_cancelled_operations_are_never_sent() -> None:
     world = opened(Limits(in_flight_max=1, apart_ms=0))
     world.submit(put(0))
     ((_, first),) = world.poll()
-    one, two = world.submit(put(1)), world.submit(put(2))
+    one = world.submit(put(1))
+    two = world.submit(put(2))
     assert world.core.cancel(one)
     assert not world.core.cancel(one)
     answer(world, first, PutResponse(), members=(0, 1))
@@ -252,7 +253,8 @@ def test_if_only_the_leader_refuses_the_others_are_asked_at_once_and_once(is_bus
     world = opened()
     ticket = world.submit(PUT)
     ((_, envelope),) = world.poll()
-    before, asked = world.core.deadline_ms(), []
+    before = world.core.deadline_ms()
+    asked = []
     for member in (0, 0, 0):
         if is_busy:
             world.receive(member, world.members.busy(member, envelope, 2000))
@@ -339,7 +341,8 @@ def test_a_lost_session_gives_an_unknown_outcome_and_a_new_session_is_opened() -
 
 def test_each_envelope_of_a_lost_session_is_resent_and_gets_its_own_outcome() -> None:
     world = opened()
-    tickets, envelopes = [], []
+    tickets = []
+    envelopes = []
     for i in range(3):
         tickets.append(world.submit(put(i)))
         envelopes += [e for _, e in world.poll()]

@@ -208,7 +208,8 @@ def test_the_subscriber_index_agrees_with_a_linear_search(
     events = tuple(WatchEvent("PUT", KeyValue(key, 2, 2, 1, b"")) for key in keys)
     index.deliver(WatchResponse(2, events))
     for listener in listeners:
-        low, end = listener.interest.key, listener.interest.range_end
+        low = listener.interest.key
+        end = listener.interest.range_end
         wanted = [k for k in keys if k == low or (end and k >= low and (end == b"\0" or k < end))]
         assert [
             event.kv.key for response in listener.responses for event in response.events
@@ -231,12 +232,15 @@ def test_a_progress_request_follows_its_watch_to_another_stream() -> None:
         is_full = False
 
         def __init__(self, interest: Interest) -> None:
-            self.interest, self.position, self.responses = interest, 1, []
+            self.interest = interest
+            self.position = 1
+            self.responses = []
             self.take = self.responses.append
 
     world = Watching()
     shared = broadcast.Streams(world.core)
-    narrow, wide = Consumer(Interest(b"k", b"")), Consumer(Interest(b"a", b"z"))
+    narrow = Consumer(Interest(b"k", b""))
+    wide = Consumer(Interest(b"a", b"z"))
     shared.add(narrow)
     shared.add(wide)
     shared.request_progress(narrow, 3)
@@ -253,9 +257,12 @@ def test_an_event_does_not_replace_a_requested_progress_notification() -> None:
     responses: list[WatchResponse] = []
 
     class Consumer:
-        interest, position, take = Interest(b"k", b""), 1, responses.append
+        interest = Interest(b"k", b"")
+        position = 1
+        take = responses.append
 
-    stream, consumer = broadcast.EventStream(1, Consumer.interest, 1), Consumer()
+    stream = broadcast.EventStream(1, Consumer.interest, 1)
+    consumer = Consumer()
     stream.join(consumer)
     stream.progress_wanted[consumer] = 1
     stream.deliver(WatchResponse(2, (WatchEvent("PUT", KeyValue(b"k", 2, 2, 1, b"v")),)), 0.0)

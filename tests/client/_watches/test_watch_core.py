@@ -128,10 +128,12 @@ def test_a_member_that_answers_too_early_does_not_end_a_progress_request() -> No
     world.core.request_progress(world.watch, 5)
     asked = world.pulls()
     world.tell_events(1, asked[1], upto=(5, LAST))
-    pull, pages = asked[0], 0
+    pull = asked[0]
+    pages = 0
     while pull is not None and pages < 10 * EMPTY_PAGES_MAX:
         world.tell_events(0, pull, upto=(1, LAST))
-        pull, pages = world.asked.get(0), pages + 1
+        pull = world.asked.get(0)
+        pages = pages + 1
     assert pages == EMPTY_PAGES_MAX + 2
     world.core.disconnected(2)
     world.core.connected(2)
@@ -176,7 +178,8 @@ def test_pages_from_before_and_after_a_compaction_are_not_lies() -> None:
 def test_a_compaction_between_two_parts_of_a_revision_is_not_a_lie() -> None:
     world = Watching()
     asked = world.pulls()
-    first, second = changed(b"k1"), changed(b"k2")
+    first = changed(b"k1")
+    second = changed(b"k2")
     gone = tuple(changed(key, compacted=True) for key in (b"k1", b"k2"))
     assert not world.tell_events(0, asked[0], first, upto=(2, 0))
     assert not world.tell_events(0, world.asked[0], gone[1])
@@ -198,7 +201,8 @@ def test_a_wrong_previous_value_is_a_lie() -> None:
 def test_empty_pages_do_not_keep_a_watch_busy() -> None:
     world = Watching()
     pulls = world.pulls()
-    pull, pages = pulls[3], 0
+    pull = pulls[3]
+    pages = 0
     while pages < 10 * EMPTY_PAGES_MAX:
         pages += 1
         world.tell_events(3, pull, upto=(1, LAST))
@@ -242,7 +246,8 @@ def test_answers_that_decide_nothing_are_asked_for_again() -> None:
     world = Watching()
     world.core.revision_bytes_max = 1000
     asked = world.pulls()
-    large, gone = changed(b"k", before=bytes(1000)), changed(b"k", compacted=True)
+    large = changed(b"k", before=bytes(1000))
+    gone = changed(b"k", compacted=True)
     world.tell_events(0, asked[0], large, upto=(2, 0))
     world.tell_events(1, asked[1], large)
     world.core.tick()

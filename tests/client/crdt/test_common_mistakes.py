@@ -32,7 +32,8 @@ def again(replica: Document) -> Document:
 
 
 def test_a_multi_value_register_merged_with_itself_keeps_its_values() -> None:
-    a, b = document(), document()
+    a = document()
+    b = document()
     set_mv(a, 0, "x")
     set_mv(b, 1, "y")
     exchange(a, b)
@@ -62,7 +63,8 @@ def test_an_or_set_removal_survives_serialization() -> None:
 
 
 def test_or_set_addition_survives_a_concurrent_remove() -> None:
-    a, b = document(), document()
+    a = document()
+    b = document()
     with a.edit(signers(8)[0], epoch=0) as transaction:
         transaction.add("set", "x")
     exchange(a, b)
@@ -75,7 +77,8 @@ def test_or_set_addition_survives_a_concurrent_remove() -> None:
 
 
 def test_a_2p_set_removal_is_permanent() -> None:
-    a, b = document(), document()
+    a = document()
+    b = document()
     with a.edit(signers(8)[0], epoch=0) as transaction:
         transaction.add("set", "x", "2p-set")
         transaction.add("set", "y", "2p-set")
@@ -89,7 +92,8 @@ def test_a_2p_set_removal_is_permanent() -> None:
 
 
 def test_a_restored_counter_loses_no_increment() -> None:
-    a, b = document(), document()
+    a = document()
+    b = document()
     with a.edit(signers(8)[0], epoch=0) as transaction:
         transaction.increment("hits", 5, "g-counter")
     exchange(a, b)
@@ -141,7 +145,8 @@ def test_json_types_survive_serialization() -> None:
 
 def test_all_types_reach_an_empty_replica_as_bytes() -> None:
     """All types are sent as bytes to an empty replica."""
-    a, b = document(), document()
+    a = document()
+    b = document()
     with a.edit(signers(8)[0], epoch=0) as transaction:
         transaction.insert("text", 0, "hello")
         transaction.insert("list", 0, [1, {"k": "v"}])
@@ -161,7 +166,8 @@ def test_all_types_reach_an_empty_replica_as_bytes() -> None:
 
 def test_conflicts_do_not_depend_on_the_time_between_edits() -> None:
     """Conflicts depend on what each author saw, not on the time between the edits."""
-    a, b = document(), document()
+    a = document()
+    b = document()
     set_mv(a, 0, "first")
     exchange(a, b)
     set_mv(b, 1, "seen and replaced")
@@ -176,7 +182,8 @@ def test_conflicts_do_not_depend_on_the_time_between_edits() -> None:
 
 
 def test_the_chosen_conflict_strategy_is_applied() -> None:
-    a, b = document(), document()
+    a = document()
+    b = document()
     set_mv(a, 0, "x")
     set_mv(b, 1, "y")
     exchange(a, b)

@@ -86,7 +86,8 @@ class Campaign:
                 send(source, target)
 
     def edit(self) -> None:
-        author, mark = self.random.randrange(LIAR), len(self.marks)
+        author = self.random.randrange(LIAR)
+        mark = len(self.marks)
         copy = self.authors[author]
         random_edit(copy, author, self.random)
         with copy.edit(signers(8)[author], 0) as edit:
@@ -96,7 +97,8 @@ class Campaign:
         self.marks[edit.operation.hash()] = mark
 
     def hand_in(self) -> None:
-        copy, member = self.random.choice(self.authors), self.random.choice(self.members)
+        copy = self.random.choice(self.authors)
+        member = self.random.choice(self.members)
         for operation in list(copy.operations()):
             self.sent.append(operation)
             if member.receive(operation).outcome == "applied" and operation.hash() in self.marks:
@@ -131,7 +133,8 @@ class Campaign:
 
     def lie(self) -> None:
         """Repeat an old operation, and send one with a false stamp, Lamport time or dot."""
-        random, copy = self.random, self.authors[LIAR]
+        random = self.random
+        copy = self.authors[LIAR]
         for operation in random.sample(self.sent, min(3, len(self.sent))):
             random.choice(self.members).receive(operation)
         body = decode_operation_body(random_edit(copy, LIAR, random).body)
@@ -217,7 +220,9 @@ def churn(copy: Document, author: int, random: Random) -> Operation:
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_images_stay_small_and_change_no_view_though_versions_never_meet(seed: int) -> None:
     """Each of two authors sees the other's edits one edit late. `whole` is never compacted."""
-    random, member, whole = Random(seed), document(), document()
+    random = Random(seed)
+    member = document()
+    whole = document()
     authors, late = [started(0), started(1)], []  # type: ignore[var-annotated]
     sizes = []
     for step in range(1, 241):
@@ -238,7 +243,8 @@ def test_images_stay_small_and_change_no_view_though_versions_never_meet(seed: i
 
 
 def test_a_removed_document_leaves_a_few_hundred_bytes() -> None:
-    notes, random = document(), Random(1)
+    notes = document()
+    random = Random(1)
     for _ in range(50):
         churn(notes, 0, random)
     with notes.edit(signers(8)[0], 0) as edit:
@@ -341,7 +347,8 @@ def test_a_removal_drops_what_a_liar_wrote_with_falling_stamps() -> None:
 def test_an_operation_that_joins_heads_follows_its_session(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a frontier at that operation would cover the earlier edit without containing it."""
     monkeypatch.setattr(document_module, "MAX_HEADS", 2)
-    copy, other = started(1), started(2)
+    copy = started(1)
+    other = started(2)
     for operation in (typed(other, 0), typed(other, 0), typed(document(), 1)):
         copy.receive(operation)
     own = started(1)
@@ -378,7 +385,8 @@ def test_a_counter_keeps_a_sum_beyond_64_bits() -> None:
 def test_the_sessions_of_an_author_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     """An edit that is older than all listed sessions is never repeated, and never called safe."""
     monkeypatch.setattr(coverage_module, "AUTHOR_SESSIONS_MAX", 4)
-    member, sizes = document(), []
+    member = document()
+    sizes = []
     outbox = Outbox("notes", Voters(0, Scope(ZERO_HASH, ZERO_HASH), [bytes(32)] * 4), VERIFIER)
     for session in range(1, 41):
         copy = started(session, now_ms=1000 + session)

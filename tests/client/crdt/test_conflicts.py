@@ -64,7 +64,8 @@ def the_conflict(replica: Document) -> Conflict:
 
 class TestStrategies:
     def test_a_write_that_saw_the_other_is_no_conflict(self) -> None:
-        a, b = document(), document()
+        a = document()
+        b = document()
         write(a, 0, 1)
         for operation in a.operations():
             b.receive(operation)
@@ -183,7 +184,8 @@ class TestHistory:
             assert resolutions.conflict_count == 1
 
     def test_latency_counts_from_when_the_conflict_was_first_shown(self) -> None:
-        two, three = the_conflict(concurrent(1, 2)[0]), the_conflict(concurrent(1, 2, 3)[0])
+        two = the_conflict(concurrent(1, 2)[0])
+        three = the_conflict(concurrent(1, 2, 3)[0])
         resolutions = Resolutions(Strategies(Manual()))
         resolutions.resolve(two, now_ms=1_000)
         resolutions.strategies = Strategies(MultiValue())

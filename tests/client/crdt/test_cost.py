@@ -52,7 +52,8 @@ SIZE = 120
 
 def lines(work: Callable[[], object]) -> int:
     """The number of lines of Python that `work` executes."""
-    count, before = 0, sys.gettrace()
+    count = 0
+    before = sys.gettrace()
 
     def trace(*_: object) -> Any:
         nonlocal count
@@ -75,7 +76,8 @@ def holding(history: History) -> Document:
 
 
 def cost_of_last(history: History) -> int:
-    replica, last = holding(history[:-1]), operations(history)[-1]
+    replica = holding(history[:-1])
+    last = operations(history)[-1]
     count = lines(lambda: replica.receive(last))
     assert last.hash() in replica.graph
     return count
@@ -183,19 +185,22 @@ class TestConflicts:
     def many_values(size: int) -> Document:
         """They all replace the last write of a long history."""
         history: History = [[Assign(T, "lww", {}, (1,) if at else ())] for at in range(size)]
-        replica, last = holding(history), operations(history)[-1]
+        replica = holding(history)
+        last = operations(history)[-1]
         for at in range(size):
             replica.receive(operation([Assign(T, "lww", {str(at): 1}, (1,))], [last], size + 1))
         return replica
 
     @pytest.mark.parametrize("make", [many_paths, many_values])
     def test_finding_conflicts_takes_linear_work(self, make: Callable[[int], Document]) -> None:
-        small, large = make(20), make(80)
+        small = make(20)
+        large = make(80)
         assert lines(lambda: list(conflicts(large))) < 6 * lines(lambda: list(conflicts(small)))
 
     @pytest.mark.thorough
     def test_a_merge_over_its_budget_shows_the_last_write(self) -> None:
-        replica, resolutions = self.many_values(600), Resolutions(Strategies(ThreeWayMerge()))
+        replica = self.many_values(600)
+        resolutions = Resolutions(Strategies(ThreeWayMerge()))
         assert len(show(replica, resolutions, 0)["t"]) == 1
         assert resolutions.effects["ThreeWayMerge"].failed == 1
 
@@ -233,7 +238,8 @@ def test_a_refused_edit_costs_the_same_after_a_longer_history(is_too_large: bool
 
 
 def edit_at_random(edit: Transaction, random: Random) -> None:
-    path, value = tuple(random.choices("ab", k=random.randint(1, 3))), random.randint(0, 2)
+    path = tuple(random.choices("ab", k=random.randint(1, 3)))
+    value = random.randint(0, 2)
     kind: Any = random.choice(["or-set", "2p-set"])
     match random.randrange(9):
         case 0 | 1:
@@ -264,7 +270,8 @@ def everything(replica: Document) -> list[Any]:
 @pytest.mark.parametrize("seed", seeds(30))
 def test_removing_first_gives_the_same_state_as_editing_in_order(seed: int) -> None:
     """Replay one: pytest tests/client/crdt/test_cost.py -k 'removing_first and [SEED]'."""
-    random, pair = Random(seed), (document(), document())
+    random = Random(seed)
+    pair = (document(), document())
     for _ in range(5):
         new_operations = []
         for replica, signer in zip(pair, signers(2), strict=True):

@@ -321,7 +321,8 @@ class TestEquivocation:
         faces = [
             forge(0, Insert(TEXT, "text", (-1, 0), right=True, content=c)) for c in ("aaa", "bbb")
         ]
-        seen_first, seen_second = document(), document()
+        seen_first = document()
+        seen_second = document()
         seen_first.receive(faces[0])
         seen_second.receive(faces[1])
         edits = [typed(seen_first, 1, "1", 1), typed(seen_second, 2, "2", 2)]
@@ -376,7 +377,8 @@ class TestEditing:
 
     @pytest.mark.slow
     def test_thousands_of_keystrokes_are_deleted_at_once(self) -> None:
-        replica, other = document(), document()
+        replica = document()
+        other = document()
         for _ in range(5000):
             other.receive(typed(replica, 0, "x"))
         with replica.edit(signers(8)[1], epoch=0) as transaction:
@@ -479,7 +481,8 @@ class TestEditing:
 
 class TestRemove:
     def pair(self) -> tuple[Document, Document]:
-        a, b = document(), document()
+        a = document()
+        b = document()
         with a.edit(signers(8)[0], epoch=0) as transaction:
             transaction.insert(("page", "body"), 0, "old")
             transaction.increment(("page", "views"), 3)
@@ -569,7 +572,8 @@ def test_replicas_agree_on_mutated_operations_with_valid_signatures() -> None:
         for _ in range(random.randint(1, 3)):
             data[random.randrange(len(data))] = random.randrange(256)
         mutants.append(sign(random.randrange(3), bytes(data)))
-    a, b = document(), document()
+    a = document()
+    b = document()
     everything = operations + mutants
     for replica in (a, b):
         random.shuffle(everything)

@@ -27,8 +27,10 @@ def test_a_dump_restores_the_document(seed: int) -> None:
 
 
 def test_a_dump_keeps_waiting_operations() -> None:
-    source, replica = document(), document()
-    first, second = typed(source, 0, "a"), typed(source, 0, "b")
+    source = document()
+    replica = document()
+    first = typed(source, 0, "a")
+    second = typed(source, 0, "b")
     replica.receive(second)
     again = Document.restore(replica.dump(), rules())
     assert len(again.held) == 1
@@ -79,7 +81,8 @@ def test_collecting_changes_no_view_and_later_edits_still_merge(seed: int) -> No
 def test_replicas_agree_whatever_they_held_when_they_learned_of_the_frontier(seed: int) -> None:
     documents = history(seed)
     frontier = documents[0].heads
-    first, second = documents[0], merged(documents)
+    first = documents[0]
+    second = merged(documents)
     first.collect(frontier)
     second.collect(frontier)
     for operation in list(second.operations()):
@@ -89,7 +92,8 @@ def test_replicas_agree_whatever_they_held_when_they_learned_of_the_frontier(see
 
 
 def test_edits_that_do_not_follow_the_frontier_stay() -> None:
-    a, b = document(), document()
+    a = document()
+    b = document()
     b.receive(typed(a, 0, "base"))
     agreed = typed(a, 0, "agreed ")
     late = typed(b, 1, "late ")
@@ -102,7 +106,8 @@ def test_edits_that_do_not_follow_the_frontier_stay() -> None:
 
 def test_a_frontier_must_have_arrived_and_never_moves_back() -> None:
     a = document()
-    first, second = typed(a, 0, "1"), typed(a, 0, "2")
+    first = typed(a, 0, "1")
+    second = typed(a, 0, "2")
     with pytest.raises(OperationRefused, match="not here yet"):
         a.collect([b"u" * 32])
     a.collect([second.hash()])
@@ -113,7 +118,8 @@ def test_a_frontier_must_have_arrived_and_never_moves_back() -> None:
 
 
 def test_two_operations_may_be_the_frontier() -> None:
-    a, b = document(), document()
+    a = document()
+    b = document()
     b.receive(typed(a, 0, "base"))
     heads = [typed(a, 0, "left ").hash(), typed(b, 1, "right ").hash()]
     for operation in list(b.operations()):
@@ -136,7 +142,8 @@ def test_a_collected_document_is_smaller() -> None:
 
 
 def test_a_replica_that_deleted_old_edits_still_sends_new_ones() -> None:
-    a, b = document(), document()
+    a = document()
+    b = document()
     for _ in range(5):
         b.receive(typed(a, 0, "x"))
     a.collect(a.heads)

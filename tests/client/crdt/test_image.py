@@ -90,7 +90,8 @@ def test_building_the_tree_pauses_the_garbage_collector(*, is_enabled: bool) -> 
     backwards = ElementSequence("", int)
     for number in range(5000):
         backwards.insert(number, number, "x", right=not number)
-    image, before = backwards.image(), gc.get_stats()[0]["collections"]
+    image = backwards.image()
+    before = gc.get_stats()[0]["collections"]
     thresholds = gc.get_threshold()
     try:
         gc.set_threshold(700)
@@ -115,12 +116,14 @@ def test_a_reader_builds_no_tree(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_edits_merge_alike_with_and_without_the_image(seed: int) -> None:
     """One author has the image, and one has not. Each gets the other's edits."""
     print(f"replay: pytest {__file__} -k 'merge_alike and {seed}'")
-    random, behind = Random(seed), keystrokes("a text to edit")
+    random = Random(seed)
+    behind = keystrokes("a text to edit")
     for _ in range(30):
         random_edit(behind, random.randrange(2), random)
     ahead = opened(image_of(behind))
     for _ in range(20):
-        ours, theirs = random_edit(ahead, 2, random), random_edit(behind, 3, random)
+        ours = random_edit(ahead, 2, random)
+        theirs = random_edit(behind, 3, random)
         assert (behind.receive(ours).outcome, ahead.receive(theirs).outcome) == ("applied",) * 2
         assert ahead.view() == behind.view()
 
@@ -140,7 +143,8 @@ def test_an_image_keeps_the_order_of_one_keys_concurrent_edits() -> None:
 
 def twins() -> tuple[Document, Document]:
     """Two copies in which a liar has given different insertions the same dot."""
-    short, long = document(), document()
+    short = document()
+    long = document()
     for copy, text in ((short, "no"), (long, "yes, yes")):
         typed(copy, 0, text)
         typed(copy, 0, ".", len(text))

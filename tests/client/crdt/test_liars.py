@@ -33,7 +33,8 @@ from support.factor import scaled
 from support.seeds import seeds
 
 CAMPAIGNS = scaled(8)
-HONEST, LIARS = 3, 4
+HONEST = 3
+LIARS = 4
 
 
 class Campaign:
@@ -115,7 +116,8 @@ class Campaign:
             ]
         )
         number = self.random.randint(1, 3)
-        heads, claims = tuple(one.hash() for one in past), dots(past) + b"x" * 20 * len(names)
+        heads = tuple(one.hash() for one in past)
+        claims = dots(past) + b"x" * 20 * len(names)
         body = OperationBody("notes", 0, number, number, 0, heads, names, 0, 0, claims, (edit,))
         data = bytearray(msgspec.msgpack.encode(body))
         if self.kept and self.random.random() < 0.5:
@@ -130,7 +132,8 @@ class Campaign:
 
     def lie_in_sync(self, liar: int) -> None:
         """Send real operations with a false summary, in the middle of an exchange."""
-        victim, state = self.victim(), SyncState()
+        victim = self.victim()
+        state = SyncState()
         known = [operation.hash() for operation in self.kept] or [bytes(32)]
         false = Summary(
             self.random.randbytes(32),

@@ -57,7 +57,9 @@ class Tree:
             self.nodes[node.name] = node
             siblings = self.nodes[parent].rights if right else self.nodes[parent].lefts
             siblings.append(node)
-            parent, right, offset = node.name, True, offset + 1
+            parent = node.name
+            right = True
+            offset = offset + 1
 
     def text(self) -> str:
         return "".join(node.value for node in self.root.walk() if not node.deleted)
@@ -110,7 +112,8 @@ class Session:
             self.tree.nodes[self.twin(element)].deleted = True
 
     def edit_and_undo(self, operation: int) -> None:
-        sequence, random = self.sequence, self.random
+        sequence = self.sequence
+        random = self.random
         with ExitStack() as undo:
             for _ in range(random.randint(1, 12)):
                 parent, right = sequence.place(random.choice([0, random.randint(0, len(sequence))]))
@@ -202,7 +205,8 @@ def test_deleted_siblings_are_not_taken_for_a_run() -> None:
 def test_concurrent_runs_do_not_interleave() -> None:
     """Two authors each type a word at the same position, letter by letter, one backwards."""
     sequence = ElementSequence("", lambda operation: operation)
-    forwards, backwards = 0, 0
+    forwards = 0
+    backwards = 0
     for letter in range(5):
         forwards = sequence.insert(2 * letter, forwards, "HELLO"[letter], right=True)
         if letter == 0:
@@ -214,7 +218,8 @@ def test_concurrent_runs_do_not_interleave() -> None:
 
 def test_a_removed_span_no_longer_counts_as_the_shallowest() -> None:
     tree = spans.Spans()
-    shallow, deep = spans.Span(1, 1, None, 1, 1), spans.Span(2, 1, "x", 5, 6)
+    shallow = spans.Span(1, 1, None, 1, 1)
+    deep = spans.Span(2, 1, "x", 5, 6)
     tree.fill([shallow, deep])
     tree.remove(shallow)
     assert (tree.first.lefts, tree.first.rights) == (5, 6)

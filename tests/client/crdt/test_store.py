@@ -27,7 +27,8 @@ class TestStore:
         assert len(store) == 0
 
     def test_an_operation_of_a_future_epoch_makes_no_document(self) -> None:
-        ahead, store = document(members=Members(newest=5)), DocumentStore(rules())
+        ahead = document(members=Members(newest=5))
+        store = DocumentStore(rules())
         with ahead.edit(signers(8)[0], epoch=5) as transaction:
             transaction.set("key", 1)
         assert transaction.operation is not None
@@ -43,7 +44,8 @@ class TestStore:
         assert "a" in store
 
     def test_a_document_is_restored_from_its_dump(self) -> None:
-        store, other = DocumentStore(rules()), DocumentStore(rules())
+        store = DocumentStore(rules())
+        other = DocumentStore(rules())
         store.receive(edited("a"))
         other.put(Document.restore(store.document("a").dump(), rules()))
         assert other.document("a").view() == {"key": 1}

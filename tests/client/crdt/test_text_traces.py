@@ -46,7 +46,8 @@ def edit(replica: Document, author: int, patches: list[list[Any]]) -> Operation:
 def test_a_linear_trace_ends_with_the_recorded_text(conformance: Path, name: str) -> None:
     trace = load(conformance, name)
     patches = trace["patches"]
-    author, reader = document(), document()
+    author = document()
+    reader = document()
     for start in range(0, len(patches), GROUP):
         operation = edit(author, 0, patches[start : start + GROUP])
         assert reader.receive(operation).outcome == "applied"

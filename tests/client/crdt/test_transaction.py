@@ -130,10 +130,12 @@ def entries(place: dict[str, Any], above: tuple[str, ...] = ()) -> Iterator[tupl
 
 def random_call(random: Random, wanted: dict[str, Any]) -> Call:
     """Half of the calls fit an existing entry, so that objects live through several edits."""
-    path, kind = tuple(random.choices("ab", k=random.randint(1, 3))), random.choice(get_args(Kind))
+    path = tuple(random.choices("ab", k=random.randint(1, 3)))
+    kind = random.choice(get_args(Kind))
     if wanted and random.random() < 0.5:
         path, kind, _ = random.choice(list(entries(wanted)))
-    value, at = deepcopy(random.choice(VALUES)), random.choice([0, 0, 1, 2, 4])
+    value = deepcopy(random.choice(VALUES))
+    at = random.choice([0, 0, 1, 2, 4])
     calls: list[Call] = []
     if kind.endswith("counter") or kind == "lww":
         calls = [("increment", path, at + 1, kind.replace("lww", "pn-counter"))]
@@ -165,12 +167,15 @@ class OneAuthor(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.wanted: dict[str, Any] = {}
-        self.own, self.other = document(), document()
-        self.signer, self.sessions = signers(3)[2], count(1)
+        self.own = document()
+        self.other = document()
+        self.signer = signers(3)[2]
+        self.sessions = count(1)
 
     @rule(seed=st.integers(0, 2**32), size=st.integers(1, 12))
     def edit_twice_and_fail_in_between(self, seed: int, size: int) -> None:
-        random, generation = Random(seed), self.own.generation
+        random = Random(seed)
+        generation = self.own.generation
         for is_failing in (False, True, False):
             wanted = self.wanted
             note(f"a block with {is_failing=}")
@@ -205,7 +210,8 @@ class OneAuthor(RuleBasedStateMachine):
     @rule(author=st.integers(0, 2))
     def start_another_process(self, author: int) -> None:
         own_rules = replace(rules(), session=next(self.sessions))
-        self.own, self.signer = Document.restore(self.other.dump(), own_rules), signers(3)[author]
+        self.own = Document.restore(self.other.dump(), own_rules)
+        self.signer = signers(3)[author]
 
     @rule(is_adopted=st.booleans())
     def compact(self, is_adopted: bool) -> None:
@@ -307,7 +313,8 @@ def test_a_signal_in_the_middle_of_a_change_leaves_the_document_as_it_was() -> N
         if frame.f_code.co_name == "grow":  # the new letter is in its leaf, but not counted yet
             raise TimeoutError
 
-    replica, before = document(), sys.gettrace()
+    replica = document()
+    before = sys.gettrace()
     run(replica, ("insert", "k", 0, "ac"))
     sys.settrace(interrupt)
     try:

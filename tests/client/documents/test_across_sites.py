@@ -24,7 +24,9 @@ from support.replica.harness import Tasks
 from support.wait import until
 
 GENESIS = with_sites(Members().genesis)
-PARIS, OHIO, PERTH = 0, 1, 3
+PARIS = 0
+OHIO = 1
+PERTH = 3
 
 
 async def test_a_client_builds_only_on_edits_that_all_honest_members_will_accept() -> None:
@@ -55,7 +57,8 @@ def test_priorities_still_name_the_founders_clients() -> None:
 
 
 async def found(tasks: Tasks) -> EpochRecord:
-    operator, places = tasks.operator, tasks.places
+    operator = tasks.operator
+    places = tasks.places
     await tasks.http.all_up(places)
     record = with_sites((await operator.make_genesis(places)).record)
     genesis = await operator.collect(places, operator.sign(record))

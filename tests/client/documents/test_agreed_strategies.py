@@ -54,7 +54,8 @@ async def test_members_and_clients_apply_the_agreed_strategies_and_settle_manual
     tmp_path: Path,
 ) -> None:
     async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
-        mine, other = ann.doc("notes"), bob.doc("notes")
+        mine = ann.doc("notes")
+        other = bob.doc("notes")
         for key in ("size", "title", "tags"):
             await conflict(here, mine, other, key)
         await ann.set_document_settings(

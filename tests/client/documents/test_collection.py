@@ -219,7 +219,8 @@ async def test_with_default_settings_endless_editing_takes_no_more_memory_or_dis
         cluster(tmp_path / "replicas", limits=frequent_checks()) as here,
         here.client(0, tmp_path / "ann") as ann,
     ):
-        mine, member = ann.doc("notes"), here.documents()[0].member
+        mine = ann.doc("notes")
+        member = here.documents()[0].member
         sizes = []
         for _ in range(8):
             async with here.client(1) as bob:
@@ -251,7 +252,8 @@ async def test_a_full_share_refuses_edits_until_content_is_removed(tmp_path: Pat
         here.client(0) as ann,
         here.client(1) as bob,
     ):
-        mine, other = ann.doc("notes"), bob.doc("notes")
+        mine = ann.doc("notes")
+        other = bob.doc("notes")
         with mine.edit() as edit:
             edit.set("large", "x" * 100_000)
         await mine.safe()
@@ -263,7 +265,8 @@ async def test_a_full_share_refuses_edits_until_content_is_removed(tmp_path: Pat
             edit.set("title", "waits")
         with pytest.raises(errors.NotEnoughReplies, match="share of the quota is full"):
             await mine.safe(timeout_ms=2500)
-        metric, place = here.tasks.http.metric, here.tasks.places[0]
+        metric = here.tasks.http.metric
+        place = here.tasks.places[0]
         assert await metric(place, "dwcp_documents_share_bytes") == 180_000
         assert await metric(place, "dwcp_documents_size_bytes") > 180_000
         await other.synced()

@@ -167,7 +167,8 @@ async def test_a_chain_of_backups_restores_no_deleted_document(tmp_path: Path) -
         Sources(TrustedHistory(None), print).assemble([row["file"]], tmp_path / "backup").origin
     )
     new = from_backup(tmp_path / "new", tmp_path / "backup", origin)
-    new.client, new.operator.clients = old.keys[0], old.keys
+    new.client = old.keys[0]
+    new.operator.clients = old.keys
     async with new:
         await new.bootstrap()
         async with Client.connect(new.genesis, old.keys[0]) as client:

@@ -52,7 +52,8 @@ async def test_with_too_few_members_an_edit_stays_local_and_says_so(tmp_path: Pa
 async def test_what_arrives_during_an_edit_is_applied_after_it(tmp_path: Path) -> None:
     """A SyncClient's loop runs during an edit, as it does here."""
     async with cluster(tmp_path) as here, here.client(0, None) as ann, here.client(1, None) as bob:
-        mine, theirs = ann.doc("notes"), bob.doc("notes")
+        mine = ann.doc("notes")
+        theirs = bob.doc("notes")
         for count in (1, 2):  # a new document, and one that exists
             await mine.synced()
             with mine.edit() as edit:
@@ -75,7 +76,8 @@ async def test_edits_on_both_sides_of_a_partition_merge_when_it_heals(tmp_path: 
         here.client(0, None, 0, 1) as ann,
         here.client(1, None, 2, 3) as bob,
     ):
-        left, right = ann.doc("notes"), bob.doc("notes")
+        left = ann.doc("notes")
+        right = bob.doc("notes")
         await asyncio.gather(left.synced(), right.synced())
         here.cut({0, 1}, {2, 3})
         typed(left, "left ")
@@ -153,7 +155,8 @@ async def test_safe_edits_survive_a_restart_of_all_members(tmp_path: Path) -> No
 @pytest.mark.thorough
 async def test_a_stream_of_events_ends_when_its_client_may_no_longer_read(tmp_path: Path) -> None:
     async with cluster(tmp_path) as here, here.client(0) as ann:
-        place, bob = here.tasks.places[1], here.keys[1]
+        place = here.tasks.places[1]
+        bob = here.keys[1]
         expires = int(time.time() * 1000) + 60_000
         say = {"Authorization": sign_read_token(here.genesis.hash(), "n", expires, bob).header()}
         url = f"{place.url}/dwcp/v1/docs/events/n"
@@ -247,7 +250,8 @@ async def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_p
         here.client(0) as ann,
         here.client(1) as bob,
     ):
-        mine, other = ann.doc("notes"), bob.doc("notes")
+        mine = ann.doc("notes")
+        other = bob.doc("notes")
         await asyncio.gather(mine.synced(), other.synced())
         for doc, value in ((mine, "ann"), (other, "bob")):
             with doc.edit() as edit:
@@ -258,7 +262,8 @@ async def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_p
         assert documents is not None
         await until(lambda: not is_sending_to_log(documents), what="the log answers", timeout_s=15)
         assert documents.sender.log_route.confirmed_count == 1
-        member, place = here.documents()[0], here.tasks.places[0]
+        member = here.documents()[0]
+        place = here.tasks.places[0]
         await until(lambda: member.member.store.find("notes").heads == mine.heads, what="level")
         before = time.time()
         metric = here.tasks.http.metric
@@ -291,9 +296,11 @@ async def test_a_protocol_switch_during_editing_loses_no_edit(
         here.client(0) as ann,
         here.client(1) as bob,
     ):
-        mine, other = ann.doc("notes"), bob.doc("notes")
+        mine = ann.doc("notes")
+        other = bob.doc("notes")
         await asyncio.gather(mine.synced(), other.synced())
-        genesis, then = here.genesis, "pbft" if first == "raft" else "raft"
+        genesis = here.genesis
+        then = "pbft" if first == "raft" else "raft"
         unsigned = AdminOrder(0, then, genesis.members, bytes(64), expires_ms=NEVER_MS)  # type: ignore[arg-type]
         signed = here.tasks.operator.admin.sign(unsigned.signing_bytes(scope_of(genesis, genesis)))
         order = msgspec.structs.replace(unsigned, sig=signed)
@@ -320,7 +327,8 @@ async def test_a_protocol_switch_during_editing_loses_no_edit(
 async def test_an_author_over_its_quota_waits_until_there_is_room(tmp_path: Path) -> None:
     """Members refuse its edits, both directly and from the log. Other authors can continue."""
     async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
-        mine, other = ann.doc("notes"), bob.doc("notes")
+        mine = ann.doc("notes")
+        other = bob.doc("notes")
         await ann.set_document_settings(DocumentSettings((), author_bytes=3000))
         typed(mine, "x" * 2000)
         await mine.safe()

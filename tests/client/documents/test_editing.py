@@ -30,7 +30,8 @@ async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluste
 @pytest.mark.thorough
 async def test_two_clients_edit_one_text_and_their_edits_become_safe(here: Cluster) -> None:
     async with here.client(0) as ann, here.client(1) as bob:
-        mine, other = ann.doc("notes"), bob.doc("notes")
+        mine = ann.doc("notes")
+        other = bob.doc("notes")
         await mine.synced()
         typed(mine, "Hello ")
         assert mine.status == "local"
@@ -112,7 +113,8 @@ async def test_a_client_that_reaches_one_member_gets_the_other_receipts_through_
 
 async def test_a_valid_token_reads_a_document_as_json_and_as_events(here: Cluster) -> None:
     async with here.client(0) as ann:
-        http, url = here.tasks.http, here.tasks.places[1].url
+        http = here.tasks.http
+        url = here.tasks.places[1].url
         expires = int(time.time() * 1000) + 60_000
         token = sign_read_token(here.genesis.hash(), "served", expires, here.keys[1])
         say = {"Authorization": token.header()}

@@ -26,7 +26,8 @@ from support.crdt.people import document, rules, signers
 
 def test_closing_waits_for_a_write_on_another_thread(tmp_path: Path) -> None:
     """A cancelled task leaves its write running. SQLite crashes if the file is closed under it."""
-    file, notes = DocumentFile(tmp_path / "documents.db"), document("notes")
+    file = DocumentFile(tmp_path / "documents.db")
+    notes = document("notes")
     closing = threading.Thread(target=file.close)
 
     def waiting() -> Iterator[bytes]:  # runs inside the transaction
@@ -47,7 +48,8 @@ def test_sqlite_is_told_to_flush_the_drives_cache_on_macos(tmp_path: Path) -> No
 
 
 def test_appended_operations_are_loaded_after_reopening(tmp_path: Path) -> None:
-    notes, list_ = document("notes"), document("list")
+    notes = document("notes")
+    list_ = document("list")
     file = DocumentFile(tmp_path / "documents.db")
     first = write(notes, "hello ")
     file.append([("notes", first), ("list", write(list_, "milk"))], waiting=[first.hash()])
@@ -138,7 +140,8 @@ def test_an_append_to_a_full_disk_writes_nothing_and_can_be_retried(tmp_path: Pa
 
 
 def test_a_file_that_may_not_grow_counts_as_a_full_disk(tmp_path: Path) -> None:
-    file, notes = DocumentFile(tmp_path / "documents.db"), document("notes")
+    file = DocumentFile(tmp_path / "documents.db")
+    notes = document("notes")
     many = [("notes", write(notes, "x" * 2000)) for _ in range(50)]
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     with pytest.raises(DocumentFileFull):  # noqa: PT012 - the limit must not hit pytest's files
@@ -198,7 +201,8 @@ def test_a_killed_writer_loses_nothing_that_it_acknowledged(tmp_path: Path) -> N
 
 @pytest.mark.thorough
 def test_a_compaction_gives_space_back_to_the_file_system(tmp_path: Path) -> None:
-    file, notes = DocumentFile(tmp_path / "documents.db"), document("notes")
+    file = DocumentFile(tmp_path / "documents.db")
+    notes = document("notes")
     for _ in range(30):
         with notes.edit(signers(4)[0], epoch=0) as edit:
             edit.set("title", "x" * 100_000)
@@ -212,8 +216,10 @@ def test_a_compaction_gives_space_back_to_the_file_system(tmp_path: Path) -> Non
 
 
 def test_an_operation_that_was_saved_before_its_predecessor_is_loaded(tmp_path: Path) -> None:
-    file, notes = DocumentFile(tmp_path / "documents.db"), document("notes")
-    first, second = write(notes, "a"), write(notes, "b")
+    file = DocumentFile(tmp_path / "documents.db")
+    notes = document("notes")
+    first = write(notes, "a")
+    second = write(notes, "b")
     file.append([("notes", second), ("notes", first)])
     assert file.load(rules()).store.find("notes").view() == notes.view()
     file.close()

@@ -38,7 +38,8 @@ class Trap:
 
 @pytest.fixture
 def trap(monkeypatch: pytest.MonkeyPatch) -> Iterator[Trap]:
-    trap, apply = Trap(), DocumentState.apply
+    trap = Trap()
+    apply = DocumentState.apply
 
     def planted(state: DocumentState, edits: Any, names: Any, concurrent: Any) -> None:
         apply(state, edits, names, concurrent)

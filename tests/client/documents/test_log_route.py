@@ -20,7 +20,8 @@ def test_the_deadline_follows_the_latency_of_the_log() -> None:
 
 
 def test_after_a_miss_edits_go_by_gossip_until_the_log_is_tried_again() -> None:
-    route, now_ms = LogRoute(), 10_000
+    route = LogRoute()
+    now_ms = 10_000
     pauses = []
     for _ in range(8):
         assert route.is_open(now_ms)

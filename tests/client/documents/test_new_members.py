@@ -16,7 +16,8 @@ pytestmark = [pytest.mark.timeout(60), pytest.mark.slow]
 
 async def test_removed_members_hand_their_edits_over_and_get_no_new_ones(tmp_path: Path) -> None:
     async with cluster(tmp_path) as here:
-        tasks, old = here.tasks, list(here.documents().values())
+        tasks = here.tasks
+        old = list(here.documents().values())
         leaving = [tasks.running[place.name] for place in tasks.places[:2]]
         staying = [tasks.running[place.name] for place in tasks.places[2:]]
         raw = await tasks.open_session()

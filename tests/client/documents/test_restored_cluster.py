@@ -50,12 +50,14 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
         Sources(TrustedHistory(None), print).assemble([row["file"]], tmp_path / "backup").origin
     )
     new = from_backup(tmp_path / "new", tmp_path / "backup", origin)
-    new.client, new.operator.clients = old.keys[0], old.keys
+    new.client = old.keys[0]
+    new.operator.clients = old.keys
     async with new:
         await new.bootstrap()
         for key, path in zip(old.keys, (folder, None), strict=True):
             async with Client.connect(new.genesis, key, documents_dir=path) as client:
-                notes, draft = client.doc("notes"), client.doc("draft")
+                notes = client.doc("notes")
+                draft = client.doc("draft")
                 if path is not None:
                     with notes.edit() as edit:  # before the client has heard from the cluster
                         edit.increment("count")

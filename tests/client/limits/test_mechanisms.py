@@ -44,7 +44,8 @@ def test_a_debtor_does_not_keep_idle_owners_in_memory() -> None:
 @pytest.mark.thorough
 @given(st.lists(st.sampled_from("abc")))
 def test_owners_take_turns_and_keep_their_order(owners: list[str]) -> None:
-    queue, rounds = FairQueue[str, int](), Counter[str]()
+    queue = FairQueue[str, int]()
+    rounds = Counter[str]()
     for owner in owners:
         queue.put(owner, rounds[owner])
         rounds[owner] += 1
@@ -55,7 +56,8 @@ def test_owners_take_turns_and_keep_their_order(owners: list[str]) -> None:
 
 
 def test_an_owner_with_one_costly_item_at_a_time_gets_no_more_than_others() -> None:
-    queue, used = FairQueue[str, int](), Counter[str]()
+    queue = FairQueue[str, int]()
+    used = Counter[str]()
     queue.put("costly", 100)
     for _ in range(2000):
         queue.put("cheap", 1)

@@ -35,7 +35,8 @@ def calling_after_handshake(callback: Callable[[], object]) -> ssl.SSLContext:
             callback()
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.sslobject_class = Connection
     return context
 
@@ -114,7 +115,8 @@ def test_no_socket_stays_open(
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    key, pem = self_signed.make_key_pem(), tmp_path / "server.pem"
+    key = self_signed.make_key_pem()
+    pem = tmp_path / "server.pem"
     pem.write_bytes(key + self_signed.make_certificate_pem(key, "server"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(pem)

@@ -34,7 +34,8 @@ async def test_a_redirect_is_refused(method: str, status: int) -> None:
 @pytest.mark.parametrize("status", [100, 200])
 async def test_a_second_answer_ends_the_connection(status: int) -> None:
     answer = b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n"
-    is_read, is_closed = asyncio.Event(), asyncio.Event()
+    is_read = asyncio.Event()
+    is_closed = asyncio.Event()
 
     async def liar(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):

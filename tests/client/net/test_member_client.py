@@ -106,8 +106,10 @@ async def test_a_name_that_points_to_our_own_host_is_no_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """0.0.0.0 reaches this host. The connection's peer is then not the address that was dialed."""
-    real, zero = socket.getaddrinfo, socket.inet_ntoa(bytes(4))
-    key, pem = self_signed.make_key_pem(), tmp_path / "server.pem"
+    real = socket.getaddrinfo
+    zero = socket.inet_ntoa(bytes(4))
+    key = self_signed.make_key_pem()
+    pem = tmp_path / "server.pem"
     pem.write_bytes(key + self_signed.make_certificate_pem(key, "paris"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(pem)

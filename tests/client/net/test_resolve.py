@@ -18,7 +18,10 @@ from support.wait import until
 async def test_each_hanging_name_takes_one_thread_and_delays_no_other(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    real, over, asked, port = socket.getaddrinfo, threading.Event(), [], free_port()
+    real = socket.getaddrinfo
+    over = threading.Event()
+    asked = []
+    port = free_port()
 
     def look_up(host: str, *rest: Any, **options: Any) -> object:
         if host.startswith("hanging"):

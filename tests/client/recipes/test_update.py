@@ -57,7 +57,8 @@ async def test_an_update_deletes_creates_and_keeps_leases(client: Client) -> Non
 async def test_a_write_without_an_answer_is_not_repeated(
     client: Client, loopback: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    calls, loop = [], asyncio.get_running_loop()
+    calls = []
+    loop = asyncio.get_running_loop()
 
     def lose(member: int, reply: Reply) -> Reply:
         # The time runs out only now, so a slow machine cannot fail the read before this write.

@@ -142,13 +142,15 @@ def test_a_chain_keeps_changes_of_the_configuration_and_the_recent_records() -> 
     newcomer = epochs.chain(read_records(records_file(chain.shortest())))
     assert newcomer.current == chain.current
     # Operations on documents name the epoch in which they were made.
-    authors, key = EpochAuthors(newcomer.records), chain.current.clients[-1].key
+    authors = EpochAuthors(newcomer.records)
+    key = chain.current.clients[-1].key
     allowed = [authors.may_write("doc", key, epoch) for epoch in (0, 19, 20, 300, 700, 701)]
     assert allowed == [False, False, True, True, True, None]
 
 
 def test_an_anchor_of_a_dropped_record_still_refuses_a_chain_of_stolen_keys() -> None:
-    true, forged = churned(200), Epochs()
+    true = churned(200)
+    forged = Epochs()
     while len(forged.certified) < 200:  # the first members' keys deny that one was replaced
         forged.next()
     anchored = TrustedHistory.of(true.chain(true.certified[:50]))
@@ -159,7 +161,8 @@ def test_an_anchor_of_a_dropped_record_still_refuses_a_chain_of_stolen_keys() ->
 
 
 def test_only_a_true_record_fills_a_gap() -> None:
-    epochs, forked = churned(30), churned(21)
+    epochs = churned(30)
+    forked = churned(21)
     chain = RecordChain(epochs.genesis, epochs.verifier, keeps_all=True)
     assert chain.extend(epochs.chain(epochs.certified).shortest()) is None
     missing = epochs.certified[24]

@@ -108,6 +108,7 @@ def test_a_full_stack_never_makes_valid_settings_invalid() -> None:
 
 def test_a_chain_cannot_hide_when_the_cluster_version_rose() -> None:
     epochs = Epochs()
-    raised, last = epochs.next(version=NEXT), epochs.next()
+    raised = epochs.next(version=NEXT)
+    last = epochs.next()
     assert epochs.chain(epochs.certified).shortest() == [raised, last]
     assert "is missing" in str(epochs.chain([]).extend([last]))

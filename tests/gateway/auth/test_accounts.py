@@ -79,7 +79,8 @@ def test_a_role_allows_only_the_keys_that_it_covers(
 @pytest.mark.thorough
 async def test_a_change_reaches_every_gateway_without_log_entries(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
-        one, other = await members.gateway(), await members.gateway()
+        one = await members.gateway()
+        other = await members.gateway()
         await other.ok("kv/range", key=KEY)
         root, _ = await one.enable()
         await other.ok("auth/user/add", root, name="bob", password="bob")
@@ -127,7 +128,8 @@ async def test_no_delete_compaction_or_alarm_disables_authentication(tmp_path: P
 async def test_a_gateway_that_may_not_read_the_users_refuses(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         members.loopback.set_client("web", rights=read_write(""))
-        gateway, limited = await members.gateway(), await members.gateway(client="web")
+        gateway = await members.gateway()
+        limited = await members.gateway(client="web")
         await limited.ok("kv/put", key=KEY)
         assert (
             await limited.code("auth/user/add", name="root", password="mine")
@@ -173,7 +175,8 @@ async def test_members_that_are_behind_cannot_keep_old_users_valid(
 ) -> None:
     """Serializable reads get an old state, as from a liar and a member that is cut off."""
     async with cluster(tmp_path) as members:
-        one, other = await members.gateway(), await members.gateway()
+        one = await members.gateway()
+        other = await members.gateway()
         old = Store(members.loopback.members.genesis, records=MemoryRecords())
         await other.ok("kv/put", key=KEY)
         read = Store.read

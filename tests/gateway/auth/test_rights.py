@@ -25,7 +25,8 @@ from dwcp_gateway.services.methods import METHODS, PATHS, STREAMS
 from support.gateway.guarded import WAIT_S, HttpCaller, cluster, no_status
 from support.gateway.json_api import b64
 
-SECRET, MINE = b64("secret/db"), b64("web/a")
+SECRET = b64("secret/db")
+MINE = b64("web/a")
 FOR_USERS = {
     *("KV.Range", "KV.Put", "KV.DeleteRange", "KV.Txn", "Watch.Watch"),
     *("Cluster.MemberList", "Maintenance.Alarm", "Maintenance.Status"),
@@ -211,7 +212,8 @@ def watch(key: str) -> object:
 async def test_a_stream_from_before_auth_enable_gets_nothing(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
-        watching, renewing = await gateway.socket("watch"), await gateway.socket("lease/keepalive")
+        watching = await gateway.socket("watch")
+        renewing = await gateway.socket("lease/keepalive")
         assert "canceled" not in await answer_to(watching, watch(SECRET))
         await gateway.enable()
         await members.admin.put("secret/db", "x")
@@ -334,7 +336,8 @@ async def test_rights_are_checked_again_when_the_body_has_arrived(tmp_path: Path
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
         await gateway.ok("auth/status")
-        begun, enabled = asyncio.Event(), asyncio.Event()
+        begun = asyncio.Event()
+        enabled = asyncio.Event()
 
         async def body() -> AsyncIterator[bytes]:
             yield b" "

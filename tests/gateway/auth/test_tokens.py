@@ -16,7 +16,8 @@ from support.gateway.guarded import cluster
 
 
 async def test_a_token_needs_the_same_secret_and_expires() -> None:
-    password_hash, now_s = hash_password("secret"), 1000.0
+    password_hash = hash_password("secret")
+    now_s = 1000.0
 
     def tokens(secret: bytes) -> closing[Tokens]:
         return closing(Tokens(lambda _name: password_hash, lambda: secret, lambda: now_s))
@@ -42,7 +43,8 @@ async def test_only_tokens_of_the_console_and_of_an_outage_outlast_ten_idle_minu
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with cluster(tmp_path) as members:
-        gateway, now_s = await members.gateway(file=True), 0
+        gateway = await members.gateway(file=True)
+        now_s = 0
         assert gateway.backends.own.accounts is not None
         monkeypatch.setattr(gateway.backends.own.accounts.tokens, "_now_s", lambda: now_s)
         tokens = [await gateway.log_in("ann")]

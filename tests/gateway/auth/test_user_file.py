@@ -33,7 +33,8 @@ from support.gateway.json_api import b64
 from support.replica.authority import Authority
 from support.wait import until
 
-WEB, CI = b64("web/a"), b64("ci/a")
+WEB = b64("web/a")
+CI = b64("ci/a")
 
 
 @pytest.fixture
@@ -80,7 +81,8 @@ async def until_stored(members: Cluster, **clients: str) -> Accounts:
 async def test_a_user_has_the_rights_of_its_client_and_no_others(members: Cluster) -> None:
     gateway = await members.gateway(file=f"# comment\n\nci:deploy:\n{lines(ann='web', boss='app')}")
     assert (await gateway.call("kv/put", key=WEB))["message"] == NO_NAME
-    ann, boss = await gateway.log_in("ann"), await gateway.log_in("boss")
+    ann = await gateway.log_in("ann")
+    boss = await gateway.log_in("boss")
     await gateway.ok("kv/put", ann, key=WEB)
     assert await gateway.code("kv/put", ann, key=CI) == Code.PERMISSION_DENIED
     for path, fields in (("kv/put", {"key": CI}), ("lock/lock", {"name": CI})):
@@ -106,7 +108,8 @@ async def test_wrong_credentials_get_etcds_errors(members: Cluster) -> None:
 
 @pytest.mark.thorough
 async def test_a_certificate_names_its_user_over_http_and_grpc(members: Cluster) -> None:
-    authority, ca = Authority(members.directory), members.directory / "ca.crt"
+    authority = Authority(members.directory)
+    ca = members.directory / "ca.crt"
     files = msgspec.structs.replace(authority.issue("gateway"), authority=ca)
     gateway = await members.gateway(file=f"ci:deploy:\n{lines(ann='web')}", tls=files)
     for name, code in (
@@ -128,7 +131,8 @@ async def test_a_certificate_names_its_user_over_http_and_grpc(members: Cluster)
 @pytest.mark.thorough
 async def test_only_gateways_with_the_same_client_share_tokens(members: Cluster) -> None:
     text = lines(ann="web")
-    one, same = await members.gateway(file=text), await members.gateway(file=text)
+    one = await members.gateway(file=text)
+    same = await members.gateway(file=text)
     other = await members.gateway(file=text, client="deploy")
     ann = await one.log_in("ann")
     await same.ok("kv/put", ann, key=WEB)
@@ -140,7 +144,8 @@ async def test_a_changed_file_applies_at_once_and_is_stored(
     members: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     gateway = await members.gateway(file=lines(ann="web", boss="app"))
-    ann, boss = await gateway.log_in("ann"), await gateway.log_in("boss")
+    ann = await gateway.log_in("ann")
+    boss = await gateway.log_in("boss")
     await until_stored(members, ann="web", boss="app")
     rewrite(gateway, "ann:nobody:")
     await gateway.ok("kv/put", ann, key=WEB)

@@ -21,7 +21,8 @@ async def test_watches_and_leases_continue_on_a_gateway_that_refuses_the_token(
     program = peer("clientv3") / "clientv3"
     async with cluster(tmp_path) as members:
         members.loopback.set_client("web", rights=ALL_RIGHTS)
-        first, second = await members.gateway(), await members.gateway(client="web")
+        first = await members.gateway()
+        second = await members.gateway(client="web")
         await first.enable()
         go = await asyncio.create_subprocess_exec(
             program, "reconnect", first.address, second.address, stdin=PIPE, stdout=PIPE

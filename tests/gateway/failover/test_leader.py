@@ -21,7 +21,8 @@ pytestmark = pytest.mark.slow
 async def test_it_survives_a_frozen_leader_and_ends_without_a_quorum(
     tmp_path: Path, protocol: Protocol
 ) -> None:
-    body, headers = {"create_request": {"key": b64("k")}}, {"Grpc-Metadata-hasleader": "true"}
+    body = {"create_request": {"key": b64("k")}}
+    headers = {"Grpc-Metadata-hasleader": "true"}
     async with (
         process_cluster(tmp_path, protocol=protocol, settings=Settings()) as (processes, data),
         gateway_process(data, "--timeout", "60") as gateway,

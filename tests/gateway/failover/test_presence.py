@@ -24,7 +24,8 @@ from support.wait import until
 
 TICK_S = 0.04
 NO_LEADER = {"code": 14, "message": "etcdserver: no leader"}
-METADATA, HEADERS = [("hasleader", "true")], {"Grpc-Metadata-hasleader": "true"}
+METADATA = [("hasleader", "true")]
+HEADERS = {"Grpc-Metadata-hasleader": "true"}
 
 
 @pytest.fixture
@@ -113,14 +114,16 @@ async def test_only_calls_and_streams_that_require_a_leader_end_without_one(
 ) -> None:
     gateway = await start(members, "http://a:1")
     create = pb.WatchRequest(create_request={"key": b"k"}).SerializeToString()
-    key, body = pb.PutRequest(key=b"k").SerializeToString(), {"create_request": {"key": b64("k")}}
+    key = pb.PutRequest(key=b"k").SerializeToString()
+    body = {"create_request": {"key": b64("k")}}
     async with (
         grpc.aio.insecure_channel(gateway.address) as channel,
         gateway.http.post("/v3/watch", json=body, headers=HEADERS) as lines,
     ):
         watch = channel.unary_stream("/etcdserverpb.Watch/Watch")
         put = channel.unary_unary("/etcdserverpb.KV/Put")
-        strict, patient = watch(create, metadata=METADATA), watch(create)
+        strict = watch(create, metadata=METADATA)
+        patient = watch(create)
         await asyncio.gather(strict.read(), patient.read(), lines.content.readline())
         await lose_leader(members, gateway)
         await channel.wait_for_state_change(grpc.ChannelConnectivity.READY)  # told to reconnect
@@ -168,7 +171,8 @@ async def test_a_lost_gateway_sends_its_callers_to_another(members: Cluster) -> 
 
 @pytest.mark.thorough
 async def test_a_stall_a_liar_and_restarts_are_no_outage(members: Cluster) -> None:
-    own, losses = (await start(members, "http://a:1")).backends.own, list[None]()
+    own = (await start(members, "http://a:1")).backends.own
+    losses = list[None]()
     for node in members.loopback.nodes:
         await node.stop()
         await node.start()

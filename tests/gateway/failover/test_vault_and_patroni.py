@@ -47,7 +47,9 @@ def test_both_keep_their_locks_when_either_gateway_is_cut_off_or_killed(
     tmp_path: Path, tell: Callable[[str], None]
 ) -> None:
     # There is no network for installing in the namespace.
-    programs, _, _ = python_with("patroni"), conda_with(VAULT), postgres_programs()
+    programs = python_with("patroni")
+    _ = conda_with(VAULT)
+    _ = postgres_programs()
     if shutil.which("nft") is None:
         install(["nftables"])
     with ExitStack() as stack, ThreadPoolExecutor(1) as thread:
@@ -89,7 +91,8 @@ async def fail_each(path: Path, programs: Path, tell: Callable[[str], None]) -> 
             vault.call("PUT", "sys/unseal", key=shares["keys"][0])
             vault.call("POST", "cubbyhole/a", number=0)
             await asyncio.to_thread(patroni.wait, "it leads", patroni.leader, WAIT_S)
-            held, started = await locks(), patroni.sql("pg0", "select pg_postmaster_start_time()")
+            held = await locks()
+            started = patroni.sql("pg0", "select pg_postmaster_start_time()")
             assert len(held) == len(LOCKS)
             for port, gateway in gateways.items():
                 run(["nft", f"add rule ip test cut ct mark {port} drop"])
@@ -114,7 +117,8 @@ def wait_for_vault(port: int) -> None:
 
 
 async def until_no_leader(gateway: GatewayProcess) -> None:
-    body, headers = {"create_request": {"key": "aw=="}}, {"Grpc-Metadata-hasleader": "true"}
+    body = {"create_request": {"key": "aw=="}}
+    headers = {"Grpc-Metadata-hasleader": "true"}
     watch = aiohttp.request("POST", f"{gateway.url}/v3/watch", json=body, headers=headers)
     async with asyncio.timeout(WAIT_S), watch as answer:
         assert "etcdserver: no leader" in await answer.text()

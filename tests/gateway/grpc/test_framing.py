@@ -58,7 +58,8 @@ async def test_requests_and_answers_can_be_compressed(gateway: Running) -> None:
 
 
 async def test_bad_messages_and_headers_fail_only_their_own_call(gateway: Running) -> None:
-    plain, bomb = RANGE_MESSAGE[PREFIX.size :], gzip.compress(bytes(10_000_000))
+    plain = RANGE_MESSAGE[PREFIX.size :]
+    bomb = gzip.compress(bytes(10_000_000))
     login = "/etcdserverpb.Auth/Authenticate"
     cases = [
         (RANGE, message(bomb), GZIP, Code.RESOURCE_EXHAUSTED),
@@ -98,7 +99,8 @@ async def test_decompressed_requests_count_against_their_connection(gateway: Run
 async def test_a_call_ends_at_its_deadline_even_if_the_client_does_not_cancel_it(
     gateway: Running,
 ) -> None:
-    deadline, driver = {"grpc-timeout": "50m"}, gateway.backend.driver
+    deadline = {"grpc-timeout": "50m"}
+    driver = gateway.backend.driver
     for node in gateway.loopback.nodes:
         node.deaf = True
     requests = {

@@ -55,7 +55,8 @@ async def test_large_messages_work_up_to_etcds_limit() -> None:
     async with running() as gateway:
         options = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
         async with grpc.aio.insecure_channel(gateway.address, options=options) as channel:
-            put, read = channel.unary_unary(PUT), channel.unary_unary(RANGE)
+            put = channel.unary_unary(PUT)
+            read = channel.unary_unary(RANGE)
             value = os.urandom(VALUE_BYTES)
             for at in range(8):
                 request = pb.PutRequest(key=b"k%d" % at, value=value)

@@ -95,7 +95,8 @@ async def test_trailers_and_forbidden_fields_keep_the_table_right(
     first: dict[bytes, bytes],
 ) -> None:
     """These are also more resets than the library allows by default."""
-    encode, decode = hpack.Encoder().encode, HeaderDecoder(is_client=first is not REQUEST).decode
+    encode = hpack.Encoder().encode
+    decode = HeaderDecoder(is_client=first is not REQUEST).decode
     assert decode(encode(first), is_trailers=False) == first
     for number in range(400):
         new = {b"n": b"%d" % number}

@@ -35,7 +35,8 @@ async def ask(client: RawClient, number: int, block: bytes, body: bytes = b"") -
     client.send(frame(HEADERS, END_HEADERS, number, block))
     client.send(*(frame(DATA, 0, number, body[at : at + 9999]) for at in range(0, len(body), 9999)))
     client.send(frame(DATA, END_STREAM, number))
-    status, body = "", b""
+    status = ""
+    body = b""
     while True:
         kind, flags, _, data = await client.frame()
         if kind == HEADERS:
@@ -80,7 +81,8 @@ async def test_a_page_gets_its_host_and_all_cookies(gateway: Running) -> None:
     async def page(request: web.Request) -> web.Response:
         return web.json_response([request.host, request.remote, *request.cookies])
 
-    app, parts = web.Application(), (Backends(gateway.backend), gateway.metrics)
+    app = web.Application()
+    parts = (Backends(gateway.backend), gateway.metrics)
     app.router.add_get("/", page)
     servers = JsonServer(*parts, {"/page": app}).runner(), RpcServer(*parts)
     fields = [(":method", "GET"), (":scheme", "http"), (":authority", "x"), (":path", "/page/")]

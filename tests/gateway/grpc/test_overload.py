@@ -27,7 +27,8 @@ REQUEST = pb.RangeRequest(key=b"k").SerializeToString()
 @pytest.mark.parametrize(("method", "code"), [("KV.Put", 8), ("KV.Range", 14)])
 async def test_a_refused_call_may_be_retried_and_is_counted(method: str, code: int) -> None:
     async with running() as gateway:
-        members, limits = gateway.loopback.members, Limits(waiting_operations_max=0)
+        members = gateway.loopback.members
+        limits = Limits(waiting_operations_max=0)
         async with (
             Client.connect(members.genesis, members.client, limits=limits) as client,
             serving(client, accounts=False) as (backend, metrics),

@@ -47,7 +47,8 @@ async def bytes_before_a_small_answer(gateway: Running, client: RawClient, windo
     client.send(frame(HEADERS, END_HEADERS, 3, client.headers(PUT)))
     client.send(frame(DATA, END_STREAM, 3, framed(pb.PutRequest(key=b"a"))))
     await until(lambda: any(puts.codes), what="the put is read and answered")
-    listed, before = b"", 4 * MB
+    listed = b""
+    before = 4 * MB
     while True:
         kind, flags, number, data = await client.frame()
         if kind == DATA:

@@ -38,7 +38,9 @@ AS_IN_ETCD = ("election: ", "field must be provided", "key is not provided")
 def url() -> Iterator[str]:
     """Run a gateway in its own thread, because schemathesis blocks this one."""
     ready: list[str] = []
-    begun, loops, ends = threading.Event(), [], []
+    begun = threading.Event()
+    loops = []
+    ends = []
 
     async def serve() -> None:
         over = asyncio.Event()

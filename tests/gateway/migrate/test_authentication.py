@@ -30,7 +30,8 @@ from support.peers.build import ensure
 from support.replica.authority import Authority
 from support.wait import until
 
-ROOT, ANN = "--user=root:root", "--user=ann:ann"
+ROOT = "--user=root:root"
+ANN = "--user=ann:ann"
 ADD_ROOT = ("user add root:root", "role add root", "user grant-role root root")
 ADD_ANN = (
     "user add ann:ann",

@@ -64,8 +64,10 @@ async def test_an_error_of_the_requests_reaches_the_reader(client: GrpcChannel) 
 
 @pytest.mark.thorough
 async def test_a_stream_that_the_server_ends_stops_reading_requests(gateway: Running) -> None:
-    port, backends = free_port(), Backends(gateway.backend)
-    client, stopped = GrpcChannel([f"127.0.0.1:{port}"]), asyncio.Event()
+    port = free_port()
+    backends = Backends(gateway.backend)
+    client = GrpcChannel([f"127.0.0.1:{port}"])
+    stopped = asyncio.Event()
 
     async def requests() -> AsyncIterator[pb.WatchRequest]:
         try:
@@ -85,7 +87,8 @@ async def test_a_stream_that_the_server_ends_stops_reading_requests(gateway: Run
 
 
 async def test_the_channel_reconnects_when_the_server_is_back(gateway: Running) -> None:
-    port, backends = free_port(), Backends(gateway.backend)
+    port = free_port()
+    backends = Backends(gateway.backend)
     client = GrpcChannel([f"127.0.0.1:{port}"])
     for _ in range(2):
         with pytest.raises((errors.NotExecuted, errors.Indeterminate)):

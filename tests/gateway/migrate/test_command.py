@@ -49,8 +49,10 @@ async def test_all_steps_of_a_migration_work_from_the_command_line(tmp_path: Pat
 async def test_a_proxy_on_all_addresses_names_the_dialed_one_and_reports_a_lost_leader(
     tmp_path: Path,
 ) -> None:
-    port, control = free_port(), f"127.0.0.1:{free_port()}"
-    url, options = f"http://127.0.0.1:{port}", ("--listen", f"0.0.0.0:{port}", "--control", control)
+    port = free_port()
+    control = f"127.0.0.1:{free_port()}"
+    url = f"http://127.0.0.1:{port}"
+    options = ("--listen", f"0.0.0.0:{port}", "--control", control)
     async with (
         cluster(tmp_path),
         etcd_server(tmp_path) as server,

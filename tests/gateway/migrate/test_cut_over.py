@@ -22,7 +22,8 @@ async def test_no_write_is_lost_by_a_cut_over_or_a_roll_back(
         monkeypatch.setattr(f"dwcp_gateway.migrate.proxy.{name}", 60)
     async with running() as source, running(accounts=True) as target, asyncio.timeout(60):
         channel = GrpcChannel([source.url], timeout_s=60)
-        etcd, dwcp = RemoteStore("etcd", channel), LocalStore(Backends(target.backend))
+        etcd = RemoteStore("etcd", channel)
+        dwcp = LocalStore(Backends(target.backend))
         await write(etcd, [("before", "x")])
         async with Proxy(etcd, dwcp) as proxy:
             revisions = []

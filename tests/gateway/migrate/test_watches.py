@@ -25,7 +25,8 @@ REQUESTS = 300
 async def test_a_slow_store_stops_a_flood_of_watch_requests(
     waiting_max: int, *, reads: bool
 ) -> None:
-    sent, is_awake = 0, asyncio.Event()
+    sent = 0
+    is_awake = asyncio.Event()
 
     async def flood() -> AsyncIterator[pb.WatchRequest]:
         nonlocal sent

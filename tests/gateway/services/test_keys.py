@@ -42,7 +42,8 @@ class Holder:
 async def holder(gateway: Running, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Holder]:
     for ttl_s in (2, 60, DAY_S):
         await gateway.client.execute(LeaseGrantRequest(ttl_s, ttl_s))
-    holder, queue = Holder(gateway), queue_of(gateway.backend.client)
+    holder = Holder(gateway)
+    queue = queue_of(gateway.backend.client)
     add = queue.add
 
     def note(group: Group) -> None:

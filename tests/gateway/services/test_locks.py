@@ -78,7 +78,8 @@ async def test_joining_a_busy_lock_shares_an_entry_with_the_next_release(
 ) -> None:
     gateway.backend.limits.join_wait_ms = 60_000
     monkeypatch.setattr(gateway.backend, "timeout_ms", 600_000)
-    backend, client = gateway.backend, gateway.client
+    backend = gateway.backend
+    client = gateway.client
     first = pb.RangeRequest(key=b"busy/", range_end=b"busy0", limit=1, sort_target="CREATE")
     join = pb.TxnRequest(success=[{"request_put": {"key": b"busy/3"}}, {"request_range": first}])
     await client.put("busy/1", "")

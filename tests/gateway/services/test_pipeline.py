@@ -18,7 +18,8 @@ from support.wait import until
 
 @pytest.mark.parametrize(("size_bytes", "ahead"), [(1, AHEAD_MAX), (SMALL_BYTES_MAX, 1)])
 async def test_a_caller_that_takes_no_answers_is_not_read(size_bytes: int, ahead: int) -> None:
-    started, before = [], asyncio.all_tasks()
+    started = []
+    before = asyncio.all_tasks()
 
     async def requests() -> AsyncIterator[pb.PutRequest]:
         for _ in range(2 * AHEAD_MAX):
@@ -40,7 +41,8 @@ async def test_the_streams_of_one_caller_share_a_limit(monkeypatch: pytest.Monke
     monkeypatch.setattr(pipeline, "CALLER_AHEAD_MAX", 10)
 
     async def read_ahead(streams: AsyncExitStack, address: str, count: int = 100) -> int:
-        read, rights = [], Rights()
+        read = []
+        rights = Rights()
         rights.caller = Caller(address=address)
 
         async def requests() -> AsyncIterator[pb.PutRequest]:

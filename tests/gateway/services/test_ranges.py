@@ -90,7 +90,8 @@ async def test_a_list_of_the_newest_revision_survives_a_compaction(
     gateway: Running, channel: grpc.aio.Channel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await fill(gateway)
-    ask, compacted = gateway.backend.driver.ask, list[int]()
+    ask = gateway.backend.driver.ask
+    compacted = list[int]()
 
     async def compact_first(operation: Any, *arguments: Any, **named: Any) -> Any:
         if isinstance(operation, PageRequest) and not operation.small and not compacted:

@@ -138,7 +138,8 @@ async def test_one_faulty_member_sends_no_read_through_the_log(
     """Real members also write entries of their own, so this counts the client's envelopes."""
     liars = {2: "wrong-replies"} if fault == "lies" else {}
     async with Tasks(tmp_path, 3 if trust == "Crash" else 4, liars) as cluster:
-        cluster.operator.protocol, cluster.operator.trust = protocol, trust
+        cluster.operator.protocol = protocol
+        cluster.operator.trust = trust
         genesis = await cluster.operator.bootstrap(cluster.places, PATIENT)
         if fault == "down":
             await cluster.stop(cluster.places[2])

@@ -52,7 +52,8 @@ async def test_watches_on_one_stream_deliver_their_events_in_order(
     await gateway.client.put("a/1", "one")
     await gateway.client.put("b", "not seen")
     await gateway.client.put("a/1", "two")
-    one, two = await stream.next(), await stream.next()
+    one = await stream.next()
+    two = await stream.next()
     assert [e.kv.value for e in (*one.events, *two.events)] == [b"one", b"two"]
     assert (two.events[0].prev_kv.value, two.header.revision) == (b"one", 4)
     await gateway.client.delete("b")
@@ -91,7 +92,8 @@ async def test_a_progress_request_reports_the_revision_of_all_watches(
         assert not progress.events
     await gateway.client.put("busy", "x")
     await stream.ask(progress_request=pb.WatchProgressRequest())
-    first, second = await stream.next(), await stream.next()
+    first = await stream.next()
+    second = await stream.next()
     if first.watch_id == -1:  # progress came before the event, so its revision is lower
         first, second = second, first
         assert second.header.revision < first.header.revision
@@ -100,7 +102,8 @@ async def test_a_progress_request_reports_the_revision_of_all_watches(
 
 @pytest.mark.thorough
 async def test_a_progress_request_during_another_gets_a_later_answer(gateway: Running) -> None:
-    stream, request = watches.WatchCall(gateway.backend), pb.WatchRequest(progress_request={})
+    stream = watches.WatchCall(gateway.backend)
+    request = pb.WatchRequest(progress_request={})
     async with asyncio.timeout(WAIT_S):
         await stream.handle(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
         await stream.next()
@@ -152,7 +155,8 @@ async def test_a_large_revision_comes_in_fragments(
         part = await stream.next()
         assert part.ByteSize() < 2000
         seen += [event.kv.key for event in part.events]
-        more, parts = part.fragment, parts + 1
+        more = part.fragment
+        parts = parts + 1
     assert seen == [b"k%02d" % n for n in range(20)]
     assert parts >= 3
 
@@ -162,7 +166,8 @@ async def test_progress_goes_only_to_the_stream_that_asked(
     channel: grpc.aio.Channel, gateway: Running
 ) -> None:
     """Like TestWatchStreamSeparation in Kubernetes."""
-    asking, other = WatchStream(channel), WatchStream(channel)
+    asking = WatchStream(channel)
+    other = WatchStream(channel)
     for stream in (other, asking):
         await stream.create(b"k", progress_notify=True)
     await asking.ask(progress_request=pb.WatchProgressRequest())

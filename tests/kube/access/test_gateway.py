@@ -115,12 +115,14 @@ def test_users_of_the_gateway_have_the_rights_of_its_client(cluster: Cluster) ->
 
 
 def test_a_client_outside_connects_through_a_node_port(cluster: Cluster, tmp_path: Path) -> None:
-    sandbox, name = cluster.sandbox, "etcd.example.com"
+    sandbox = cluster.sandbox
+    name = "etcd.example.com"
     node = sandbox.nodes[0].address(IPV4)
     service = ("service", "guarded-gateway", cluster.where)
     asked = {"type": "NodePort", "certificateNames": [name, node], "annotations": {"team": "a"}}
     cluster.patch(gateway={"service": asked})
-    port, outsider = gateway_field(cluster, "nodePort"), Outsider(cluster, tmp_path)
+    port = gateway_field(cluster, "nodePort")
+    outsider = Outsider(cluster, tmp_path)
     assert sandbox.get(*service)["metadata"]["annotations"]["team"] == "a"
     for covered in (name, node, f"guarded-gateway.{cluster.namespace}.svc.{DNS_DOMAIN}"):
         outsider.wait_for(node, port, covered)

@@ -57,7 +57,8 @@ def test_keys_status_and_logs(admin: User, cluster: Cluster) -> None:
 def test_a_refusal_names_the_missing_right(
     cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    token, home = web_console.token(cluster), tmp_path_factory.mktemp("ann")
+    token = web_console.token(cluster)
+    home = tmp_path_factory.mktemp("ann")
     ann = User(cluster, cluster.sandbox.kubeconfig, home)
     version = "client.authentication.k8s.io/v1"
     answer = {"apiVersion": version, "kind": "ExecCredential", "status": {"token": token}}
@@ -119,7 +120,8 @@ def test_the_console_needs_its_key_and_shows_the_members(admin: User, cluster: C
     with admin.running("console demo --port 0") as console:
         address = re.search(r"127.0.0.1:(\d+)(\S+)", console.wait_for("\n"))
         assert address is not None
-        port, where = int(address[1]), f"?cluster={cluster.namespace}/demo"
+        port = int(address[1])
+        where = f"?cluster={cluster.namespace}/demo"
         assert address[2].endswith(where)
         assert admin.http(port, f"/console/api/keys{where}")[0].status == 404
         assert admin.http(port, address[2])[0].status == 200
@@ -144,7 +146,8 @@ def test_the_console_needs_its_key_and_shows_the_members(admin: User, cluster: C
 def test_top_shows_the_speed_and_events(admin: User, cluster: Cluster) -> None:
     screen, terminal = os.openpty()
     admin.environment |= {"TERM": "xterm", "COLUMNS": "160", "LINES": "50"}
-    shown, wanted = bytearray(), (b"demo-3", b"for a commit", b"Hand over", b"Z ")
+    shown = bytearray()
+    wanted = (b"demo-3", b"for a commit", b"Hand over", b"Z ")
 
     def missing() -> str:
         while select.select([screen], [], [], 0)[0]:
@@ -215,7 +218,8 @@ def test_a_watch_outlives_the_members_that_it_began_with(admin: User, cluster: C
 
 
 def test_certificates_of_the_users_authority(admin: User, make: Make, cluster: Cluster) -> None:
-    now, names = datetime.now(UTC), [f"*.own-members.{cluster.namespace}.svc"]
+    now = datetime.now(UTC)
+    names = [f"*.own-members.{cluster.namespace}.svc"]
     files = authority(None, "ca", now).issue("own", names, now)
     literals = [f"--from-literal={name}={data.decode()}" for name, data in files.items()]
     cluster.sandbox.kubectl("create", "secret", "generic", "own-tls", cluster.where, *literals)

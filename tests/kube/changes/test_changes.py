@@ -93,7 +93,8 @@ def test_an_image_is_rolled_under_load_without_losing_a_write(
     account = ("serviceaccount", "mesh", cluster.where)
     cluster.sandbox.kubectl("create", *account)
     cluster.sandbox.kubectl("label", *account, "dwcp.dev/allow-pod-templates=true")
-    before, mark = uids(cluster), len(cluster.history())
+    before = uids(cluster)
+    mark = len(cluster.history())
     began = time.monotonic()
     with Load(cluster) as load:
         values = (SETTLE, f"--set=image={image}", f"--set-json=podTemplate={json.dumps(wanted)}")
@@ -152,7 +153,8 @@ def test_services_claims_and_gateways_get_labels_and_lose_them(cluster: Cluster)
         now = sorted(item["kind"] for item in listed["items"])
         return "" if now == sorted(kinds) else f"labels on {kinds}, not on {now}"
 
-    before, extra = uids(cluster), {"labels": {"cost": "a"}}
+    before = uids(cluster)
+    extra = {"labels": {"cost": "a"}}
     gateway = {"replicas": 1, "podTemplate": {"metadata": extra}}
     cluster.patch(service=extra, storage=extra, gateway=gateway)
     kinds = ["Pod", *["Service"] * 2, *["PersistentVolumeClaim"] * 4]

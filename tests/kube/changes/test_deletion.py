@@ -53,7 +53,8 @@ def delete(cluster: Cluster) -> None:
 
 def wait_only_retained(cluster: Cluster, cluster_id: str) -> None:
     """Wait until the only objects with the cluster's name are the volumes and keys of this id."""
-    name, tag = cluster.name, cluster_id[:8]
+    name = cluster.name
+    tag = cluster_id[:8]
     retained = {
         "PersistentVolumeClaim": [f"{name}-{i}-{tag}" for i in range(4)],
         "Secret": [f"{name}-{tag}-admin", f"{name}-{tag}-key-default"],
@@ -96,7 +97,8 @@ def test_copied_volumes_wait_and_are_recovered_into_a_new_cluster(
     source.wait_all_ready()
     source.start_client(image)
     source.put("secret", "old")
-    last, before = revision(source), source.status()
+    last = revision(source)
+    before = source.status()
     source.wait_all_ready()
     saved = velero.back_up(source)
     velero.restore(sandbox, [one for one in saved if one["kind"] != "DWCPCluster"], elsewhere)
@@ -150,7 +152,8 @@ def test_original_volumes_are_adopted_with_their_data(
     cluster.wait_all_ready()
     cluster.start_client(image)
     cluster.put("key", "value")
-    before, containers = cluster.status(), cluster.containers()
+    before = cluster.status()
+    containers = cluster.containers()
 
     sandbox.kubectl("delete", "dwcpcluster", "keep", cluster.where, "--cascade=orphan")
     make("keep").wait_all_ready()

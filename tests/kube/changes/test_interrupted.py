@@ -119,7 +119,8 @@ def test_a_pod_stuck_in_terminating_does_not_block_scaling_down(
 
 def left(cluster: Cluster, stuck: str) -> str:
     """Wait condition: four members vote, and the only other Pod is the stuck one."""
-    status, pods = cluster.status(), set(cluster.pods())
+    status = cluster.status()
+    pods = set(cluster.pods())
     if status["membership"]["names"] != named(4) or status.get("ready") != "4/4":
         return f"four members that vote, not {status.get('ready')}"
     extra = pods - {*named(4), stuck}

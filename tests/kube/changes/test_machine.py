@@ -26,7 +26,8 @@ from support.store import unsteady
 pytestmark = [pytest.mark.kube, pytest.mark.faults, pytest.mark.timeout(1500)]
 
 WAIT_S = 300
-DEPOSIT, AMOUNT = 1_000_000, 10
+DEPOSIT = 1_000_000
+AMOUNT = 10
 CLIENT = """
 import json, select, sys, msgspec
 from dwcp import SyncClient

@@ -68,7 +68,8 @@ def keys(cluster: Cluster) -> set[bytes]:
 
 
 def test_every_member_gets_a_new_key_under_load(cluster: Cluster, sandbox: Sandbox) -> None:
-    before, pods = keys(cluster), set(cluster.pods())
+    before = keys(cluster)
+    pods = set(cluster.pods())
 
     def lacking() -> str:
         if old := keys(cluster) & before:
@@ -94,7 +95,8 @@ def test_a_cluster_is_adopted_after_its_members_and_keys_have_changed(
     """This must be the last test in the module. Former members have left claims, too."""
     cluster.put("before", "it was deleted")
     status = cluster.status()
-    names, cluster_id = status["membership"]["names"], status["clusterId"]
+    names = status["membership"]["names"]
+    cluster_id = status["clusterId"]
     assert names == named(0, 1, 7, 3)
     sandbox.kubectl("delete", "dwcpcluster", cluster.name, cluster.where)
     sandbox.kubectl("delete", "pod", f"{cluster.name}-app", cluster.where)

@@ -57,7 +57,8 @@ def test_distant_members_run_pbft_and_close_ones_raft(cluster: Cluster) -> None:
 
 def test_jitter_around_the_threshold_causes_at_most_one_switch(cluster: Cluster) -> None:
     """Every second, the added round trip takes a new value from 2 to 6 ms."""
-    began, epoch = time.monotonic(), cluster.status()["epoch"]
+    began = time.monotonic()
+    epoch = cluster.status()["epoch"]
     added_ms = [THRESHOLD_MS * Random(second).uniform(0.5, 1.5) for second in range(JITTER_S)]
     reported_ms: list[float] = []
 

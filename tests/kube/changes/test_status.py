@@ -112,7 +112,8 @@ def test_an_update_causes_no_warning(cluster: Cluster, image: str) -> None:
 
 @pytest.mark.usefixtures("no_warning")
 def test_other_planned_work_causes_no_warning(cluster: Cluster) -> None:
-    sandbox, before = cluster.sandbox, cluster.status()
+    sandbox = cluster.sandbox
+    before = cluster.status()
     cluster.annotate(f"dwcp.dev/hand-over={before['epoch']}/{before['term']}")
     wait_for(cluster, lambda status: status.get("leader") in (None, before["leader"]))
     cluster.patch(mode="Internet")
@@ -145,7 +146,8 @@ def stuck(sandbox: Sandbox) -> Iterator[str]:
 @pytest.mark.faults
 @pytest.mark.usefixtures("stuck")  # they fail while this test waits
 def test_deleted_secrets_are_repaired_or_reported_within_a_minute(cluster: Cluster) -> None:
-    sandbox, tag = cluster.sandbox, cluster.status()["clusterId"][:8]
+    sandbox = cluster.sandbox
+    tag = cluster.status()["clusterId"][:8]
     admin = sandbox.get("secret", f"source-{tag}-admin", cluster.where)
     derived = [f"source-{tag}-key-default", "source-gateway-tls"]
     keys = sandbox.get("secret", derived[0], cluster.where)["data"]
@@ -172,10 +174,12 @@ def test_deleted_secrets_are_repaired_or_reported_within_a_minute(cluster: Clust
 def test_a_creation_that_is_stuck_names_its_cause_and_warns(
     sandbox: Sandbox, stuck: str, name: str
 ) -> None:
-    cluster, (_, reason, detail) = Cluster(sandbox, stuck, name), STUCK[name]
+    cluster = Cluster(sandbox, stuck, name)
+    (_, reason, detail) = STUCK[name]
 
     def missing() -> str:
-        ready, events = cluster.condition("Ready"), str(warnings(sandbox, stuck))
+        ready = cluster.condition("Ready")
+        events = str(warnings(sandbox, stuck))
         is_named = ready.get("reason") == reason and detail in ready["message"]
         has_warned = f"{name}: Degraded: {reason}" in events
         return "" if is_named and has_warned else f"{reason} and its Warning, not {ready}"

@@ -143,7 +143,8 @@ def test_all_nodes_of_a_pool_are_drained_and_removed(
 ) -> None:
     """Only the disruption budget paces the drains. Removed machines return as the new nodes."""
     cluster = make("pool", mode="Auto", storage=LOCAL, podTemplate=pool.template())
-    old, removed = settled(cluster, 4), None
+    old = settled(cluster, 4)
+    removed = None
     with under_load(cluster, image, "4 nodes with local volumes drained and removed in turn"):
         for node in old.values():
             began_s = time.monotonic()

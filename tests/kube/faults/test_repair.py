@@ -130,7 +130,8 @@ def test_edited_objects_are_right_again_within_seconds(cluster: Cluster) -> None
 
 
 def test_removed_labels_are_back_within_seconds_and_no_member_is_replaced(cluster: Cluster) -> None:
-    kinds, pods = f"{KINDS},pvc,pod", cluster.containers()
+    kinds = f"{KINDS},pvc,pod"
+    pods = cluster.containers()
 
     def labels() -> dict[str, object]:
         items = owned(cluster, kinds).items()

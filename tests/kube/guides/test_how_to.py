@@ -161,7 +161,8 @@ def test_the_commands_of_the_sites_guide_work(sandbox: Sandbox, tmp_path: Path) 
             page.run("kubectl get service")
             for site in others:
                 site.create_key()
-            policy, file = policy_of([paris, *others]), tmp_path / "site.yaml"
+            policy = policy_of([paris, *others])
+            file = tmp_path / "site.yaml"
             for site in others:
                 site.apply(policy=policy)
             manifest = yaml.safe_load(file.read_text())

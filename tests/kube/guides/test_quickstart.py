@@ -23,8 +23,12 @@ pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
 MODE_CHANGES = scaled(2)
 
-browser, context, page = browsing.browser, browsing.context, browsing.page
-packages, axe, picture = browsing.packages, browsing.axe, browsing.picture
+browser = browsing.browser
+context = browsing.context
+page = browsing.page
+packages = browsing.packages
+axe = browsing.axe
+picture = browsing.picture
 
 
 @pytest.fixture(scope="module")
@@ -126,7 +130,8 @@ def test_one_member_at_a_time_may_be_evicted(cluster: Cluster) -> None:
 
 def test_a_killed_leader_is_replaced_and_comes_back(cluster: Cluster) -> None:
     before = cluster.status()
-    leader, term = before["leader"], before["term"]
+    leader = before["leader"]
+    term = before["term"]
     began = time.monotonic()
     victims.replica(cluster.namespace, leader).kill()
     cluster.sandbox.wait_until(lambda: cluster.lead_changed(term), 30)
@@ -148,7 +153,8 @@ def test_a_killed_leader_is_replaced_and_comes_back(cluster: Cluster) -> None:
 
 def test_a_deleted_pod_comes_back_on_its_volume_and_catches_up(cluster: Cluster) -> None:
     before = cluster.status()
-    leader, term = before["leader"], before["term"]
+    leader = before["leader"]
+    term = before["term"]
     claim = volume_of(cluster, leader)
     uid = cluster.pods()[leader]["metadata"]["uid"]
     began = time.monotonic()
@@ -196,7 +202,8 @@ def test_the_console_allows_what_kubernetes_allows(
     picture: Callable[[Page, str], None],
 ) -> None:
     """A user is granted permissions one at a time, and then loses them."""
-    sandbox, name = cluster.sandbox, f"{cluster.namespace}/{cluster.name}"
+    sandbox = cluster.sandbox
+    name = f"{cluster.namespace}/{cluster.name}"
 
     def wait_for(status: int, path: str, body: object = None) -> None:
         def missing() -> str:

@@ -44,7 +44,8 @@ def readme(
     sandbox: Sandbox, private: Registry, namespace: str, tmp_path_factory: pytest.TempPathFactory
 ) -> Page:
     """A user's shell. Its buildah shares the sandbox's base image, wheels and cached layers."""
-    home, images = tmp_path_factory.mktemp("home"), Images(sandbox.cache)
+    home = tmp_path_factory.mktemp("home")
+    images = Images(sandbox.cache)
     for name, command in {
         "kubectl": [sandbox.programs / "kubectl"],
         "helm": [sandbox.programs / "helm"],

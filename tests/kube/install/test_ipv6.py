@@ -100,7 +100,8 @@ def test_etcdctl_connects_from_outside_in_each_family(
     for address in node_addresses(source.sandbox):
         outsider.wait_for(address, port, address)
         url = f"https://{join_address(address, port)}"
-        command, env = [*etcdctl, f"--endpoints={url}"], source.sandbox.environment()
+        command = [*etcdctl, f"--endpoints={url}"]
+        env = source.sandbox.environment()
         assert run([*command, "put", "from", address], env=env).strip() == "OK"
         # This connects to the URLs in the list of members, as a client with auto-sync does.
         assert url in run([*command, "endpoint", "status", "--cluster"], env=env)

@@ -165,7 +165,9 @@ def test_the_operator_can_read_every_resource_that_the_api_server_accepts(
 
 def json_documents(text: str) -> list[dict[str, Any]]:
     """What kubectl prints for several objects: a List, or one object after the other."""
-    decoder, documents, place = json.JSONDecoder(), [], 0
+    decoder = json.JSONDecoder()
+    documents = []
+    place = 0
     while text[place:].strip():
         place += len(text[place:]) - len(text[place:].lstrip())
         one, place = decoder.raw_decode(text, place)

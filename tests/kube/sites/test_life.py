@@ -26,7 +26,8 @@ def sites(sandbox: Sandbox) -> Iterator[list[KubeSite]]:
 def test_a_cluster_grows_to_four_sites(
     sites: list[KubeSite], image: str, tell: Callable[[str], None]
 ) -> None:
-    paris, own = sites[0], sites[0].spec["site"]
+    paris = sites[0]
+    own = sites[0].spec["site"]
     paris.apply(site=None, upgrade={"settleTime": "0s"})
     paris.wait_ready()
     paris.start_client(image)

@@ -46,7 +46,8 @@ def founded(sites: list[KubeSite], host: Site) -> list[KubeSite]:
 
 
 def test_mistakes_are_refused_before_anything_starts(sites: list[KubeSite], host: Site) -> None:
-    paris, policy = sites[0], policy_of([*sites, host])
+    paris = sites[0]
+    policy = policy_of([*sites, host])
     own, *others = policy["sites"]
     for message, change in {
         "a third of the": {"policy": policy | {"sites": [own | {"members": 2}, *others[1:]]}},

@@ -50,13 +50,15 @@ def test_an_operator_has_no_rights_at_another_site(sites: list[KubeSite], sandbo
 
 def everywhere_at_once(sites: list[KubeSite], what: str, act: Callable[[KubeSite], None]) -> str:
     """Restart all members under load, and describe the cost."""
-    before, began_s = [site.containers() for site in sites], time.monotonic()
+    before = [site.containers() for site in sites]
+    began_s = time.monotonic()
     with Load(sites[0], "steady") as load, ThreadPoolExecutor(len(sites)) as pool:
         list(pool.map(act, sites))
         for site in sites:
             site.wait_ready(400)
     assert all(site.containers() != old for site, old in zip(sites, before, strict=True))
-    written, cost = load.result, f"{time.monotonic() - began_s:.0f} s"
+    written = load.result
+    cost = f"{time.monotonic() - began_s:.0f} s"
     assert written is not None
     reliability.note(what, written, cost)
     assert written.lost == 0

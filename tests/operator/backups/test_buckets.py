@@ -112,11 +112,13 @@ async def test_the_pods_back_up_and_restore_a_cluster(
     else:
         source["file"] = Path(row["file"]).name
         expected = [b"k%03d" % number for number in range(20)]
-    pod, open_port = build.restore_pod(subject(bootstrap={"backup": source}), SETTINGS), free_port()
+    pod = build.restore_pod(subject(bootstrap={"backup": source}), SETTINGS)
+    open_port = free_port()
     pod["spec"]["containers"][0]["args"].append(f"--origin-port={open_port}")
     held = restore.new_secret(subject())
     secrets[subject().restore_secret] = data_of(held)
-    trust, tls = restore.server_trust(held), mounted(held, "member", tmp_path / "tls")
+    trust = restore.server_trust(held)
+    tls = mounted(held, "member", tmp_path / "tls")
     command, env = as_process(pod, secrets, old.root / "pod", port)
     with running(command, login.injected | env) as process:
         origin = await asyncio.to_thread(served_origin, open_port, trust, process)
@@ -181,7 +183,8 @@ async def test_a_failed_pod_says_what_to_do_and_deletes_nothing(
 
 
 async def test_a_schedule_keeps_whole_chains_and_damage_is_found(tmp_path: Path) -> None:
-    url, policy = "s3://backups/schedule", ("--incremental", "1", "--keep", "2")
+    url = "s3://backups/schedule"
+    policy = ("--incremental", "1", "--keep", "2")
     async with History(tmp_path) as cluster:
         await cluster.begin()
         command = [PROGRAMS / "dwcp", "backup", "create", *cluster.options, "--to", url, *policy]

@@ -49,7 +49,8 @@ def test_a_clock_jump_neither_deletes_backups_early_nor_keeps_them_for_ever(
     tmp_path: Path, jump_days: int, wrong_for: int
 ) -> None:
     """A backup every six hours, kept for five days. The clock is wrong during some of them."""
-    catalog, true_s = Catalog(DirectoryStorage(tmp_path), KEY), {}
+    catalog = Catalog(DirectoryStorage(tmp_path), KEY)
+    true_s = {}
     for number in range(90):
         now_s = (1000 + number / 4) * DAY_S
         clock_s = now_s + jump_days * DAY_S * (30 <= number < 30 + wrong_for)

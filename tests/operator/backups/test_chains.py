@@ -51,7 +51,8 @@ async def history(tmp_path_factory: pytest.TempPathFactory) -> History:
     """Create two chains in `good`: one with three incremental backups, and one with one."""
 
     async with History(tmp_path_factory.mktemp("history")) as cluster:
-        good, options = cluster.root / "good", ("--incremental", 2)
+        good = cluster.root / "good"
+        options = ("--incremental", 2)
         good.mkdir()
         await cluster.begin()
         await cluster.write(3)
@@ -114,7 +115,8 @@ def test_a_point_in_time_has_all_earlier_writes_and_no_later_one(
     for stamp_ms in {*stamps[: -1 : len(stamps) // 6 + 1], stamps[-1] - 1}:
         out = tmp_path / str(stamp_ms)
         run("export", tmp_path, *history.options, *at(stamp_ms), "--to", out)
-        data, earlier = out.read_bytes(), {key for key in times if times[key] <= stamp_ms}
+        data = out.read_bytes()
+        earlier = {key for key in times if times[key] <= stamp_ms}
         assert out.stat().st_mode & 0o777 == 0o600
         assert imported(data).revision == 1 + len(earlier)
         assert not any(b"\xc4\x04" + key in data for key in times.keys() - earlier)
@@ -123,7 +125,8 @@ def test_a_point_in_time_has_all_earlier_writes_and_no_later_one(
 def test_a_time_that_no_backup_covers_is_refused(
     history: History, catalog: Catalog, tmp_path: Path
 ) -> None:
-    times, options = times_of_writes(catalog), (*history.options, "--to", tmp_path / "out")
+    times = times_of_writes(catalog)
+    options = (*history.options, "--to", tmp_path / "out")
     assert "name one backup" in run("export", tmp_path, *options, code=1)
     assert "ends at" in run("export", tmp_path, *options, *at(times[b"k000"] + 10**7), code=1)
     error = run("export", history.root / "gap", *options, *at(times[b"k010"]), code=1)
@@ -170,7 +173,8 @@ def test_a_failed_attempt_deletes_nothing(
 
 
 def test_a_wrong_key_is_refused(history: History, tmp_path: Path) -> None:
-    words, other = ("verify", history.root / "good", "--data", history.root), tmp_path / "key"
+    words = ("verify", history.root / "good", "--data", history.root)
+    other = tmp_path / "key"
     run("keygen", other)
     assert "exists" in run("keygen", other, code=1)
     assert "with another key" in run(*words, "--key-file", other, code=1)
@@ -202,7 +206,8 @@ def test_damage_is_found_and_earlier_times_can_be_restored(
     damage: Callable[[Path, Path], None],
     sentence: str,
 ) -> None:
-    chain, early_ms = catalog.chains()[0], times_of_writes(catalog)[b"k004"]
+    chain = catalog.chains()[0]
+    early_ms = times_of_writes(catalog)[b"k004"]
     damage(tmp_path / chain.name(2), tmp_path / chain.name(3))
     assert sentence in run("verify", tmp_path, *history.options, code=1)
     run("export", tmp_path, *history.options, *at(early_ms), "--to", tmp_path / "out")

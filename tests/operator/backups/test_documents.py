@@ -72,7 +72,8 @@ def copy(text: str, name: str = "notes", compacted: int = 0) -> Document:
 
 def state(agreed: str = "", stamp_ms: int = 1) -> list[BackupPart]:
     """A certified state in which the frontier of "notes" is after these letters."""
-    store, batch = Store(KEYS.genesis, records=MemoryRecords()), Batch(stamp_ms, ())
+    store = Store(KEYS.genesis, records=MemoryRecords())
+    batch = Batch(stamp_ms, ())
     store.apply(1, batch)
     for name in INCARNATIONS:
         store.key_store.frontiers.create(name, b"", len(INCARNATIONS))
@@ -109,7 +110,8 @@ def join(
 
     With `others_ms`, all but the first member belong to other sites, and sign that time.
     """
-    files, others = {}, {}
+    files = {}
+    others = {}
     for signer, holdings in zip(KEYS.signers, held, strict=True):
         if holdings is not None:
             is_own = others_ms is None or signer is KEYS.signers[0]
@@ -132,7 +134,8 @@ def restore(
     """The text of each document in the restored cluster."""
     replay = Replay(TrustedHistory(GENESIS), at_ms, io.BytesIO())
     replay.take_stored("the file", map(framed, (*parts, END)))
-    verified, texts = replay.finish(), {}
+    verified = replay.finish()
+    texts = {}
     for name, image in replay.importer.images.items():
         document = Document(name, RULES)
         document.adopt(image)
@@ -239,13 +242,15 @@ def test_an_image_is_computed_if_no_member_has_followed_the_frontier_yet(tmp_pat
 
 def test_a_source_is_not_read_beyond_an_edit_that_no_member_accepts(tmp_path: Path) -> None:
     """Such edits cost a liar nothing, and the backup a signature check each."""
-    (holding,), held = has(copy("abc")), has(copy("a"))
+    (holding,) = has(copy("abc"))
+    held = has(copy("a"))
     junk = replace(holding, operations=[*copy("x", "other").operations(), *holding.operations])
     assert restore(join(tmp_path, state(), [junk], held, held, held))[0] == {"notes": "a"}
 
 
 def test_members_vouch_for_an_image_if_they_compact_during_the_backup(tmp_path: Path) -> None:
-    held, lie = has(copy("abc", compacted=2)), has(copy("evil", compacted=4))
+    held = has(copy("abc", compacted=2))
+    lie = has(copy("evil", compacted=4))
     texts, verified = restore(join(tmp_path, state("abcde"), lie, held, held, held))
     assert (texts, verified.warning) == ({"notes": "abc"}, "")
 
@@ -254,7 +259,8 @@ def test_members_vouch_for_an_image_if_they_compact_during_the_backup(tmp_path: 
 def test_a_member_that_lags_does_not_hide_a_newer_image(tmp_path: Path, agreed: str) -> None:
     newer = copy("abcd", compacted=2)
     newer.collect(newer.heads)
-    held, behind = has(newer), has(copy("ab", compacted=len(agreed)))
+    held = has(newer)
+    behind = has(copy("ab", compacted=len(agreed)))
     texts, verified = restore(join(tmp_path, state(agreed), behind, held, held, held))
     assert (texts, verified.warning) == ({"notes": "abcd"}, "")
 

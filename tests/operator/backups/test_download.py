@@ -20,7 +20,8 @@ from support.client.members import Members, server_tls
 @asynccontextmanager
 async def members_at(app: web.Application, prefix: str = "") -> AsyncIterator[Members]:
     """Four members on one server. Their paths begin with the prefix and their number."""
-    server, (tls, certificate) = TestServer(app), server_tls(0)
+    server = TestServer(app)
+    (tls, certificate) = server_tls(0)
     await server.start_server(ssl=tls)
     async with server:
         urls = [str(server.make_url(f"{prefix}/{n}")) for n in range(4)]

@@ -74,7 +74,8 @@ class Forgery:
 
     def parts(self, stamp_ms: int, *records: CertifiedRecord) -> list[BackupPart]:
         """A backup whose state has this agreed time."""
-        keys, store = self.keys, Store(self.keys.genesis, records=MemoryRecords())
+        keys = self.keys
+        store = Store(self.keys.genesis, records=MemoryRecords())
         store.apply(1, Batch(stamp_ms, (), None, stamp_ms))
         signed = vote_signing_bytes(keys.scope, "checkpoint", self.header, store.digest())
         votes = tuple(VoteSig(n, keys.signers[n].sign(signed)) for n in range(3))
@@ -163,7 +164,8 @@ def test_a_founder_cannot_hide_a_forgery_behind_the_true_last_entry(
 
 
 def test_sites_accept_an_old_state_that_they_have_or_that_enough_of_them_signed() -> None:
-    same, signed = Forgery(), Forgery((4,))
+    same = Forgery()
+    signed = Forgery((4,))
     same.backup(1).finish().check_contains(same.backup(1, same.certified).finish())
     signed.backup(2).finish().check_contains(signed.backup(1, signed.certified).finish())
 
@@ -199,7 +201,9 @@ def test_a_state_of_former_members_must_be_on_all_volumes(
 async def test_an_idle_cluster_is_backed_up_after_all_members_were_replaced(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
-        http, places, operator = cluster.http, cluster.places, cluster.operator
+        http = cluster.http
+        places = cluster.places
+        operator = cluster.operator
         for number in range(12):
             client.agreed(await http.post_all(places, client.put(b"k%d" % number)))
         invited = [await cluster.invite(client.records) for _ in range(4)]

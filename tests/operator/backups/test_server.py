@@ -36,7 +36,8 @@ ORIGIN = Origin(HASH, 0, HASH, 1, HASH, HASH, 1, 1, 1, 0)
 @asynccontextmanager
 async def served(tls: Path) -> AsyncIterator[tuple[int, int]]:
     """The backup's port and the origin's."""
-    file, ports = tls / "backup", (free_port(), free_port())
+    file = tls / "backup"
+    ports = (free_port(), free_port())
     file.write_bytes(DATA)
     files = TlsFiles.in_directory(tls)
     task = asyncio.create_task(
@@ -76,11 +77,10 @@ async def download(url: str, tls: Path | None) -> bytes:
 
 
 async def test_only_members_download_the_backup_and_only_from_its_server(tmp_path: Path) -> None:
-    keys, foreign = restore.new_secret(subject()), restore.new_secret(subject())
-    member, stranger = (
-        mounted(keys, MEMBER, tmp_path / "a"),
-        mounted(foreign, MEMBER, tmp_path / "b"),
-    )
+    keys = restore.new_secret(subject())
+    foreign = restore.new_secret(subject())
+    member = mounted(keys, MEMBER, tmp_path / "a")
+    stranger = mounted(foreign, MEMBER, tmp_path / "b")
     async with served(mounted(keys, SERVER, tmp_path / "c")) as (port, origin_port):
         url = f"https://127.0.0.1:{port}/backup"
         assert await download(url, member) == DATA

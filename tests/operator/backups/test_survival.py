@@ -43,7 +43,9 @@ from support.replica.membership import catch_up, reach
 from support.store.machines import TALLY
 from support.wait import until
 
-KEPT, CHANGED, DROPPED = "kept byte for byte", "checked through a client", "left behind"
+KEPT = "kept byte for byte"
+CHANGED = "checked through a client"
+DROPPED = "left behind"
 KINDS = {
     0x00: (CHANGED, "log index and agreed time"),
     0x01: (DROPPED, "sessions"),
@@ -102,7 +104,8 @@ class World(Tasks):
 
     def __init__(self, root: Path, backup: Path | None = None, genesis: str = "") -> None:
         super().__init__(root / "members")
-        self.root, self.limited = root, Ed25519Signer.generate()
+        self.root = root
+        self.limited = Ed25519Signer.generate()
         self.operator = LimitingOperator(self.http, [self.client, self.limited])
         self.operator.admin.save(root / "admin.key")
         source = None if backup is None else str(backup)
@@ -133,7 +136,9 @@ class World(Tasks):
         return {key: value for key, value in records.items() if KINDS[key[0]][0] == KEPT}
 
     async def replace_all_members(self) -> None:
-        old, new, members = self.places, [], []
+        old = self.places
+        new = []
+        members = []
         for number in range(4, 8):
             made = Place.make(self.root / "members", number)
             new.append(WithRetention(made.name, made.data, made.token_file))
@@ -223,7 +228,8 @@ async def check(world: World, expected: Expected) -> None:
         assert await client.document_settings() == SETTINGS
         accounts, alarms = (await client.execute(AccountsGetRequest(), AlarmRequest())).results
         assert (accounts.data, alarms.alarms) == (b"users and roles", ("NOSPACE",))
-        notes, young = limited.doc("notes"), limited.doc("young")
+        notes = limited.doc("notes")
+        young = limited.doc("young")
         await asyncio.gather(notes.synced(), young.synced())
         assert (notes.view(), young.view()) == ({"body": expected.notes}, {"body": "no image"})
         typed(notes, "+")
@@ -257,7 +263,8 @@ async def check_new_history(world: World, expected: Expected) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 async def test_everything_survives_new_members_a_restore_and_a_recovery(tmp_path: Path) -> None:
-    key, file = tmp_path / "key", tmp_path / "exported"
+    key = tmp_path / "key"
+    file = tmp_path / "exported"
     run("keygen", key)
     async with started(tmp_path / "first") as world:
         options = ("--data", world.root, "--key-file", key)

@@ -145,10 +145,8 @@ def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
 ) -> None:
     """A recovery's server may restart after the genesis has fixed the state."""
     folder, genesis = stopped
-    sources, names = (
-        Sources(TrustedHistory(None), print, revision=10**13),
-        [str(volumes_in(folder)[1])],
-    )
+    sources = Sources(TrustedHistory(None), print, revision=10**13)
+    names = [str(volumes_in(folder)[1])]
     first, second = (sources.assemble(names, tmp_path / name) for name in "ab")
     assert first.origin == second.origin
     assert (first.origin.genesis, first.revision) == (genesis.hash(), PUTS + 1)
@@ -177,10 +175,12 @@ async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
     stopped: Stopped, tmp_path: Path
 ) -> None:
     """The newest volume has lost its documents and state, and the other one lacks the last puts."""
-    held, genesis = restore.new_secret(subject()), stopped[1].hash().hex()
+    held = restore.new_secret(subject())
+    genesis = stopped[1].hash().hex()
     secrets = {subject().restore_secret: data_of(held)}
     for name, number, dropped in (("behind", 3, "nothing"), ("liar", 1, "documents*")):
-        volume, ignore = volumes_in(stopped[0])[number], shutil.ignore_patterns(dropped)
+        volume = volumes_in(stopped[0])[number]
+        ignore = shutil.ignore_patterns(dropped)
         shutil.copytree(volume, tmp_path / name / "backup", ignore=ignore)
     shutil.rmtree(tmp_path / "liar/backup/state")
     # Make the state large, so that its reader sends the records on demand.

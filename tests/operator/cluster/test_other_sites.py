@@ -26,7 +26,8 @@ async def test_notices_cannot_be_replayed_and_closed_ports_are_named(tmp_path: P
     with local_sites(tmp_path) as sites:
         paris, *_ = four = [sites.add(name) for name in NAMES]
         paris.apply(policy=policy_of(four))
-        key, url = Ed25519Signer.load(paris.root / "site.key"), f"https://{paris.line['address']}"
+        key = Ed25519Signer.load(paris.root / "site.key")
+        url = f"https://{paris.line['address']}"
         async with open_session() as http:
             probe = Probe(http, "paris", url, timeout_s=30)
             async with asyncio.timeout(60):  # `up` can return before the member has the list

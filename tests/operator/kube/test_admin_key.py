@@ -42,7 +42,10 @@ class Stage:
         self, server: ApiServer, api: KubeApi, http: aiohttp.ClientSession, genesis: Genesis
     ) -> None:
         assert genesis.chain is not None
-        self.server, self._api, self._http, self.chain = server, api, http, genesis.chain
+        self.server = server
+        self._api = api
+        self._http = http
+        self.chain = genesis.chain
         self.keys: KeyRotationStatus | None = None
 
     async def operator(self) -> AdminKey:

@@ -126,7 +126,8 @@ async def test_claims_follow_the_labels_of_the_spec_and_keep_those_of_others() -
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         extra = {"labels": {"team": "a", "cost": "b"}, "annotations": {"note": "c d"}}
         raw = server.put("dwcpclusters", resource(storage=extra))
-        loop, place = reconciler(api, http), ("persistentvolumeclaims", "shop", "demo-0-01234567")
+        loop = reconciler(api, http)
+        place = ("persistentvolumeclaims", "shop", "demo-0-01234567")
         await rounds(loop, 2)
         assert not [w for w in server.writes if w.startswith("PATCH") and "claims" in w]
         assert server.objects[place]["metadata"]["annotations"]["note"] == "c d"

@@ -112,7 +112,8 @@ async def test_a_renewal_locks_nobody_out_whatever_the_clock_says(
     tmp_path: Path, days: int
 ) -> None:
     """Users with the files from before and after it can reach gateways with either."""
-    old, then = authority(None, "shop/demo", NOW), NOW + timedelta(days=days)
+    old = authority(None, "shop/demo", NOW)
+    then = NOW + timedelta(days=days)
     new = authority(old, "shop/demo", then)
     assert (new is old) == (then < NOW + AUTHORITY_VALID - AUTHORITY_RENEWED)
     files: dict[str, list[TlsFiles]] = {}
@@ -130,7 +131,8 @@ async def test_a_renewal_locks_nobody_out_whatever_the_clock_says(
 
 @pytest.mark.thorough
 def test_thirty_years_of_renewals_never_cause_a_warning() -> None:
-    ca, data = authority(None, "shop/demo", NOW), None
+    ca = authority(None, "shop/demo", NOW)
+    data = None
     for now in (NOW + timedelta(weeks=weeks) for weeks in range(30 * 52)):
         ca = authority(ca, "shop/demo", now)
         data = renewed(data, ca, "app", (), now) or data

@@ -16,7 +16,8 @@ from support.replica.authority import Authority
 
 
 async def test_the_status_warns_before_a_users_certificate_expires(tmp_path: Path) -> None:
-    authority, metrics = Authority(tmp_path), OperatorMetrics()
+    authority = Authority(tmp_path)
+    metrics = OperatorMetrics()
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         server.put("dwcpclusters", resource(tls={"secretName": "mine"}))
         reconciler = Reconciler(platform_of(api, http), http, metrics)

@@ -188,7 +188,8 @@ async def test_an_annotation_gives_the_first_client_and_any_other_a_new_key_each
         names = {"app": "demo-client", "batch": "demo-client-batch"}
         for name, secret in names.items():
             other = next(s for s in names.values() if s != secret)
-            seen, kept = {stage.key_in(secret)}, stage.key_in(other)
+            seen = {stage.key_in(secret)}
+            kept = stage.key_in(other)
             for value in ("1", "2"):
                 await stage.ask_for("app", "batch", **{name: value})
                 assert stage.key_in(secret) in seen, "its key counts until an epoch begins"

@@ -112,7 +112,8 @@ async def test_the_next_round_finishes_gateways_that_were_interrupted_at_any_ste
 async def test_a_certificate_is_renewed_and_the_authority_stays() -> None:
     async with stage(gateway={}) as cluster:
         await cluster.round()
-        first, authority = cluster.secret("demo-gateway-tls"), cluster.secret("demo-gateway-ca")
+        first = cluster.secret("demo-gateway-tls")
+        authority = cluster.secret("demo-gateway-ca")
         cluster.pass_time(VALID - RENEWED - timedelta(minutes=1))
         await cluster.round()
         assert cluster.secret("demo-gateway-tls") == first

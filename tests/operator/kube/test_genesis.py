@@ -176,7 +176,8 @@ async def test_an_adopted_cluster_has_the_members_of_its_last_epoch() -> None:
         followed(chain, with_key(signed.record, 1, name="demo-4", identity=new))
         await Genesis(platform).adopt(signed, chain)
         later = await refreshed(platform)
-        known, held = later.membership(), later.held()
+        known = later.membership()
+        held = later.held()
         assert known is not None
         assert known.members == ("demo-0", "demo-4", "demo-2", "demo-3")
         assert known.used == {f"demo-{i}" for i in range(5)}
@@ -221,7 +222,8 @@ def test_the_status_lists_only_the_newest_names() -> None:
 async def test_a_learner_that_is_given_up_loses_its_token() -> None:
     async with serving() as (server, api):
         _, platform = await published(server, api)
-        members, before = tuple(IDENTITIES), server.names("secrets")
+        members = tuple(IDENTITIES)
+        before = server.names("secrets")
         platform.set_members(members, ("demo-4",))
         template = rollout(platform.state.cluster, None).template
         await platform.start_member("demo-4", template, published=False)

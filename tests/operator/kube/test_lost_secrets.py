@@ -19,14 +19,17 @@ from support.kube.subjects import UID, resource, subject
 
 pytestmark = pytest.mark.slow
 
-ADMIN, KEY = f"demo-{UID[:8]}-admin", f"demo-{UID[:8]}-key-batch"
+ADMIN = f"demo-{UID[:8]}-admin"
+KEY = f"demo-{UID[:8]}-key-batch"
 
 
 class Stage:
     """A cluster whose genesis is published, and its loop."""
 
     def __init__(self, server: ApiServer, api: KubeApi, loop: Reconciler) -> None:
-        self.server, self.api, self.loop = server, api, loop
+        self.server = server
+        self.api = api
+        self.loop = loop
 
     def secret(self, name: str) -> Object:
         return self.server.objects["secrets", "shop", name]
@@ -126,10 +129,8 @@ async def test_a_pod_that_needs_its_lost_token_is_started_again_with_a_new_one()
         server.put("dwcpclusters", resource())
         loop = reconciler(api, http)
         await rounds(loop, 3)
-        pod, token = (
-            ("pods", "shop", "demo-1"),
-            ("secrets", "shop", subject().token_secret("demo-1")),
-        )
+        pod = ("pods", "shop", "demo-1")
+        token = ("secrets", "shop", subject().token_secret("demo-1"))
         uid = server.objects[pod]["metadata"]["uid"]
         server.objects[token]["data"] = {}
         await rounds(loop, 3)

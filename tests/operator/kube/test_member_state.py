@@ -16,7 +16,9 @@ DAY_S = 86_400
 
 @pytest.mark.parametrize("jump_s", [DAY_S, -DAY_S])
 def test_an_age_does_not_jump_with_the_clock(jump_s: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    ages, since, true_s = Ages(), now(-600), time.time()
+    ages = Ages()
+    since = now(-600)
+    true_s = time.time()
     assert 600_000 <= ages.age_ms("demo-0", "pod", since) < 660_000, "a restart keeps the age"
     monkeypatch.setattr(time, "time", lambda: true_s + jump_s)
     assert 600_000 <= ages.age_ms("demo-0", "pod", since) < 660_000

@@ -86,7 +86,8 @@ async def test_a_restarted_operator_touches_no_pod_key_or_volume() -> None:
         put_resource(server)
         first = reconciler(api, http)
         await rounds(first, 4)
-        before, mark = objects(server), len(server.writes)
+        before = objects(server)
+        mark = len(server.writes)
         second = reconciler(api, http)
         await rounds(second, 3)
         assert objects(server) == before
@@ -101,7 +102,8 @@ async def test_creation_interrupted_at_any_write_ends_with_the_same_objects_and_
         put_resource(server)
         whole = reconciler(api, http)
         await rounds(whole, 4)
-        wanted, total = objects(server), len(writes(server))
+        wanted = objects(server)
+        total = len(writes(server))
     for writes_before_death in range(total):
         async with serving() as (server, api), aiohttp.ClientSession() as http:
             put_resource(server)

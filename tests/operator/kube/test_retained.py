@@ -34,7 +34,8 @@ from support.kube.rounds import condition, lease_lost_after, rounds, status_of
 from support.kube.subjects import UID, resource
 from support.stored_data import UNREADABLE, unpacked
 
-OLD, TAG = UID.replace("-", ""), UID[:8]
+OLD = UID.replace("-", "")
+TAG = UID[:8]
 NEW_UID = "aaaaaaaa-89ab-4cde-8f01-23456789abcd"
 LAST = ("demo-0", "demo-2", "demo-3", "demo-4")
 CLAIMS = "persistentvolumeclaims"
@@ -320,7 +321,8 @@ async def test_a_forged_pod_cannot_mark_the_claims_of_another_namespace(shop: Na
 @pytest.mark.slow
 async def test_labels_that_others_change_are_repaired_by_the_next_operator(shop: Namespace) -> None:
     await shop.begin()
-    pod, claim = ("pods", "demo-0"), (CLAIMS, f"demo-2-{TAG}")
+    pod = ("pods", "demo-0")
+    claim = (CLAIMS, f"demo-2-{TAG}")
     before = [deepcopy(shop.get(*place)["metadata"]["labels"]) for place in (pod, claim)]
     assert "app.kubernetes.io/instance" not in before[1], "Argo CD would prune the claim"
     shop.get(*pod)["metadata"]["labels"] |= {

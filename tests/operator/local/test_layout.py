@@ -149,7 +149,8 @@ def test_a_missing_or_foreign_directory_is_refused_and_unchanged(tmp_path: Path)
 def test_a_damaged_older_or_newer_cluster_file_is_refused_with_advice(tmp_path: Path) -> None:
     make(tmp_path / "d", manifest())
     path = tmp_path / "d" / "cluster.json"
-    text, ours = path.read_text(), f'"format": {STATE_FORMAT}'
+    text = path.read_text()
+    ours = f'"format": {STATE_FORMAT}'
     for other in (STATE_FORMAT - 1, STATE_FORMAT + 1):
         path.write_text(text.replace(ours, f'"format": {other}'))
         with pytest.raises(NotADataDirectoryError, match="use that version"):
@@ -212,7 +213,8 @@ def test_a_manifest_removes_only_the_clients_that_it_had_named(tmp_path: Path) -
 
 def test_the_defaults_of_a_new_gateway_section_are_no_changes(tmp_path: Path) -> None:
     make(tmp_path, manifest())
-    layout, field = Layout(tmp_path), "spec.gateway.watchProgressNotifyInterval"
+    layout = Layout(tmp_path)
+    field = "spec.gateway.watchProgressNotifyInterval"
     wanted = manifest("{gateway: {watchProgressNotifyInterval: 5s}}")
     assert preview(layout, wanted).changes == [f"{field}: absent -> 5s"]
     apply(layout, wanted)

@@ -211,7 +211,8 @@ async def test_an_abandoned_learner_keeps_its_key_while_an_order_may_name_it(
     await platform.ensure_volume("demo-4")
     for file in ("identity.key", "member.json", "genesis.msgpack"):
         (layout.volume("demo-4") / file).touch()
-    key, contact = layout.volume("demo-4") / "identity.key", platform.contact("demo-4")
+    key = layout.volume("demo-4") / "identity.key"
+    contact = platform.contact("demo-4")
     await platform.stop_member("demo-4")
     platform = await platform_of(layout)
     await upkeep(platform, *SIGNERS)

@@ -8,7 +8,8 @@ import pytest
 
 from dwcp_operator.plan.adoption import Doubt, NewResource, Retained, Start, decide
 
-OLD, OTHER = "a" * 32, "b" * 32
+OLD = "a" * 32
+OTHER = "b" * 32
 NEW = NewResource(namespace="shop", name="demo", uid="01234567-89ab-4cde-8f01-23456789abcd")
 
 
@@ -25,7 +26,8 @@ STARTS = {
     "adopt:aaaaaaaa": Start(adopted_id=OLD),
     "recover:aaaaaaaa": Start(recovered_from=OLD),
 }
-ALL, NOT_ADOPT = set(STARTS), {"new", "recover:aaaaaaaa"}
+ALL = set(STARTS)
+NOT_ADOPT = {"new", "recover:aaaaaaaa"}
 
 
 def test_only_the_original_volumes_of_all_last_members_are_adopted_without_a_question() -> None:

@@ -226,7 +226,8 @@ STARTS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
 def test_every_prefix_of_every_change_reaches_the_goal(start: World) -> None:
-    seen, left = {start}, [start]
+    seen = {start}
+    left = [start]
     while left:
         world = left.pop()
         if not world.is_done:
@@ -402,7 +403,8 @@ def test_members_do_not_change_while_the_newest_record_is_unverified() -> None:
 
 @pytest.mark.parametrize("start", STARTS)
 def test_the_forecast_names_the_steps_that_follow(start: str) -> None:
-    world, taken = STARTS[start], []
+    world = STARTS[start]
+    taken = []
     expected = forecast(world.desired(), world.observed())
     while not world.is_done:
         world = world.noted()

@@ -73,7 +73,8 @@ def revision_of(**spec: Any) -> str:
 
 
 def test_what_all_members_run_together_is_remembered_as_stable() -> None:
-    story, good = Story(), revision_of(**GOOD)
+    story = Story()
+    good = revision_of(**GOOD)
     story.round(cluster(**GOOD), seen(*[good] * 4, down=2))
     assert story.upgrade is not None
     assert story.upgrade.stable is None
@@ -83,7 +84,9 @@ def test_what_all_members_run_together_is_remembered_as_stable() -> None:
 
 
 def failed_story(**upgrade: Any) -> tuple[Story, tuple[PlanStep, ...]]:
-    story, good, bad = Story(), revision_of(**GOOD), revision_of(**BAD)
+    story = Story()
+    good = revision_of(**GOOD)
+    bad = revision_of(**BAD)
     story.round(cluster(**GOOD), seen(*[good] * 4))
     wanted = cluster(**BAD, upgrade=upgrade)
     return story, story.round(wanted, seen(good, good, bad, good, down=2))
@@ -98,7 +101,8 @@ def test_a_failed_update_without_rollback_keeps_the_new_revision() -> None:
 
 
 def test_a_rollback_returns_to_the_stable_revision_and_stays_there() -> None:
-    good, bad = revision_of(**GOOD), revision_of(**BAD)
+    good = revision_of(**GOOD)
+    bad = revision_of(**BAD)
     story, steps = failed_story(**BACK)
     assert not [s for s in steps if type(s).__name__ == "RollMember"], "first it is written down"
     assert story.upgrade is not None
@@ -118,7 +122,8 @@ def test_a_rollback_returns_to_the_stable_revision_and_stays_there() -> None:
 
 def test_a_failure_of_the_last_member_rolls_back_all_members() -> None:
     """No Pod of the old revision is left, so only the status still records that revision."""
-    good, bad = revision_of(**GOOD), revision_of(**BAD)
+    good = revision_of(**GOOD)
+    bad = revision_of(**BAD)
     story = Story()
     story.round(cluster(**GOOD), seen(*[good] * 4))
     wanted = cluster(**BAD, upgrade=BACK)
@@ -140,7 +145,8 @@ def test_a_new_change_or_a_restart_ends_a_rollback() -> None:
 
 
 def test_there_is_no_rollback_without_a_stable_revision() -> None:
-    story, bad = Story(), revision_of(**BAD)
+    story = Story()
+    bad = revision_of(**BAD)
     wanted = cluster(**BAD, upgrade=BACK)
     story.round(wanted, seen(*[bad] * 4, down=1))
     assert story.upgrade is not None
@@ -148,7 +154,8 @@ def test_there_is_no_rollback_without_a_stable_revision() -> None:
 
 
 def test_a_crash_after_a_finished_update_causes_no_rollback() -> None:
-    story, good = Story(), revision_of(**GOOD)
+    story = Story()
+    good = revision_of(**GOOD)
     wanted = cluster(**GOOD, upgrade=BACK)
     story.round(wanted, seen(*[good] * 4))
     steps = story.round(wanted, seen(*[good] * 4, down=3))

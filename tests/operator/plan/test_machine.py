@@ -36,7 +36,8 @@ def ordered(wanted: DWCPCluster, stable: DWCPCluster, *running: DWCPCluster) -> 
 
 
 def test_a_version_is_ordered_once_all_members_have_voted_with_its_code() -> None:
-    old, new = cluster(2), cluster(3)
+    old = cluster(2)
+    new = cluster(3)
     assert ordered(new, old, old, old) == AGREED
     assert ordered(new, old, new, new) == AGREED, "the last one may still fail to start"
     assert ordered(new, new, new, old) == AGREED, "one has gone back since"
@@ -68,7 +69,8 @@ def test_a_member_with_the_wrong_code_is_restarted_and_never_replaced() -> None:
 
 
 def test_pods_that_replay_commands_have_the_machines_image() -> None:
-    settings, machine = PodSettings("dwcp:1"), msgspec.structs.asdict(AGREED)
+    settings = PodSettings("dwcp:1")
+    machine = msgspec.structs.asdict(AGREED)
     own = subject(image="own:1", machine=machine)
     for one, image in ((own, "own:1"), (subject(image="own:1"), "dwcp:1")):
         for pod in (restore_pod(one, settings), reader_pod(one, "claim", settings)):

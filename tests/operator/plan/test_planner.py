@@ -112,7 +112,8 @@ class World:
         )
 
     def _member(self, i: int) -> MemberObserved:
-        m, name = self.members[i], NAMES[i]
+        m = self.members[i]
+        name = NAMES[i]
         seen = m.running and m.shown
         ready = seen and m.genesis == "complete" and (m.state or not self.restores)
         return MemberObserved(
@@ -226,7 +227,8 @@ def settle(world: World) -> World:
 
 
 def reachable(start: World) -> set[World]:
-    seen, todo = {start}, [start]
+    seen = {start}
+    todo = [start]
     while todo:
         world = todo.pop()
         for after in (*cuts(world), *world.slow_answers(), *world.disturbed()):
@@ -260,7 +262,8 @@ def test_every_prefix_of_every_restore_reaches_the_goal() -> None:
 
 
 def test_a_new_cluster_gets_keys_then_members_then_a_genesis() -> None:
-    world, story = World(), []
+    world = World()
+    story = []
     for _ in range(8):
         steps = plan(DESIRED, world.observe())
         story.append([type(s).__name__ for s in steps])

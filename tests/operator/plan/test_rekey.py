@@ -57,14 +57,16 @@ class World:
 
 
 def test_clients_get_time_between_two_keys() -> None:
-    desired, seen = replace(DESIRED, rolling=Rolling(steady_ms=600_000)), World(epoch=1).observed()
+    desired = replace(DESIRED, rolling=Rolling(steady_ms=600_000))
+    seen = World(epoch=1).observed()
     assert plan(desired, seen) == (WaitFor(WaitReason.SETTLED, NAMES),)
     later = replace(seen, membership=replace(seen.membership, known_for_ms=10_000))
     assert plan(desired, later) == (ChangeKey("demo-0"),)
 
 
 def test_every_key_is_changed_once_and_the_primary_comes_last() -> None:
-    world, order = World(), []
+    world = World()
+    order = []
     while steps := world.steps():
         (step,) = steps
         assert isinstance(step, ChangeKey)

@@ -36,7 +36,8 @@ from dwcp_operator.plan.steps import (
 )
 from support.kube.reports import healthy_report
 
-OLD, NEW = "old", "new"
+OLD = "old"
+NEW = "new"
 N = 4
 
 
@@ -177,7 +178,8 @@ def settle(world: World, want: Desired) -> World:
 
 
 def reachable(start: World, want: Desired) -> set[World]:
-    seen, todo = {start}, [start]
+    seen = {start}
+    todo = [start]
     while todo:
         world = todo.pop()
         for after in (*cuts(world, want), *world.slow_answers(), *world.disturbed()):
@@ -204,7 +206,8 @@ def test_every_prefix_of_every_roll_reaches_the_goal_and_keeps_the_quorum(primar
 def test_a_rolling_update_restarts_the_primary_last_and_changes_the_view_once(
     n: int, primary: int
 ) -> None:
-    world, order = World(members=(Member(),) * n, view=primary, faults=0), []
+    world = World(members=(Member(),) * n, view=primary, faults=0)
+    order = []
     while steps := plan(desired(n), world.observe()):
         for step in steps:
             if isinstance(step, RollMember):
@@ -367,7 +370,8 @@ def test_before_the_genesis_all_outdated_members_restart_at_once() -> None:
 
 
 def test_a_leader_hands_over_once_and_only_if_the_others_have_a_quorum() -> None:
-    asked, well = replace(desired(), hand_over="0/0"), Member(revision=NEW)
+    asked = replace(desired(), hand_over="0/0")
+    well = Member(revision=NEW)
     assert plan(asked, World((well,) * N).observe()) == (RollMember("demo-0"),)
     assert plan(asked, World((well,) * N, view=1).observe()) == ()
     short = plan(asked, World((well, well, well, replace(well, voting=False))).observe())
@@ -398,6 +402,7 @@ def test_a_member_that_crashes_is_not_moved_to_a_revision_that_fails() -> None:
 
     members = (down("demo-0", NEW, CauseReason.IMAGE), down("demo-1", OLD, CauseReason.MEMORY))
     genesis = GenesisHeld(b"", {}, frozenset(), published=True)
-    seen, wanted = Observed(genesis=genesis, members=members), desired(settled=False)
+    seen = Observed(genesis=genesis, members=members)
+    wanted = desired(settled=False)
     assert RollMember("demo-1") not in plan(wanted, seen)
     assert RollMember("demo-1") in plan(replace(wanted, revision="corrected"), seen)

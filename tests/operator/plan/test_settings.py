@@ -16,7 +16,8 @@ from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.sites import SharedPolicy
 from support.store.driver import GENESIS
 
-MIB, GIB = 2**20, 2**30
+MIB = 2**20
+GIB = 2**30
 
 
 def spec(**fields: Any) -> ClusterSpec:

@@ -159,7 +159,8 @@ def test_reports_of_the_epoch_before_do_not_stop_a_former_member() -> None:
 @pytest.mark.parametrize("seed", seeds(20))
 def test_four_planners_restart_one_member_at_a_time(seed: int) -> None:
     """Reports are up to 5 s old, a stop takes up to 1 s, and one member lies about the clock."""
-    draw, names = random.Random(seed), tuple(f"demo-{site}-0" for site in SITES)
+    draw = random.Random(seed)
+    names = tuple(f"demo-{site}-0" for site in SITES)
     genesis = GenesisHeld(b"g", dict.fromkeys(names, b"k"), frozenset(names), published=True)
     outages: dict[str, range] = {}
 

@@ -22,15 +22,18 @@ def allows(schema: dict[str, Any], word: str, spec: dict[str, Any]) -> bool:
     import celpy  # `make test` imports this module, but does not install CEL
 
     rules = [rule["rule"] for rule in schema["properties"]["spec"]["x-kubernetes-validations"]]
-    cel, values = celpy.Environment(), dict.fromkeys(("self", "oldSelf"), celpy.json_to_cel(spec))
+    cel = celpy.Environment()
+    values = dict.fromkeys(("self", "oldSelf"), celpy.json_to_cel(spec))
     return all(cel.program(cel.compile(rule)).evaluate(values) for rule in rules if word in rule)
 
 
 @pytest.mark.slow
 def test_exactly_one_store_is_named() -> None:
-    backups, clusters = crds.backup_schema(), crds.schema()
+    backups = crds.backup_schema()
+    clusters = crds.schema()
     for store in (S3, CLAIM, {}, S3 | CLAIM):
-        spec, is_valid = {"cluster": "demo", **store}, len(store) == 1
+        spec = {"cluster": "demo", **store}
+        is_valid = len(store) == 1
         assert allows(backups, "claim", spec) == is_valid
         for what in ({"file": "a"}, {"time": "2026-01-01T00:00:00Z"}, {}):
             source = {"bootstrap": {"backup": store | what}}
@@ -81,7 +84,8 @@ def test_no_path_may_contain_a_null_character() -> None:
 
 
 def test_log_retention_restarts_members_with_the_option() -> None:
-    without, retaining = subject().cluster.template, subject(logRetention="1Mi").cluster.template
+    without = subject().cluster.template
+    retaining = subject(logRetention="1Mi").cluster.template
     assert without.arguments() == []
     assert retaining.arguments() == ["--log-retention-bytes", "1048576"]
     assert retaining.revision != without.revision

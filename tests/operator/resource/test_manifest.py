@@ -167,7 +167,9 @@ def test_a_deeply_nested_manifest_is_refused() -> None:
 
 
 def test_an_unreadable_file_is_refused_with_advice(tmp_path: Path) -> None:
-    missing, binary, huge = tmp_path / "missing.yaml", tmp_path / "binary", tmp_path / "huge"
+    missing = tmp_path / "missing.yaml"
+    binary = tmp_path / "binary"
+    huge = tmp_path / "huge"
     binary.write_bytes(b"\xff\xfe\x00")
     huge.write_bytes(b"#" * (MANIFEST_BYTES_MAX + 1))
     for path, sentence in [

@@ -69,7 +69,8 @@ async def printed_row(api: Api, path: str) -> dict[str, object]:
 
 
 async def test_the_api_server_adds_little_to_the_quickstart(tmp_path: Path) -> None:
-    binary, path = ensure(default_cache()) / "kube-apiserver", f"{CLUSTERS}/quickstart"
+    binary = ensure(default_cache()) / "kube-apiserver"
+    path = f"{CLUSTERS}/quickstart"
     async with etcd_server(tmp_path) as etcd, serving(binary, tmp_path, etcd.url) as api:
         for definition in (crds.definition(), crds.backup_definition()):
             await api.call("POST", DEFINITIONS, definition)

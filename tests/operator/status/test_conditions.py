@@ -51,7 +51,8 @@ from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
 DESIRED = Desired(cluster="demo", members=NAMES)
-THEN, NOW = "2026-01-01T00:00:00Z", "2026-01-01T00:00:10Z"
+THEN = "2026-01-01T00:00:00Z"
+NOW = "2026-01-01T00:00:10Z"
 GENESIS = GenesisHeld(
     hash=b"g" * 32, identities=dict.fromkeys(NAMES, b"k"), signed=frozenset(NAMES), published=True
 )
@@ -154,13 +155,16 @@ def test_the_store_is_full_or_nearly_full_if_more_than_f_members_say_so() -> Non
 
 
 def test_one_member_can_neither_raise_nor_end_nor_hide_lasting_refusals() -> None:
-    refusing, status, shown = report(refusing=frozenset({"leases (client/web)"})), None, []
+    refusing = report(refusing=frozenset({"leases (client/web)"}))
+    status = None
+    shown = []
     for count in (1, 2, 1, 2, 3, 2, 3, 2, 1, 2):
         seen = situation(DESIRED, observed(*[refusing] * count, *[report()] * (4 - count)), ())
         status = cluster_status(seen, generation=3, cluster_id=None, before=status, now=NOW)
         (limit,) = (c for c in status.conditions if c.type == "LimitReached")
         shown.append((status.summary, limit.status, "leases (client/web)" in limit.message))
-    healthy, limited = ("Healthy", "False", False), ("At a limit", "True", True)
+    healthy = ("Healthy", "False", False)
+    limited = ("At a limit", "True", True)
     assert shown == [healthy] * 4 + [limited] * 4 + [healthy] * 2
 
 
@@ -254,7 +258,8 @@ def test_one_report_agrees_on_nothing() -> None:
 
 
 def test_the_newer_view_counts_when_both_have_enough_reports() -> None:
-    old, new = report(), report(view=2, primary="demo-1")
+    old = report()
+    new = report(view=2, primary="demo-1")
     agreed = agreement(dict(zip(NAMES, (old, old, new, new), strict=True)), NAMES, "Byzantine")
     assert (agreed.view, agreed.primary) == (2, "demo-1")
 

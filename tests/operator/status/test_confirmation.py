@@ -16,7 +16,8 @@ def status(verdict: str, reason: str) -> ClusterStatus:
     return ClusterStatus(conditions=(available,))
 
 
-THERE, LOST = status("True", "RequestsSucceed"), status("False", "QuorumLost")
+THERE = status("True", "RequestsSucceed")
+LOST = status("False", "QuorumLost")
 
 
 def test_a_briefly_missing_quorum_is_not_reported_as_lost() -> None:

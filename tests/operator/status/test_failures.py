@@ -20,7 +20,8 @@ from dwcp_operator.status.failures import GRACE_S, FailureClock, failing_since, 
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
-THEN, LATER = "2026-01-01T00:00:00Z", "2026-01-01T01:00:00Z"
+THEN = "2026-01-01T00:00:00Z"
+LATER = "2026-01-01T01:00:00Z"
 
 
 def report(applied: int) -> Report:
@@ -111,7 +112,8 @@ def test_a_running_replacement_continues_without_the_grace_period() -> None:
 def test_a_jump_of_the_clock_does_not_change_how_long_a_member_has_failed(
     now: str, *, is_restart: bool
 ) -> None:
-    before, clock = status(demo_3=THEN), FailureClock()
+    before = status(demo_3=THEN)
+    clock = FailureClock()
     before = before.model_copy(update={"last_seen": LATER})
     if not is_restart:
         assert clock.adjusted(before, LATER, 500.0) is before

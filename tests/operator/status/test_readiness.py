@@ -54,7 +54,8 @@ class Story:
         self.status: ClusterStatus | None = None
         self.warnings: list[str] = []
         self._now_s = 0.0
-        self._readiness, self._events = Readiness(), Warnings()
+        self._readiness = Readiness()
+        self._events = Warnings()
 
     def see(
         self,
@@ -114,7 +115,8 @@ def test_a_slow_creation_and_waking_up_cause_no_warning() -> None:
 
 
 def test_a_member_that_stays_in_another_term_ends_readiness() -> None:
-    story, astray = running(), replace(VOTES, report=healthy_report(seen_at=NOW, view=9))
+    story = running()
+    astray = replace(VOTES, report=healthy_report(seen_at=NOW, view=9))
     assert (story.see(astray), story.warnings) == ("Current", [])
     assert story.see(astray, for_s=10) == "InProgress"
     assert story.ready() == "MembersRejoining: running, but not voting now: demo-0"

@@ -45,7 +45,8 @@ def test_a_new_cluster_causes_no_warning() -> None:
 
 
 def test_losing_and_regaining_a_leader_causes_events_in_order() -> None:
-    up, down = status(1, "True"), status(2, "False", ready=False)
+    up = status(1, "True")
+    down = status(2, "False", ready=False)
     assert reasons(up, down) == ["MemberNotReady", "LeaderChanged", "Unavailable"]
     assert {event.kind for event in transitions(up, down)} == {"Normal"}, "see Warnings"
     assert reasons(down, status(2, "True")) == ["MemberReady", "Available"]

@@ -47,7 +47,8 @@ class HandOver:
     """The model of the hand-over, for `search`."""
 
     def __init__(self, first: str, second: str, third: str, off: Off = frozenset()) -> None:
-        self.names, self.off = (first, second, third), off
+        self.names = (first, second, third)
+        self.off = off
         self.groups = tuple(frozenset(map(ord, name)) for name in self.names)
         self.quorums = tuple(quorum(len(group)) for group in self.groups)
 
@@ -171,6 +172,7 @@ class HandOver:
             moved = False
             for index, node in enumerate(state.nodes):
                 for _, new in self.actions(state, node):
-                    state, moved = state.change(index, new), True
+                    state = state.change(index, new)
+                    moved = True
                     break
         return state

@@ -59,7 +59,8 @@ class Record:
     """The model of the choice, for `search`."""
 
     def __init__(self, entries: int = 2, off: Off = frozenset()) -> None:
-        self.entries, self.off = entries, off
+        self.entries = entries
+        self.off = off
         values = [f"1{value}" for value in "ARMO"]
         self.logs = [
             "".join(log) for n in range(1, entries + 1) for log in product(values, repeat=n)

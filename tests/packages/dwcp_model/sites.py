@@ -43,7 +43,8 @@ class Approvals:
     """A policy takes effect only if two of the three honest sites want this step now."""
 
     def __init__(self, signed_max: int = 5, off: Off = frozenset()) -> None:
-        self.signed_max, self.off = signed_max, off
+        self.signed_max = signed_max
+        self.off = off
 
     def __str__(self) -> str:
         """Describe what is searched, in one line."""
@@ -121,7 +122,8 @@ class Lists:
 
     def steps(self, state: Listed) -> Iterator[tuple[str, Listed]]:
         """Yield every possible next state, with a description of the step."""
-        signed, last = state.signed, state.in_force[-1]
+        signed = state.signed
+        last = state.in_force[-1]
         for client in "ABC" if len(signed) < 5 else "":
             yield f"It signs a list with client {client}.", state._replace(signed=signed + client)
         for at, client in enumerate(signed):

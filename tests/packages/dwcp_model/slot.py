@@ -65,7 +65,10 @@ class Slot:
     def __init__(
         self, members: int = 4, views: int = 3, values: int = 2, off: Off = frozenset()
     ) -> None:
-        self.members, self.f, self.views, self.off = members, faulty(members), views, off
+        self.members = members
+        self.f = faulty(members)
+        self.views = views
+        self.off = off
         self.values = "ABCD"[:values]
         self.quorum = quorum(members, off) - self.f  # honest members: the f liars complete it
 

@@ -139,7 +139,9 @@ def campaign(
     With `sites`, all runs have sites. With `answers`, all have a hostile client.
     """
     if brief:
-        n, operations, protocol = 4, 20, "pbft"
+        n = 4
+        operations = 20
+        protocol = "pbft"
     summary = Summary(first_seed)
     scenario_of = scenarios(sites=sites, answers=answers)
     while not enough(summary.runs):

@@ -236,7 +236,8 @@ def campaign(
 
     first = secrets.randbits(32) if seed is None else seed
     n = _size(replicas, sites=sites, answers=answers)
-    began_s, begun_at = time.monotonic(), commit()
+    began_s = time.monotonic()
+    begun_at = commit()
 
     def failed(failure: FailedRun) -> None:
         click.echo(f"seed {failure.seed}: {failure.description}", err=True)
@@ -342,7 +343,8 @@ def latency(write: Path | None) -> None:
     from dwcp_sim.page import rewritten
 
     with progress("simulating"):
-        latencies, counted = rows(), costs.rows()
+        latencies = rows()
+        counted = costs.rows()
     spent = costs.table(counted)
     if write is None:
         each = [

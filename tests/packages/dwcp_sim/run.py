@@ -203,7 +203,8 @@ class Simulation:
         )
 
     def _store_settings(self) -> dict[str, Any]:
-        scenario, small = self.scenario, self.scenario.store
+        scenario = self.scenario
+        small = self.scenario.store
         if small is None:
             return {}
         data_bytes_max = len(KEYS) * (scenario.value_bytes_max + KEY_BYTES)
@@ -429,7 +430,8 @@ class Simulation:
         few, more, most = (4, 3, 13) if self.scenario.trust == "Byzantine" else (3, 2, 5)
         is_small = len(self.admin.newest().members) <= few
         if to is not None:
-            few, more = to, to - len(self.admin.planned())
+            few = to
+            more = to - len(self.admin.planned())
             is_small = more > 0
         if is_small and len(self.admin.planned()) + more <= most:
             self.admin.grow([self.start_newcomer().member for _ in range(more)])

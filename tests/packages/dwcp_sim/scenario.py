@@ -581,7 +581,8 @@ def _stops(rng: Random, n: int) -> tuple[Fault, ...]:
     if rng.random() < HANGS_SHARE:
         faults.append(Hang(rng.randrange(n), rng.randint(10, 1500), rng.choice((30, 200, 900))))
     if rng.random() < ROLLING_RESTARTS_SHARE:
-        began_ms, every_ms = rng.randint(10, 500), rng.choice((150, 300))
+        began_ms = rng.randint(10, 500)
+        every_ms = rng.choice((150, 300))
         faults += [Stop(m, began_ms + m * every_ms, 40) for m in range(min(n, 5))]
     return tuple(faults)
 
@@ -591,7 +592,9 @@ def _zone(rng: Random, n: int, only_down: list[int]) -> tuple[Fault, ...]:
     if not only_down:
         return ()
     lost = [LoseVolume(m, rng.randint(10, 1500)) for m in only_down if rng.random() < 0.6]
-    first, at_ms, for_ms = rng.randrange(2), rng.randint(10, 900), rng.randint(300, 1500)
+    first = rng.randrange(2)
+    at_ms = rng.randint(10, 900)
+    for_ms = rng.randint(300, 1500)
     zone = tuple(range(first, first + down_max(n)))  # leaders in a row
     outages: tuple[list[Fault], ...] = (
         [],
@@ -636,7 +639,8 @@ def _series(rng: Random, n: int) -> tuple[Fault, ...]:
     """Possibly a series of faults that build on each other. Random faults rarely do."""
     if n < 3 or rng.random() >= SERIES_SHARE:
         return ()
-    last, at_ms = n - 1, rng.randint(50, 500)
+    last = n - 1
+    at_ms = rng.randint(50, 500)
     match rng.randrange(4):
         case 0:  # two leaders fail one after the other, so that entries of three terms meet
             return (Cut((0,), at_ms, 500), Crash(0, at_ms + 600, 100), Cut((1,), at_ms + 900, 900))
@@ -654,7 +658,8 @@ def _interrupted(rng: Random, n: int) -> tuple[Fault, ...]:
     """Possibly a member that misses an election, and is disconnected again while it catches up."""
     if n < 3 or rng.random() >= SERIES_SHARE:
         return ()
-    last, at_ms = n - 1, rng.randint(300, 500)
+    last = n - 1
+    at_ms = rng.randint(300, 500)
     return (
         Cut((last,), 10, at_ms),
         Stop(0, at_ms, 40),
@@ -718,7 +723,9 @@ KINDS: Final = {
 
 
 def _fault(rng: Random, n: int, protocol: Protocol) -> Fault:
-    member, at_ms, for_ms = rng.randrange(n), rng.randint(10, 1000), rng.randint(50, 700)
+    member = rng.randrange(n)
+    at_ms = rng.randint(10, 1000)
+    for_ms = rng.randint(50, 700)
     match rng.randrange(8):
         case 0 | 1 | 2:
             return Crash(member, at_ms, for_ms)

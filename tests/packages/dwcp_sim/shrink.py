@@ -28,7 +28,9 @@ def shrink(scenario: Scenario, what: str) -> tuple[Scenario, str]:
             tries += 1
             result = attempt(candidate)
             if isinstance(result, str) and _kind(result) == kind:
-                scenario, what, smaller = candidate, result, True
+                scenario = candidate
+                what = result
+                smaller = True
                 break
             if tries >= TRIES_MAX:
                 break

@@ -32,7 +32,8 @@ from dwcp_torture.schedule import TortureError
 
 PREFIX: Final = "torture-large/"
 VALUE_BYTES: Final = 250_000
-BURST_PUTS, BURST_VALUE_BYTES = 8, 1_000_000
+BURST_PUTS = 8
+BURST_VALUE_BYTES = 1_000_000
 STEP_S_MAX: Final = 90
 _FAILURES: Final = (errors.DWCPError, LocalError, BackupError, NotTakenError, TimeoutError)
 
@@ -78,7 +79,8 @@ async def burst_on_narrow_links(layout: Layout, links: Links, _name: str, dice: 
     values = [dice.randbytes(BURST_VALUE_BYTES) for _ in range(BURST_PUTS)]
     needed_bytes = sum(map(len, values)) * (len(open_layout(layout.root)[1].members) - 1)
     async with _client(layout, "putting large values over narrow links") as client:
-        links.rate_bps, links.carried_bytes = dice.uniform(5e6, 10e6), 0
+        links.rate_bps = dice.uniform(5e6, 10e6)
+        links.carried_bytes = 0
         try:
             await asyncio.gather(*(client.put(PREFIX, value) for value in values))
             await client.delete(PREFIX)

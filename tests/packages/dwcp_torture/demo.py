@@ -96,7 +96,8 @@ class Workload:
     async def _write(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
             self._number += 1
-            key, value = f"{PREFIX}{self._number:06d}", f"value-{self._number}"
+            key = f"{PREFIX}{self._number:06d}"
+            value = f"value-{self._number}"
             while True:
                 # Writing the same value again changes nothing, so it may be repeated.
                 with contextlib.suppress(errors.NotExecuted, errors.Indeterminate):
@@ -124,7 +125,8 @@ class Workload:
 
     async def check_all(self) -> int:
         """Read back all acknowledged writes, and count them. Raises DemoFailedError."""
-        wanted, stored = dict(self.acknowledged), await self._read_all()
+        wanted = dict(self.acknowledged)
+        stored = await self._read_all()
         for key, value in wanted.items():
             self._compare(key, value, stored.get(key))
         if self.wrong:

@@ -124,7 +124,8 @@ class KubeCluster:
     async def waiting_for(self) -> str:
         """Describe the members that do not vote. Empty if all vote."""
         status = await self._status()
-        members, ready = len(status["members"]), _ready(await self._pods())
+        members = len(status["members"])
+        ready = _ready(await self._pods())
         if ready != members or status.get("ready") != f"{members}/{members}":
             return f"{ready} of {members} pods are ready; members that vote: {status.get('ready')}"
         return ""
@@ -154,7 +155,8 @@ class KubeCluster:
                     continue
                 self._ended.add(ended["containerID"])
                 if ended["exitCode"] not in (0, KILLED):
-                    name, code = pod["metadata"]["name"], ended["exitCode"]
+                    name = pod["metadata"]["name"]
+                    code = ended["exitCode"]
                     log = await self._kubectl("logs", name, "--previous")
                     (self._root / f"{name}-ended.log").write_text(log, encoding="utf-8")
                     crashes.append(f"{name} ended with exit code {code}: {log.splitlines()[-1]}")
@@ -286,7 +288,8 @@ def _is_settled(resource: dict[str, Any], members: int) -> bool:
 
 def package_config_map() -> dict[str, Any]:
     """A ConfigMap with this package, which is not in the image, as a zip file."""
-    folder, data = Path(__file__).parent, io.BytesIO()
+    folder = Path(__file__).parent
+    data = io.BytesIO()
     with zipfile.ZipFile(data, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive:
         for path in sorted(folder.rglob("*.py")):
             archive.write(path, path.relative_to(folder.parent))

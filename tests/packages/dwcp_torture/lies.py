@@ -165,7 +165,9 @@ def _insert_hooks(member: Any, make_hooks: HookMaker) -> None:
     """Patch a RunningReplica. Each method is read first, so a renamed one raises an error."""
     falsify_messages, falsify_reply = make_hooks(member.genesis, member.me, member.signer)
     admission = member.admission
-    send, reply, query_reply = member.send, admission._unsigned_reply, admission._query_reply
+    send = member.send
+    reply = admission._unsigned_reply
+    query_reply = admission._query_reply
 
     def false_query_reply(*truth: object) -> Any:
         lie = falsify_reply(query_reply(*truth))

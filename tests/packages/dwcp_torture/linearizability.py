@@ -70,7 +70,8 @@ def linearizable(
     search = _Search(operations)
     head = search.size  # the start of the list: its `next` is the first event
     search.next[head] = 0 if search.size else head
-    state, placed = initial, 0
+    state = initial
+    placed = 0
     seen: set[tuple[int, Hashable]] = set()
     choices: list[tuple[int, Hashable]] = []
     at = search.next[head]
@@ -84,7 +85,8 @@ def linearizable(
             if fits and key not in seen:
                 seen.add(key)
                 choices.append((at, state))
-                state, placed = after, key[0]
+                state = after
+                placed = key[0]
                 search.unlink(at)
                 search.unlink(search.return_of[at])
                 at = search.next[head]

@@ -138,7 +138,8 @@ class Round:
     ) -> None:
         """Put, get and swap until `until_s`, or until `stop` is set."""
         while time.monotonic() < until_s and not stop.is_set():
-            key, draw = dice.choice(self._keys), dice.random()
+            key = dice.choice(self._keys)
+            draw = dice.random()
             expected = self._latest.get(key)
             if draw < 0.4 or self._progress.is_quiet:
                 call = Operation("get", key, _now_us())
@@ -277,7 +278,8 @@ class Ledger:
     async def read_all(self) -> None:
         """Read every key back. Raises ViolationError."""
         stored: dict[str, str] = {}
-        start, end = self._prefix.encode(), prefix_end(self._prefix)
+        start = self._prefix.encode()
+        end = prefix_end(self._prefix)
 
         async def page() -> None:
             nonlocal start
@@ -316,7 +318,8 @@ class RoundWatch:
             except errors.Compacted as error:
                 if error.compact_revision <= self._revision + 1:
                     raise ViolationError(f"a watch at {self._revision} was told: {error}") from None
-                self._revision, self.has_gap = error.compact_revision - 1, True
+                self._revision = error.compact_revision - 1
+                self.has_gap = True
 
     async def _watch(self, until_s: float) -> None:
         async with self._client.watch(
@@ -436,7 +439,8 @@ class Load:
         for watch in self._watches:
             events = [event for event in watch.events if event.key.startswith(round_.prefix)]
             if not watch.has_gap and (wrong := watch_faults(round_.operations, events)):
-                faults, shown = faults + wrong, events
+                faults = faults + wrong
+                shown = events
             watch.events.clear()
             watch.has_gap = False
         if faults:

@@ -298,7 +298,8 @@ class LocalCluster:
         await self._replace(name, dice)
 
     async def _replace(self, name: str, _dice: Random) -> None:
-        layout, replacement = self._layout, ReplaceMembers((name,))
+        layout = self._layout
+        replacement = ReplaceMembers((name,))
         async with _in_time(f"{name} was not replaced"):
             while name in changes.read(layout).members or find_members(layout, [name]):
                 # It is refused while the members elect a leader, and once the member has left.

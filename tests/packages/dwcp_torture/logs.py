@@ -76,7 +76,8 @@ class Logs:
         offset, known_ns = self._read.get(path, (0, rotated_ns))
         before = b""
         if rotated_ns != known_ns:
-            before, offset = _after(older, offset), 0
+            before = _after(older, offset)
+            offset = 0
         whole = _after(path, offset).rpartition(b"\n")[0]
         self._read[path] = (offset + len(whole) + bool(whole), rotated_ns)
         return (before + whole).decode("utf-8", "replace").splitlines()

@@ -92,7 +92,8 @@ class Run:
     ) -> None:
         """Inject faults while the clients work, then let them make their last checks."""
         reading = asyncio.create_task(self._read(load))
-        dice, tally = Random(self._seed), self.result.tally
+        dice = Random(self._seed)
+        tally = self.result.tally
         schedule = Schedule(self._cluster, dice, tally, self._log)
         await self._unless_clients_exit(reading, self._ready.wait())
         until_s = time.monotonic() + duration_s

@@ -254,7 +254,8 @@ async def test_only_the_backup_that_the_genesis_names_is_restored(
     assert origin is not None
     (tmp_path / "new").mkdir()
     async with from_backup(tmp_path / "new", source, origin) as cluster:
-        http, operator = cluster.http, cluster.operator
+        http = cluster.http
+        operator = cluster.operator
         await http.all_up(cluster.places)
         genesis = await operator.collect(
             cluster.places, await operator.make_genesis(cluster.places)
@@ -276,7 +277,8 @@ async def test_only_the_backup_that_the_genesis_names_is_restored(
 async def test_a_backup_needs_a_valid_permit_from_the_admin(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
-        place, admin = cluster.places[0], cluster.operator.admin
+        place = cluster.places[0]
+        admin = cluster.operator.admin
         genesis = cluster.running[place.name].genesis()
         assert genesis is not None
         url = f"{place.url}/dwcp/v1/backup"
@@ -295,7 +297,8 @@ async def test_a_backup_needs_a_valid_permit_from_the_admin(tmp_path: Path) -> N
 @pytest.mark.thorough
 async def test_a_genesis_that_hides_its_origin_is_refused(backups: Backups, tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
-        http, operator = cluster.http, cluster.operator
+        http = cluster.http
+        operator = cluster.operator
         await http.all_up(cluster.places)
         operator.origin = imported(backups[1]).origin
         genesis = await operator.make_genesis(cluster.places)

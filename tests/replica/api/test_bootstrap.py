@@ -65,7 +65,8 @@ async def test_a_genesis_signed_by_all_starts_the_cluster(tmp_path: Path) -> Non
 async def test_members_fetch_the_complete_genesis_from_each_other(tmp_path: Path) -> None:
     """The operator may die after its first complete PUT. Members then ask each other."""
     async with Tasks(tmp_path) as cluster:
-        operator, http = cluster.operator, cluster.http
+        operator = cluster.operator
+        http = cluster.http
         await http.all_up(cluster.places)
         genesis = await operator.make_genesis(cluster.places)
         genesis = await operator.collect(cluster.places, genesis)
@@ -78,7 +79,9 @@ async def test_a_waiting_replica_keeps_its_identity_and_signature_across_a_resta
     tmp_path: Path,
 ) -> None:
     async with Tasks(tmp_path) as cluster:
-        operator, http, places = cluster.operator, cluster.http, cluster.places
+        operator = cluster.operator
+        http = cluster.http
+        places = cluster.places
         await http.all_up(places)
         genesis = await operator.make_genesis(places)
         identity = await operator.identity(places[0])
@@ -103,7 +106,9 @@ async def test_a_waiting_replica_keeps_its_identity_and_signature_across_a_resta
 @pytest.mark.thorough
 async def test_wrong_offers_are_refused_and_change_nothing(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
-        operator, http, place = cluster.operator, cluster.http, cluster.places[0]
+        operator = cluster.operator
+        http = cluster.http
+        place = cluster.places[0]
         await http.all_up(cluster.places)
         good = await operator.make_genesis(cluster.places)
         record = good.record
@@ -144,7 +149,9 @@ async def test_wrong_offers_are_refused_and_change_nothing(tmp_path: Path) -> No
 
 async def test_a_genesis_without_the_right_token_mac_is_refused(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
-        operator, http, place = cluster.operator, cluster.http, cluster.places[0]
+        operator = cluster.operator
+        http = cluster.http
+        place = cluster.places[0]
         await http.all_up(cluster.places)
         genesis = await operator.make_genesis(cluster.places)
         code, body = await operator.offer(place, genesis, token=b"guessed")
@@ -181,7 +188,9 @@ async def test_a_malformed_or_oversized_genesis_is_refused(
 @pytest.mark.thorough
 async def test_a_replica_without_a_token_refuses_every_genesis(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
-        operator, http, place = cluster.operator, cluster.http, cluster.places[0]
+        operator = cluster.operator
+        http = cluster.http
+        place = cluster.places[0]
         await http.all_up(cluster.places)
         genesis = await operator.make_genesis(cluster.places)
         await cluster.stop(place)
@@ -201,7 +210,9 @@ async def test_a_disk_error_while_storing_the_genesis_ends_the_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Tasks(tmp_path) as cluster:
-        operator, http, place = cluster.operator, cluster.http, cluster.places[0]
+        operator = cluster.operator
+        http = cluster.http
+        place = cluster.places[0]
         await http.all_up(cluster.places)
         genesis = await operator.make_genesis(cluster.places)
 

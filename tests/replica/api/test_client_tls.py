@@ -175,7 +175,8 @@ def test_a_certificate_without_its_key_is_refused_at_the_start(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     authority = Authority(tmp_path)
-    one, other = authority.issue("one"), authority.issue("other")
+    one = authority.issue("one")
+    other = authority.issue("other")
     start = [
         "--data",
         str(tmp_path),

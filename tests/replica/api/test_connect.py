@@ -84,7 +84,8 @@ async def _assert_nothing_arrived(ws: aiohttp.ClientWebSocketResponse) -> None:
 async def test_the_reply_to_an_opening_goes_only_to_the_connection_that_asked(
     shared_cluster: Tasks,
 ) -> None:
-    client, place = await shared_cluster.open_session(), shared_cluster.places[0]
+    client = await shared_cluster.open_session()
+    place = shared_cluster.places[0]
     async with (
         _connection(shared_cluster, place, client.signer) as one,
         _connection(shared_cluster, place, client.signer) as other,
@@ -99,7 +100,8 @@ async def test_a_reply_is_sent_over_all_connections_of_its_session(
     shared_cluster: Tasks,
 ) -> None:
     client = await shared_cluster.open_session()
-    first, second = shared_cluster.places[1], shared_cluster.places[2]
+    first = shared_cluster.places[1]
+    second = shared_cluster.places[2]
     async with (
         _connection(shared_cluster, first, client.signer) as near,
         _connection(shared_cluster, second, client.signer) as far,
@@ -235,7 +237,8 @@ async def test_a_full_queue_answers_busy_until_it_drains(tmp_path: Path) -> None
         place = cluster.places[0]
         async with _connection(cluster, place, client.signer) as ws:
             envelopes = [client.put(b"k%d" % n) for n in range(600)]
-            fitting, surplus = envelopes[:512], envelopes[512:]
+            fitting = envelopes[:512]
+            surplus = envelopes[512:]
             for envelope in fitting:
                 await _send(ws, envelope)
             # Requests count once the engine has taken them, so a burst can exceed the limit.
@@ -278,7 +281,8 @@ async def test_the_signed_bytes_of_a_client_hello_do_not_change() -> None:
 @pytest.mark.thorough
 async def test_a_stranger_who_floods_with_pings_is_disconnected(shared_cluster: Tasks) -> None:
     for path in ("connect", "docs/connect"):
-        url, pongs = f"{shared_cluster.places[0].url}/dwcp/v1/{path}", 0
+        url = f"{shared_cluster.places[0].url}/dwcp/v1/{path}"
+        pongs = 0
         async with shared_cluster.http.session.ws_connect(url, autoping=False) as ws:
             await ws.receive_bytes(timeout=20)
             for _ in range(3000):
@@ -302,7 +306,8 @@ async def test_a_stranger_cannot_make_a_member_wait_for_a_large_frame(
 
 @pytest.mark.thorough
 async def test_a_notice_names_the_first_gateways_of_its_group(shared_cluster: Tasks) -> None:
-    client, place = await shared_cluster.open_session(), shared_cluster.places[0]
+    client = await shared_cluster.open_session()
+    place = shared_cluster.places[0]
 
     async def introduce(ws: aiohttp.ClientWebSocketResponse, group: int, url: str) -> list[str]:
         await ws.send_bytes(msgspec.msgpack.encode(GatewayNote(bytes([group]) * 32, url)))
@@ -331,7 +336,8 @@ async def test_thousands_of_idle_gateways_do_not_stall_a_member(tmp_path: Path) 
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=False)) as http,
         asyncio.timeout(120),
     ):
-        data, key = (directory / "genesis.msgpack").read_bytes(), processes.client
+        data = (directory / "genesis.msgpack").read_bytes()
+        key = processes.client
         genesis = msgspec.msgpack.decode(data, type=SignedGenesis).record.hash()
         sockets: list[aiohttp.ClientWebSocketResponse] = []
 

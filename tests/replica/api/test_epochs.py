@@ -30,7 +30,9 @@ def order(genesis: EpochRecord, record: EpochRecord, admin: Ed25519Signer, n: in
 async def test_an_order_starts_a_new_epoch_that_survives_a_restart(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
-        http, places, admin = cluster.http, cluster.places, cluster.operator.admin
+        http = cluster.http
+        places = cluster.places
+        admin = cluster.operator.admin
         genesis = client.records.genesis
         for epoch in (1, 2):
             client.agreed(await http.post_all(places, client.put(b"k", b"%d" % epoch)))
@@ -60,7 +62,8 @@ async def test_an_invalid_order_is_refused_and_changes_nothing(
     shared_cluster: Tasks, case: str
 ) -> None:
     client = await shared_cluster.open_session()
-    genesis, admin = client.records.genesis, shared_cluster.operator.admin
+    genesis = client.records.genesis
+    admin = shared_cluster.operator.admin
     later = msgspec.structs.replace(genesis, epoch=1)
     body = {
         "stranger": order(genesis, genesis, Ed25519Signer.generate()),

@@ -37,7 +37,8 @@ def hang_up(port: int, path: str) -> None:
     with socket.create_connection(("127.0.0.1", port), timeout=20) as plain:
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         used = context.wrap_socket(plain)
         used.sendall(f"GET {path} HTTP/1.1\r\n{HEADERS}".encode())
         used.close()
@@ -70,7 +71,8 @@ async def test_a_disconnect_after_a_ping_logs_no_error(
 ) -> None:
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
-        place, session = cluster.places[0], cluster.http.session
+        place = cluster.places[0]
+        session = cluster.http.session
         me, peer = (cluster.running[f"test-{n}"].running for n in (0, 1))
         assert me is not None
         assert peer is not None

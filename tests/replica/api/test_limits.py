@@ -35,7 +35,8 @@ def client_of(cluster: Tasks) -> Client:
 
 
 async def counted(cluster: Tasks, limit: str) -> None:
-    http, name = cluster.http, refusal_metric(limit, OWNER)
+    http = cluster.http
+    name = refusal_metric(limit, OWNER)
     await until(lambda: http.metric(cluster.places[0], name), what=name)
 
 
@@ -47,7 +48,8 @@ async def test_a_client_beyond_the_limit_of_connections_is_told_and_recovers(
     monkeypatch.setattr(refusals, "LASTING_S", 7)
     async with Tasks(tmp_path, limits=limits) as cluster:
         await cluster.bootstrap()
-        http, place = cluster.http, cluster.places[0]
+        http = cluster.http
+        place = cluster.places[0]
 
         async def is_connected() -> bool:
             return all([await http.metric(p, "dwcp_client_connections") for p in cluster.places])
@@ -110,7 +112,9 @@ async def test_all_members_list_the_lasting_refusals_of_a_gateway_under_its_clie
     shared_cluster: Tasks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(refusals, "LASTING_S", 3)
-    cluster, http, full = shared_cluster, shared_cluster.http, Limits(waiting_operations_max=0)
+    cluster = shared_cluster
+    http = shared_cluster.http
+    full = Limits(waiting_operations_max=0)
     name = f"gateway-queue at a gateway ({OWNER})"
     async with Client.connect(cluster.genesis.record, cluster.client, limits=full) as client:
         Backends(Backend(client, 1000)).count_refusals(refusals.Refusals(CollectorRegistry()))
@@ -183,7 +187,9 @@ def test_a_failure_names_its_limit(failure: Failure, limit: str | None) -> None:
 async def test_connections_of_a_client_that_do_not_read_share_one_limit(tmp_path: Path) -> None:
     limits = NodeLimits(client_unsent_bytes_max=1_200_000)
     async with Tasks(tmp_path, limits=limits) as cluster, AsyncExitStack() as held:
-        raw, http, place = await cluster.bootstrap(), cluster.http, cluster.places[0]
+        raw = await cluster.bootstrap()
+        http = cluster.http
+        place = cluster.places[0]
         raw.agreed(await http.post_all(cluster.places, raw.put(b"k", bytes(500_000))))
         for _ in range(4):
             dialing = http.session.ws_connect(f"{place.url}/dwcp/v1/connect")
@@ -201,7 +207,8 @@ async def test_unfinished_requests_of_a_client_share_one_limit(
     shared_cluster: Tasks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shared_cluster.limits, "client_unread_bytes_max", 250_000)
-    cluster, frame = shared_cluster, Frame(Opcode.BINARY, bytes(100_000)).serialize(mask=True)
+    cluster = shared_cluster
+    frame = Frame(Opcode.BINARY, bytes(100_000)).serialize(mask=True)
     url = f"{cluster.places[0].url}/dwcp/v1/connect"
     certificate = cluster.genesis.record.members[0].certificate
     async with AsyncExitStack() as held:

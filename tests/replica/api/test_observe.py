@@ -136,7 +136,8 @@ async def test_the_status_reports_role_indexes_and_peers(tmp_path: Path) -> None
 async def test_the_metrics_report_view_indexes_and_executed_requests(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap(PATIENT)
-        primary, backup = cluster.places[0], cluster.places[1]
+        primary = cluster.places[0]
+        backup = cluster.places[1]
         errors = 'dwcp_v3_component_errors_total{component="consensus"}'
         # On a busy machine, a peer may have given up its first connection during the hello.
         errors_at_start = await cluster.http.metric(backup, errors)
@@ -198,7 +199,8 @@ async def test_a_rejected_envelope_counts_as_an_error_of_the_consensus_component
 @pytest.mark.slow
 async def test_a_replica_is_unhealthy_until_it_has_a_genesis(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
-        http, places = cluster.http, cluster.places
+        http = cluster.http
+        places = cluster.places
         for place in places:
             await until(lambda p=place: http.is_up(p), what=place.name)
             status = await http.status(place)
@@ -220,7 +222,8 @@ async def test_a_replica_is_unhealthy_until_it_has_a_genesis(tmp_path: Path) -> 
 async def test_a_stopped_member_is_suspected_as_silent(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
-        http, (first, *_, last) = cluster.http, cluster.places
+        http = cluster.http
+        (first, *_, last) = cluster.places
         assert await cluster.stop(last) == 0
 
         async def suspects() -> bool:
@@ -264,7 +267,8 @@ async def test_evidence_of_an_equivocation_is_served_and_saved(tmp_path: Path) -
         (view,) = msgspec.json.decode(body)
         assert {key: view[key] for key in summary} == summary
         proof = msgspec.msgpack.decode(base64.b64decode(view["proof"]), type=Equivocation)
-        scope, key = scope_of(genesis, genesis), genesis.members[0].identity
+        scope = scope_of(genesis, genesis)
+        key = genesis.members[0].identity
         for header in (proof.first, proof.second):
             assert Ed25519Verifier().verify(key, header.signing_bytes(scope), header.sig)
         assert proof.first.hash() != proof.second.hash()
@@ -279,7 +283,8 @@ async def test_evidence_of_an_equivocation_is_served_and_saved(tmp_path: Path) -
 async def test_a_member_that_reaches_no_quorum_is_not_ready(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
-        http, (first, second, third, last) = cluster.http, cluster.places
+        http = cluster.http
+        (first, second, third, last) = cluster.places
         assert await cluster.stop(third) == 0
         await http.all_ready((first, second, last))
         assert await cluster.stop(last) == 0

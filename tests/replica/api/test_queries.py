@@ -169,7 +169,8 @@ async def test_a_member_does_not_hide_a_write_that_it_has_voted_to_commit(
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap(PATIENT)
         place = cluster.places[3]
-        member, resume = cluster.running[place.name].running, asyncio.Event()
+        member = cluster.running[place.name].running
+        resume = asyncio.Event()
         execute = member.engine._execute
 
         async def late(entries: list[Entry]) -> None:
@@ -198,7 +199,8 @@ async def test_a_lease_runs_down_while_nobody_writes(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap(PATIENT)
         async with Client.connect(cluster.genesis, cluster.client) as client:
-            lease, seen = await client.lease_grant(600), defaultdict(set)
+            lease = await client.lease_grant(600)
+            seen = defaultdict(set)
 
             async def has_run_down() -> bool:
                 answer = await client.lease_time_to_live(lease.id)

@@ -52,7 +52,9 @@ async def test_a_reply_goes_only_to_its_clients_connections_and_to_waiting_reque
 
 
 async def test_a_reply_is_shared_only_if_all_receivers_support_shared_replies() -> None:
-    replies, new, old = ReplyRoutes(), Outlet(), Outlet()
+    replies = ReplyRoutes()
+    new = Outlet()
+    old = Outlet()
     with replies.connected(b"a", new), replies.connected(b"a", old):
         assert not replies.may_share(b"a", 1, REPLY.request)
         replies.claim(b"a", 1, new, shared=True)
@@ -64,7 +66,9 @@ async def test_a_reply_is_shared_only_if_all_receivers_support_shared_replies() 
 
 
 async def test_a_claim_ends_with_its_connection() -> None:
-    replies, stays, leaves = ReplyRoutes(), Outlet(), Outlet()
+    replies = ReplyRoutes()
+    stays = Outlet()
+    leaves = Outlet()
     with replies.connected(b"a", stays):
         with replies.connected(b"a", leaves):
             replies.claim(b"a", 1, leaves)

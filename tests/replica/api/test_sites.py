@@ -55,14 +55,18 @@ def named(cluster: Tasks) -> Tasks:
 
 
 async def grow(cluster: Tasks, *prefixes: Prefix) -> RawClient:
-    operator, places, http = cluster.operator, cluster.places, cluster.http
+    operator = cluster.operator
+    places = cluster.places
+    http = cluster.http
     await http.all_up(places)
     record = (await operator.make_genesis(places)).record
     signed = await operator.collect(places, operator.sign(record))
     for place in places:
         await operator.offer(place, signed)
     await http.all_ready(places)
-    policy, genesis, lists = policy_of(NAMES[:3]), record.hash(), []
+    policy = policy_of(NAMES[:3])
+    genesis = record.hash()
+    lists = []
     policy = replace(policy, prefixes=(*prefixes, *policy.prefixes))
     for site, place, member in zip(NAMES[:3], places, record.members, strict=False):
         listed = SiteMember(member, (await operator.identity(place)).proof)
@@ -88,7 +92,9 @@ async def test_reads_skip_the_log_and_other_sites_get_no_replays_or_metrics(
     tmp_path: Path,
 ) -> None:
     async with named(Tasks(tmp_path)) as cluster:
-        raw, http, place = await grow(cluster), cluster.http, cluster.places[0]
+        raw = await grow(cluster)
+        http = cluster.http
+        place = cluster.places[0]
         records = tuple(raw.records.certified)
         async with Client.connect(raw.records.genesis, raw.signer, records=records) as client:
             await client.put("k", "v")
@@ -130,7 +136,8 @@ async def test_an_archive_shows_only_in_the_metrics_of_its_own_site(tmp_path: Pa
 
 async def test_any_site_may_ask_a_witness_but_gets_no_data(tmp_path: Path) -> None:
     async with named(Tasks(tmp_path)) as cluster:
-        chain, http = (await grow(cluster)).records, cluster.http.session
+        chain = (await grow(cluster)).records
+        http = cluster.http.session
         paris = chain.current.members[0]
         permits = {site: make_permit(chain.genesis, signer(site), 1) for site in NAMES}
         own = msgspec.msgpack.decode(permits["paris"], type=Permit)
@@ -149,7 +156,8 @@ async def test_any_site_may_ask_a_witness_but_gets_no_data(tmp_path: Path) -> No
 @pytest.mark.slow
 async def test_the_client_of_a_site_audits(tmp_path: Path) -> None:
     async with named(Tasks(tmp_path)) as cluster:
-        raw, places = await grow(cluster), cluster.places[:3]
+        raw = await grow(cluster)
+        places = cluster.places[:3]
         raw.opened((await cluster.http.post_all(places, raw.opening()))[0])
         await cluster.http.post_all(places, raw.put(b"k"))
         genesis = cluster.running["test-ohio-0"].genesis()
@@ -167,7 +175,8 @@ async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
 ) -> None:
     async with named(Tasks(tmp_path)) as cluster:
         raw = await grow(cluster, Prefix("documents/", 2**20, ("paris",)))
-        chain, replica = raw.records, cluster.running["test-paris-0"]
+        chain = raw.records
+        replica = cluster.running["test-paris-0"]
         rules = Rules(chain.genesis.hash(), Ed25519Verifier(), EpochAuthors(chain.records))
         raw.opened((await cluster.http.post_all(cluster.places[:1], raw.opening()))[0])
         for incarnation, name in enumerate("ab", 1):
@@ -177,7 +186,8 @@ async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
                 edit.increment("count")
             submit = partial(replica.documents().submit, name, list(document.operations()))
             await until(submit, what="a receipt")
-        paris, permit = chain.current.members[0], make_permit(chain.genesis, signer("ohio"), 1)
+        paris = chain.current.members[0]
+        permit = make_permit(chain.genesis, signer("ohio"), 1)
         ask = partial(Downloader(cluster.http.session, permit, pinned).witnesses, [paris], tmp_path)
         # A member remembers what an address has used only while it has a connection.
         async with cluster.http.session.ws_connect(f"{paris.client}/dwcp/v1/connect", ssl=False):
@@ -201,8 +211,10 @@ async def test_a_backup_waits_for_no_other_site_once_it_has_the_documents(tmp_pa
         return web.Response(status=503)
 
     async with named(Tasks(tmp_path)) as cluster, AsyncExitStack() as stack:
-        chain, tokyo = (await grow(cluster)).records, cluster.places[2]
-        genesis, permit = cluster.running[tokyo.name].genesis(), tmp_path / "permit"
+        chain = (await grow(cluster)).records
+        tokyo = cluster.places[2]
+        genesis = cluster.running[tokyo.name].genesis()
+        permit = tmp_path / "permit"
         (tmp_path / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
         permit.write_bytes(make_permit(chain.genesis, signer("paris"), 1))
         await cluster.stop(tokyo)
@@ -224,8 +236,11 @@ async def test_a_backup_waits_for_no_other_site_once_it_has_the_documents(tmp_pa
 async def test_connections_of_a_site_that_do_not_read_share_one_limit(tmp_path: Path) -> None:
     limits = NodeLimits(site_unsent_bytes_max=2**20)
     async with named(Tasks(tmp_path, limits=limits)) as cluster:
-        raw, http, place = await grow(cluster), cluster.http, cluster.places[0]
-        genesis, records = raw.records.genesis, tuple(raw.records.certified)
+        raw = await grow(cluster)
+        http = cluster.http
+        place = cluster.places[0]
+        genesis = raw.records.genesis
+        records = tuple(raw.records.certified)
         async with Client.connect(genesis, raw.signer, records=records) as client:
             await client.put("k", bytes(500_000))
         async with http.session.ws_connect(f"{place.url}/dwcp/v1/connect", ssl=False) as ws:
@@ -245,7 +260,9 @@ async def test_unfinished_requests_of_a_site_share_one_limit(tmp_path: Path) -> 
     limits = NodeLimits(site_unread_bytes_max=2_500_000)
     frame = Frame(Opcode.BINARY, bytes(1_000_000)).serialize(mask=True)
     async with named(Tasks(tmp_path, limits=limits)) as cluster, AsyncExitStack() as held:
-        raw, http, place = await grow(cluster), cluster.http, cluster.places[0]
+        raw = await grow(cluster)
+        http = cluster.http
+        place = cluster.places[0]
         genesis = raw.records.genesis.hash()
 
         async def send(path: str, key: Signer, data: bytes) -> aiohttp.ClientWebSocketResponse:

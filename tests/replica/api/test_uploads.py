@@ -78,7 +78,8 @@ async def test_one_client_cannot_take_all_connections(tmp_path: Path) -> None:
     ):
         greedy, other = cluster.operator.clients = [cluster.client, Ed25519Signer.generate()]
         await cluster.bootstrap()
-        url, genesis = f"{cluster.places[0].url}/dwcp/v1", cluster.genesis.record.hash()
+        url = f"{cluster.places[0].url}/dwcp/v1"
+        genesis = cluster.genesis.record.hash()
         held = AsyncExitStack()
 
         async def is_served(path: str, key: Ed25519Signer) -> bool:
@@ -129,7 +130,9 @@ async def test_unread_refusals_about_documents_end_the_connection(
         limits.client_unread_bytes_max = 4_000_000
     async with Tasks(tmp_path, limits=limits) as cluster:
         await cluster.bootstrap()
-        http, place, genesis = cluster.http, cluster.places[0], cluster.genesis.record.hash()
+        http = cluster.http
+        place = cluster.places[0]
+        genesis = cluster.genesis.record.hash()
         async with http.session.ws_connect(f"{place.url}/dwcp/v1/docs/connect") as ws:
             hello = msgspec.msgpack.decode(await ws.receive_bytes(), type=ServerHello)
             await ws.send_bytes(

@@ -116,7 +116,8 @@ def test_idle_members_send_two_heartbeats_a_second(protocol: Protocol, trust: Tr
 def test_the_election_timeout_of_idle_members_starts_when_connections_close(idle_ms: int) -> None:
     cluster = Cluster()
     cluster.wait(idle_ms)
-    everybody, cluster.connected = cluster.connected, frozenset()
+    everybody = cluster.connected
+    cluster.connected = frozenset()
     cluster.isolate(0)
     cluster.wait(200)
     cluster.connected = everybody

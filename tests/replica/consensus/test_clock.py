@@ -68,7 +68,8 @@ def test_an_early_reading_counts_in_full() -> None:
 
 
 def test_a_process_that_is_always_late_waits_at_most_a_third_longer() -> None:
-    clock, now_s = ListeningClock(), 100.0
+    clock = ListeningClock()
+    now_s = 100.0
     began_s = clock.advance(now_s, now_s)
     for _ in range(1000):
         now_s += 0.2
@@ -80,7 +81,8 @@ def test_a_process_that_is_always_late_waits_at_most_a_third_longer() -> None:
 @given(st.lists(st.tuples(SECONDS, st.floats(-1, 1) | SECONDS), min_size=1, max_size=50))
 def test_time_never_goes_back_and_lags_within_bounds(readings: list[tuple[float, float]]) -> None:
     """Clock readings with arbitrary delays. `due` may be earlier than the previous reading."""
-    clock, start_s = ListeningClock(), 1000.0
+    clock = ListeningClock()
+    start_s = 1000.0
     counted = [clock.advance(start_s, start_s)]
     real = [start_s]
     for passed_s, due_after_s in readings:
@@ -90,7 +92,8 @@ def test_time_never_goes_back_and_lags_within_bounds(readings: list[tuple[float,
     pauses = [b - a for a, b in itertools.pairwise(real)]
     for first in range(len(real)):
         for last in range(first, len(real)):
-            passed_s, counted_s = real[last] - real[first], counted[last] - counted[first]
+            passed_s = real[last] - real[first]
+            counted_s = counted[last] - counted[first]
             longest_s = max(pauses[first:last], default=0.0)
             assert counted_s <= passed_s + 1e-6
             assert passed_s <= counted_s * (1 + 1 / COUNTED_PER_LEFT_OUT) + longest_s + 1e-6

@@ -15,7 +15,8 @@ from support.consensus.conversation import WALL_MS, Conversation, core_of
 from support.consensus.scripted_liar import ScriptedLiar
 
 DAY_MS = 86_400_000
-BEAT_MS, TIMEOUT_MS = 500, 2000
+BEAT_MS = 500
+TIMEOUT_MS = 2000
 BOTH = pytest.mark.parametrize("protocol", ["pbft", "raft"])
 Lie = Callable[[int, int], int | None]
 """The reading that the fourth member reports, given the receiver and its reading."""
@@ -34,7 +35,8 @@ class Clocks:
     def __init__(self, lie: Lie, rates: tuple[float, ...] = (1, 1, 1)) -> None:
         self.all = [ClusterClock(1, 1, TIMEOUT_MS) for _ in rates]
         self.now_ms = self.final_ms = 0
-        self._lie, self._rates = lie, rates
+        self._lie = lie
+        self._rates = rates
 
     def wait(self, for_ms: int, *, with_entries: bool = True) -> list[int]:
         for _ in range(for_ms // BEAT_MS):
@@ -73,7 +75,8 @@ def test_a_disagreement_heals_by_itself(lie: str, start_ms: tuple[int, ...]) -> 
 
 def test_members_do_not_push_each_other_forward() -> None:
     """A member reads its own clock a little before it hears a reading, so it counts that twice."""
-    one, two = ClusterClock(0, 0, TIMEOUT_MS), ClusterClock(0, 0, TIMEOUT_MS)
+    one = ClusterClock(0, 0, TIMEOUT_MS)
+    two = ClusterClock(0, 0, TIMEOUT_MS)
     for now_ms in range(20, 20_001, 20):
         one.run(40 if now_ms > 20 else 20, 0, WALL_MS)
         two.hear(0, one.ms, WALL_MS, now_ms - 20)

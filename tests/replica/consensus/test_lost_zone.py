@@ -21,7 +21,8 @@ def running(n: int, protocol: Protocol) -> Conversation:
 
 
 def write_ms(talk: Conversation) -> int:
-    began_ms, last = talk.now_ms, talk.n - 1
+    began_ms = talk.now_ms
+    last = talk.n - 1
     talk.submit(last, "key", "value")
     while not talk.values(last) and talk.now_ms - began_ms < 10 * TIMEOUT_MS:
         talk.wait(50)

@@ -54,7 +54,8 @@ def test_quorum_sizes_match_the_independent_cases(conformance: Path) -> None:
     checked = 0
     for line in (conformance / "bft_facts" / "quorum.jsonl").read_text().splitlines():
         case = json.loads(line)
-        n, kind = case["n"], case["kind"]
+        n = case["n"]
+        kind = case["kind"]
         if kind == "primary":
             # our views start at 1, the paper's at 0
             assert record(n).primary(case["view"] + 1) == case["primary"], case["id"]
@@ -73,7 +74,8 @@ def test_quorum_sizes_match_the_independent_cases(conformance: Path) -> None:
 
 def test_majorities_match_the_independent_cases(conformance: Path) -> None:
     """Compute the majority's acknowledged index and the vote result from `quorum` alone."""
-    checked, joint = 0, 0
+    checked = 0
+    joint = 0
     for line in (conformance / "raft_quorum" / "quorum.jsonl").read_text().splitlines():
         case = json.loads(line)
         halves = [set(case["voters"]), set(case.get("voters_joint") or case["voters"])]
@@ -87,7 +89,8 @@ def test_majorities_match_the_independent_cases(conformance: Path) -> None:
             assert acked[enough - 1] == case["expected"], case["id"]
         else:
             votes = [case["votes"].get(str(v)) for v in voters]
-            won, lost = votes.count(True) >= enough, votes.count(False) > len(voters) - enough
+            won = votes.count(True) >= enough
+            lost = votes.count(False) > len(voters) - enough
             assert ("won" if won else "lost" if lost else "pending") == case["expected"], case["id"]
         checked += 1
     print(

@@ -60,7 +60,8 @@ def votes_sent(talk: Conversation) -> set[EntryHeader]:
 
 def show_term(talk: Conversation, entries: list[Entry], *elections: VoteCertificate) -> None:
     """The Raft leader of the last certificate sends the victim its log from the start."""
-    term, start = elections[-1].view, talk.genesis.start_hash
+    term = elections[-1].view
+    start = talk.genesis.start_hash
     append = Append(0, term, 0, 0, start, tuple(entries), (), elections, 0)
     talk.receive(VICTIM, talk.genesis.primary(term), append)
 
@@ -105,7 +106,8 @@ def test_a_crash_while_following_a_new_term_does_not_make_a_member_vote_twice(so
     signed = elect_signing_bytes(scope_of(talk.genesis, talk.genesis), 0, 2, empty_log)
     votes = tuple(VoteSig(member, talk.signers[member].sign(signed)) for member in (1, 2, 3))
     second_term = VoteCertificate(0, 2, *empty_log, votes)
-    acked, other = first_entry(talk, 2, 0), first_entry(talk, 2, 1)
+    acked = first_entry(talk, 2, 0)
+    other = first_entry(talk, 2, 1)
     show_term(talk, [acked], second_term)
     assert votes_sent(talk) == {acked.header}
     written = len(talk.records[VICTIM])

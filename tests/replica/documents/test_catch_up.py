@@ -17,7 +17,8 @@ def test_a_learner_catches_up_with_a_document_that_is_never_equal() -> None:
     member, learner = (
         Gossip(DocumentStore(rules()), lambda _: 0, lambda _: None) for _ in range(2)
     )
-    catch_up, notes = DocumentCatchUp(learner), document("notes")
+    catch_up = DocumentCatchUp(learner)
+    notes = document("notes")
     member.deliver(write(notes, "a"))
     member.connect(1)
     learner.connect(1)

@@ -126,7 +126,8 @@ def test_a_replaced_key_leaves_no_sessions() -> None:
 
 @pytest.mark.slow
 def test_twenty_thousand_runs_beside_an_idle_author_take_no_more_room_than_four_thousand() -> None:
-    member, sizes = Document("notes", rules()), []
+    member = Document("notes", rules())
+    sizes = []
     member.receive(first := run_of(member, 0))
     for session in range(1, 20_001):
         member.rules = replace(member.rules, session=session)

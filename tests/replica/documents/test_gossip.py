@@ -100,7 +100,8 @@ def test_a_periodic_round_recovers_a_lost_operation() -> None:
 @pytest.mark.parametrize("one_way_ms", [50, 150])
 def test_both_sides_of_a_partition_write_and_become_equal_again(one_way_ms: int) -> None:
     world = World(4, seed=5, one_way_ms=one_way_ms, loss=0.01)
-    left, right = document(), document()
+    left = document()
+    right = document()
     world.join_all([[0, 1], [2, 3]])
     for number in range(40):
         world.submit(number % 2, typed(0, left, f"L{number} "))
@@ -189,7 +190,8 @@ def heal(seed: int, missing: int, elsewhere: int) -> tuple[int, World]:
     """Two members lack `missing` operations, the two others `elsewhere`."""
     world = World(4, seed, one_way_ms=50, loss=0.01)
     world.join_all([[0, 1], [2, 3]])
-    left, right = document(), document()
+    left = document()
+    right = document()
     for number in range(missing):
         world.submit(0, typed(number % 2, left, "ab"))
     for _ in range(elsewhere):

@@ -27,7 +27,8 @@ SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
 @pytest.fixture(scope="module")
 def genuine_frames() -> dict[str, list[bytes]]:
     """Real frames of every kind between members."""
-    world, frames = World(4, seed=1), {}
+    world = World(4, seed=1)
+    frames = {}
 
     def note(_me: int, _to: int, frame: bytes) -> list[bytes]:
         frames.setdefault(type(decode_frame(frame)).__name__, []).append(frame)
@@ -45,7 +46,8 @@ def genuine_frames() -> dict[str, list[bytes]]:
     world.join_all()
     world.run(world.converged)
     world.pass_ms(ROUND_MS)
-    image, latest = _image(world), world.members[1]
+    image = _image(world)
+    latest = world.members[1]
     fetching = ImageDownload("notes", image_digest(image))
     for _ in range(3):
         part = latest.images.part(fetching.ask())
@@ -80,7 +82,8 @@ def _image(world: World) -> bytes:
 def test_mutated_messages_change_no_document(
     genuine_frames: dict[str, list[bytes]], kind: str
 ) -> None:
-    frames, draw = genuine_frames[kind], Random(SEED)
+    frames = genuine_frames[kind]
+    draw = Random(SEED)
     member = Gossip(DocumentStore(rules()), draw.randrange, lambda _link: None)
     member.connect(1)
     decoded = 0

@@ -18,11 +18,13 @@ from support.crdt.people import document, rules, signers
 
 def test_deleted_edits_no_longer_count_towards_the_quota() -> None:
     store = DocumentStore(rules())
-    notes, plans = store.document("notes"), store.document("plans")
+    notes = store.document("notes")
+    plans = store.document("plans")
     for number, replica in enumerate((notes, notes, plans)):
         with replica.edit(signers(2)[0], epoch=0) as edit:
             edit.insert("body", 0, "x" * (100 + number))
-    quotas, author = Quotas(store), signers(2)[0].public_key
+    quotas = Quotas(store)
+    author = signers(2)[0].public_key
     assert quotas.used(author) == sum(len(one.body) for d in store for one in d.operations())
     notes.collect(notes.heads)
     quotas.renew(notes)
@@ -34,7 +36,8 @@ def test_deleted_edits_no_longer_count_towards_the_quota() -> None:
 
 
 def test_only_the_operations_that_fit_the_quota_are_accepted() -> None:
-    replica, quotas = document(), Quotas(DocumentStore(rules()))
+    replica = document()
+    quotas = Quotas(DocumentStore(rules()))
     operations: list[Operation] = []
     for author in (0, 0, 1):
         with replica.edit(signers(2)[author], epoch=0) as edit:
@@ -74,7 +77,8 @@ def limited(author_bytes: int) -> KeyStore:
 
 
 def test_a_full_share_still_takes_removals_and_some_edits_of_members() -> None:
-    notes, quotas = document("notes"), Quotas(DocumentStore(rules()))
+    notes = document("notes")
+    quotas = Quotas(DocumentStore(rules()))
     insertion = write(notes, "text")
     with notes.edit(signers(4)[0], epoch=0) as edit:
         edit.remove("body")
@@ -107,7 +111,8 @@ def test_removals_that_add_content_get_no_room_above_the_share() -> None:
 
 
 def test_a_full_share_takes_the_removal_of_a_maps_last_key_but_no_new_map() -> None:
-    notes, store = document("notes"), DocumentStore(rules())
+    notes = document("notes")
+    store = DocumentStore(rules())
     with notes.edit(signers(1)[0], epoch=0) as edit:
         edit.set(("map", "key"), 1)
     store.document("notes").receive(edit.operation)

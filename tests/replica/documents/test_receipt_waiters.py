@@ -14,7 +14,8 @@ from dwcp_runtime.wire.gossip import Receipts, decode_frame
 from support.crdt.people import rules
 
 CLIENT = CLIENTS + 1
-FIRST, SECOND = b"1" * 32, b"2" * 32
+FIRST = b"1" * 32
+SECOND = b"2" * 32
 
 
 def receipt(operation: bytes, member: int) -> Receipt:

@@ -26,7 +26,8 @@ from support.crdt.sites import SITES, edits, key, unchecked, with_sites
 KEYS = Members()
 GENESIS = KEYS.genesis
 """It has one operator, which becomes perth in epoch 1."""
-OHIO, PERTH = 1, 3
+OHIO = 1
+PERTH = 3
 
 
 @pytest.fixture
@@ -223,7 +224,8 @@ def test_sites_take_turns_in_compaction(member: MemberDocuments) -> None:
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["text", "list", "set", "value", "keys"])
 def test_an_image_is_charged_to_the_author_of_its_content(kind: str) -> None:
-    notes, sites = unchecked(GENESIS), {key(site).public_key: site for site in SITES}
+    notes = unchecked(GENESIS)
+    sites = {key(site).public_key: site for site in SITES}
     for site, value in (("ohio", "a"), ("perth", "x" * 100_000), ("ohio", "b")):
         with notes.edit(key(site), 1) as edit:
             if kind in ("text", "list"):

@@ -114,7 +114,8 @@ def test_a_damaged_segment_does_not_keep_the_log_from_being_cut(tmp_path: Path) 
 
 def test_the_archive_keeps_only_epochs_that_are_needed_up_to_a_limit(tmp_path: Path) -> None:
     wal, _ = opened(tmp_path)
-    archive, first = Archive(tmp_path / "archive"), entry(1).entry
+    archive = Archive(tmp_path / "archive")
+    first = entry(1).entry
 
     def add(*epochs: int) -> list[int]:
         headers = (replace(first.header, epoch=epoch) for epoch in epochs)

@@ -41,7 +41,8 @@ def make(path: Path) -> None:
 
 def test_the_first_start_creates_private_keys_that_later_starts_reuse(tmp_path: Path) -> None:
     first = open_directory(tmp_path)
-    key, fingerprint = first.signer.public_key, first.certificate_fingerprint
+    key = first.signer.public_key
+    fingerprint = first.certificate_fingerprint
     first.close()
     second = open_directory(tmp_path)
     assert (second.signer.public_key, second.certificate_fingerprint) == (key, fingerprint)

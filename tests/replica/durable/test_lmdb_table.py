@@ -32,7 +32,8 @@ def near_boundaries(random: Random, filler: int) -> bytes:
 
 @pytest.mark.parametrize("seed", seeds(4))
 def test_it_behaves_like_a_sorted_dict(env: lmdb.Environment, seed: int) -> None:
-    random, table = Random(seed), LmdbTable(env, b"table")
+    random = Random(seed)
+    table = LmdbTable(env, b"table")
     model: dict[bytes, bytes] = {}
     with env.begin(write=True) as write:
         for _ in range(100):

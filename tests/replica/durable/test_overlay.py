@@ -13,7 +13,8 @@ STEPS = st.lists(st.tuples(st.sampled_from(["set", "drop", "scan"]), KEYS, KEYS)
 def test_keys_are_listed_in_order_after_any_changes(
     steps: list[tuple[str, bytes, bytes]],
 ) -> None:
-    overlay, held = Overlay(), dict[bytes, bytes | None]()
+    overlay = Overlay()
+    held = dict[bytes, bytes | None]()
     for what, one, other in steps:
         if what == "set":
             overlay.set(one, other or None)

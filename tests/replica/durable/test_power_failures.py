@@ -37,7 +37,8 @@ def test_no_power_failure_breaks_a_promise(scenario: str) -> None:
 def test_documents_and_state_survive_with_the_syncs_of_sqlite_and_lmdb(tmp_path: Path) -> None:
     if shutil.which("gcc") is None:
         packages.install(["gcc"])
-    source, library = Path(power_failures.__file__).with_name("syncs.c"), tmp_path / "syncs.so"
+    source = Path(power_failures.__file__).with_name("syncs.c")
+    library = tmp_path / "syncs.so"
     subprocess.run(["gcc", "-shared", "-fPIC", "-nostdlib", "-o", library, source], check=True)
     print(f"to replay, copy {library} and name it in LD_PRELOAD")
     scenarios = ("documents", "repaired-documents", "state")

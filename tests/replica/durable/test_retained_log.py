@@ -16,7 +16,8 @@ from support.durable.logs import open_wal
 def test_final_entries_are_read_as_long_as_they_are_retained(tmp_path: Path) -> None:
     log = RetainedLog(tmp_path / "wal", tmp_path / "archive")
     wal, _, _ = open_wal(log.wal, 2000)
-    final, previous = [], bytes(32)
+    final = []
+    previous = bytes(32)
     for index in range(1, 31):
         lost, kept = (
             Entry(EntryHeader(0, term, index, bytes(32), previous, bytes(64)), b"")
@@ -25,7 +26,8 @@ def test_final_entries_are_read_as_long_as_they_are_retained(tmp_path: Path) -> 
         wal.append([EntryRecord(lost), EntryRecord(kept)])
         final.append(kept)
         previous = kept.header.hash()
-    last, copies = final[-1].header, [EntryRecord(entry) for entry in final[-2:]]
+    last = final[-1].header
+    copies = [EntryRecord(entry) for entry in final[-2:]]
 
     wal.remove_before(wal.start_over(copies), log.archive, 10**6)
     for after in (0, 13, 29, 30, 31):
@@ -45,7 +47,8 @@ def test_entries_come_with_the_records_of_their_epochs(tmp_path: Path) -> None:
     """The engine has dropped these records, and a backup cannot be verified without them."""
     log = RetainedLog(tmp_path / "wal", tmp_path / "archive")
     wal, _, _ = open_wal(log.wal, 500)
-    chain, previous = Epochs(), bytes(32)
+    chain = Epochs()
+    previous = bytes(32)
     for index in range(1, 6):
         entry = Entry(EntryHeader(index, 1, index, bytes(32), previous, bytes(64)), b"")
         wal.append([EpochBegun(chain.next())])

@@ -49,12 +49,15 @@ def test_a_killed_process_loses_nothing_that_it_synced(tmp_path: Path) -> None:
 def test_a_machine_crash_may_leave_any_pages_of_a_commit(tmp_path: Path) -> None:
     seed = secrets.randbits(32)
     print(f"replay: set seed = {seed}")
-    draw, directory = Random(seed), StateDirectory.open(tmp_path / "state")
+    draw = Random(seed)
+    directory = StateDirectory.open(tmp_path / "state")
     for round_ in range(12):
         digest = written(directory, 100 * round_, 100 * round_ + 100)
         directory.sync()
-        records, size = directory.records, directory.records.page_bytes
-        synced, before = data_file(directory).read_bytes(), dict(records.scan(b""))
+        records = directory.records
+        size = directory.records.page_bytes
+        synced = data_file(directory).read_bytes()
+        before = dict(records.scan(b""))
         records.update({key: draw.randbytes(50) for key in draw.sample(sorted(before), 80)})
         records.commit()
         records.close()
@@ -86,7 +89,8 @@ def test_history_that_would_take_the_room_of_the_log_waits_for_its_compaction(
     tmp_path: Path,
 ) -> None:
     directory = StateDirectory.open(tmp_path / "state")
-    records, event = directory.records, event_key(2, 0)
+    records = directory.records
+    event = event_key(2, 0)
     records.history_bytes_max = 100_000
     records.update({event: bytes(200_000), b"k": bytes(200_000)})
     records.seal(10)
@@ -250,7 +254,8 @@ def mostly_deleted(path: Path) -> StateDirectory:
 @pytest.mark.parametrize("crash", ["copied", "replaced", "synced"])
 def test_a_copy_gives_space_back_and_survives_a_crash(tmp_path: Path, crash: str) -> None:
     directory = mostly_deleted(tmp_path / "state")
-    records, digest = directory.records, directory.records.digest()
+    records = directory.records
+    digest = directory.records.digest()
     directory.begin_copy()
     records.set(b"meanwhile", b"v")
     records.seal(10)
@@ -401,7 +406,8 @@ def test_the_transactions_of_an_unfinished_write_leave_the_previous_state(
 ) -> None:
     """They change both header pages, and free pages that the previous state still needs."""
     directory = StateDirectory.open(tmp_path / "state")
-    records, before = directory.records, written(directory, 0, 8000)
+    records = directory.records
+    before = written(directory, 0, 8000)
     expected = dict(records.scan(b""))
     records.update(dict.fromkeys(expected, b"new"))
     records.seal(10)
@@ -447,7 +453,8 @@ def test_committed_changes_are_dropped_from_memory(tmp_path: Path) -> None:
 @pytest.mark.thorough
 def test_checkpoints_that_wait_for_a_write_keep_only_their_newest_values(tmp_path: Path) -> None:
     directory = StateDirectory.open(tmp_path / "state")
-    records, digests = directory.records, {}
+    records = directory.records
+    digests = {}
     records.update({b"k%05d" % number: b"old" for number in range(20_000)})
     tracemalloc.start()
     for index in range(10, 120, 10):

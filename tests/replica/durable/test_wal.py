@@ -155,9 +155,11 @@ def test_a_healed_log_is_not_condemned_again_after_a_power_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(tmp_path / "log", records(4))
-    path, mark = segment(tmp_path / "log"), tmp_path / "log" / SYNC_MARK
+    path = segment(tmp_path / "log")
+    mark = tmp_path / "log" / SYNC_MARK
     os.truncate(path, path.stat().st_size - 1)
-    on_disk, real = [mark.read_bytes()], system.sync_file
+    on_disk = [mark.read_bytes()]
+    real = system.sync_file
 
     def fsync(fd: int) -> None:
         real(fd)
@@ -312,7 +314,8 @@ def test_missing_swapped_or_foreign_segments_are_damage_in_the_middle(
     directory = tmp_path / "log"
     write(directory, records(40, bytes(100)), segment_bytes=2000)
     last = max(int(path.stem) for path in directory.glob("*.seg"))
-    one, two = segment(directory, 1), segment(directory, 2)
+    one = segment(directory, 1)
+    two = segment(directory, 2)
     match kind:
         case "missing":
             two.unlink()

@@ -32,7 +32,8 @@ class Ends:
         self.channel.connect(self.wire.append)
 
     def carry(self, now_ms: int = 0) -> list[bytes]:
-        assembler, frames = Assembler(lambda: self.channel.confirm(now_ms)), []
+        assembler = Assembler(lambda: self.channel.confirm(now_ms))
+        frames = []
         while self.wire:
             frames.append(assembler.take(self.wire.pop(0), now_ms))
         return [frame for frame in frames if frame is not None]
@@ -85,7 +86,8 @@ def test_the_window_follows_a_route_that_has_become_longer() -> None:
     ends.carry(1)
     ends.channel.put(8 * LARGE, 60_000)
     for trip in range(1, 6):
-        parts, ends.wire[:] = len(ends.wire), []
+        parts = len(ends.wire)
+        ends.wire[:] = []
         for _ in range(parts):
             ends.channel.confirm(60_000 + 300 * trip)
     assert not ends.channel.is_busy
@@ -131,7 +133,8 @@ def test_a_fast_client_gets_large_parts() -> None:
 
 
 def test_a_liar_can_send_neither_tiny_parts_nor_endless_ones() -> None:
-    assembler, full = Assembler(lambda: None), PART + bytes(PART_BYTES)
+    assembler = Assembler(lambda: None)
+    full = PART + bytes(PART_BYTES)
     assert assembler.take(PART + b"x", 0) == PART + b"x"
     assert assembler.busy_until_ms < 0
     for _ in range(MAX_FRAME_BYTES // PART_BYTES):

@@ -53,7 +53,8 @@ class Wire:
         return None
 
     def taken(self) -> list[Ping | Pong]:
-        frames, self.sent = self.sent, []
+        frames = self.sent
+        self.sent = []
         messages = [decode_frame(frame) for _, frame in frames]
         return [message for message in messages if isinstance(message, Ping | Pong)]
 

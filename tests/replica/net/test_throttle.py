@@ -22,14 +22,16 @@ class Metered(Conversation):
     def __init__(self, protocol: Protocol = "pbft", step_s: float = 0.0) -> None:
         super().__init__(protocol=protocol, interval=10)
         self.throttles = [Throttle() for _ in range(self.n)]
-        self.step_s, self.throttle_ms = step_s, 0.0
+        self.step_s = step_s
+        self.throttle_ms = 0.0
         self.steps: list[tuple[int, FromPeer, Ready]] = []
         for me, replica in enumerate(self.replicas):
             replica.step = self._metered(me, replica.step)
 
     def _metered(self, me: int, step: Callable[[Input], Ready]) -> Callable[[Input], Ready]:
         def metered(event: Input) -> Ready:
-            ready, limit = step(event), self.throttles[me]
+            ready = step(event)
+            limit = self.throttles[me]
             if isinstance(event, FromPeer):
                 limit.charge(event.sender, 0, self.throttle_ms, len(encode_message(event.message)))
                 limit.stepped(event.sender, ready, self.step_s, self.throttle_ms)

@@ -53,7 +53,9 @@ async def test_a_status_names_the_primary_of_an_epoch_that_waits_for_the_disk(
         records = (await cluster.bootstrap()).records
         _, member = await cluster.invite(records)
         members = (*records.current.members[1:], member)
-        place, release, sync = cluster.places[3], threading.Event(), system.sync_data
+        place = cluster.places[3]
+        release = threading.Event()
+        sync = system.sync_data
         running = cluster.running[place.name].running
         assert running is not None
 

@@ -39,7 +39,9 @@ class Buggy:
     """A cluster that cannot write the key "bad", except on the members in `fixed`."""
 
     def __init__(self, cluster: Tasks, client: RawClient, patches: pytest.MonkeyPatch) -> None:
-        self.cluster, self.client, self.places = cluster, client, cluster.places
+        self.cluster = cluster
+        self.client = client
+        self.places = cluster.places
         self.fixed: list[Place] = []
         self.fix_all = patches.undo
         proper = Mvcc.put
@@ -111,7 +113,8 @@ async def test_a_bug_in_the_store_fails_one_operation_with_internal(
 @pytest.mark.slow
 async def test_a_failed_operation_stays_failed_after_the_bug_is_fixed(tmp_path: Path) -> None:
     async with buggy(tmp_path) as world:
-        cluster, (*early, late) = world.cluster, world.places
+        cluster = world.cluster
+        (*early, late) = world.places
         await cluster.stop(late)
         full = await take(cluster, early[0])
         assert await world.put(b"bad", early) == (failures.INTERNAL,)
@@ -161,7 +164,10 @@ async def test_if_half_of_the_members_are_updated_only_they_answer(
 ) -> None:
     """The others could make a client believe the opposite. They join in when they are updated."""
     async with buggy(tmp_path) as world:
-        cluster, client, old, new = world.cluster, world.client, world.places[2:], world.places[:2]
+        cluster = world.cluster
+        client = world.client
+        old = world.places[2:]
+        new = world.places[:2]
         world.fixed = new
         request = client.put(b"bad")
         unanswered = asyncio.create_task(cluster.http.post(old[0], request))

@@ -46,7 +46,8 @@ class Load:
 
     async def measure(self, seconds: float) -> float:
         """Writes per second over this time."""
-        before, began_s = self.written, time.monotonic()
+        before = self.written
+        began_s = time.monotonic()
         while time.monotonic() - began_s < seconds:
             await asyncio.sleep(0.05)
             self.peak_bytes = max(self.peak_bytes, self.memory())

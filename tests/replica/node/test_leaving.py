@@ -19,7 +19,8 @@ async def test_a_stopping_replica_disconnects_its_clients_before_its_engine_stop
     """A request accepted after the engine has stopped is lost until the client resends it."""
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
-        stopping, peer = cluster.places[0], cluster.running["test-1"].running
+        stopping = cluster.places[0]
+        peer = cluster.running["test-1"].running
         assert peer is not None
         url = f"{stopping.url}/dwcp/v1/connect"
         async with cluster.http.session.ws_connect(url) as socket:

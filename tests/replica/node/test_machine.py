@@ -99,7 +99,8 @@ async def test_an_update_with_an_absent_member_and_the_removal_of_the_old_versio
 
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap(PATIENT)
-        everybody, (*others, absent) = cluster.places, cluster.places
+        everybody = cluster.places
+        (*others, absent) = cluster.places
         await update(cluster, client, everybody, BANK_1)
         assert await deposit(cluster, client, everybody) == 1
         await cluster.stop(absent)
@@ -143,7 +144,8 @@ async def test_backups_that_span_an_update_need_the_same_code(
 
     async with Tasks(tmp_path / "old") as cluster:
         client = await cluster.bootstrap(Settings(machine=BANK_1))
-        places, genesis = cluster.places, cluster.genesis.record
+        places = cluster.places
+        genesis = cluster.genesis.record
         empty = await take(cluster, places[0])
         await deposit(cluster, client, places)
         await update(cluster, client, places, BANK_2)
@@ -187,7 +189,8 @@ async def test_a_volume_that_lags_or_has_no_marks_does_not_hide_wrong_code(
 ) -> None:
     async with Tasks(tmp_path / "old") as cluster:
         client = await cluster.bootstrap(replace(PATIENT, machine=BANK_1))
-        (*others, lagging), genesis = cluster.places, cluster.genesis.record
+        (*others, lagging) = cluster.places
+        genesis = cluster.genesis.record
         await cluster.stop(lagging)
         assert [await deposit(cluster, client, others) for _ in range(2)] == [1, 2]
         for place in others:

@@ -38,7 +38,9 @@ async def is_removed(http: Http, place: Place) -> bool:
 async def test_a_replaced_member_erases_its_key_and_reports_its_removal(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
-        http, places, operator = cluster.http, cluster.places, cluster.operator
+        http = cluster.http
+        places = cluster.places
+        operator = cluster.operator
         for n in range(25):
             client.agreed(await http.post_all(places, client.put(b"k%d" % n, b"v")))
         place, member = await cluster.invite(client.records)
@@ -84,7 +86,9 @@ async def test_a_learner_can_still_join_after_an_epoch_that_began_without_it(
     """The members may switch protocols while it learns. The admin then announces it again."""
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
-        http, places, operator = cluster.http, cluster.places, cluster.operator
+        http = cluster.http
+        places = cluster.places
+        operator = cluster.operator
         place, member = await cluster.invite(client.records)
         members = (member, *client.records.current.members[1:])
         await operator.post(places, operator.order(client.records, members, is_learning=True))
@@ -104,7 +108,9 @@ async def test_a_learner_can_still_join_after_an_epoch_that_began_without_it(
 async def test_a_learner_that_is_no_longer_announced_gets_no_data(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
-        http, places, operator = cluster.http, cluster.places, cluster.operator
+        http = cluster.http
+        places = cluster.places
+        operator = cluster.operator
         place, member = await cluster.invite(client.records)
         members = (member, *client.records.current.members[1:])
         order = operator.order(client.records, members, is_learning=True)
@@ -128,7 +134,8 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
         return [out for out in messages if not isinstance(out.message, EpochReady)]
 
     async with Tasks(tmp_path, make_hooks=lambda *_: (never_ready, lambda r: r)) as cluster:
-        client, removed = await cluster.bootstrap(), cluster.running["test-0"].running
+        client = await cluster.bootstrap()
+        removed = cluster.running["test-0"].running
         assert removed is not None
         before = client.put(b"before")
         await cluster.http.post_all(cluster.places, before)
@@ -178,7 +185,8 @@ async def test_an_idle_client_learns_of_new_members(tmp_path: Path) -> None:
 async def test_a_cluster_grows_to_seven_members_and_shrinks_to_four(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
-        http, places = cluster.http, cluster.places
+        http = cluster.http
+        places = cluster.places
         client.agreed(await http.post_all(places, client.put(b"k", b"1")))
         invited = [await cluster.invite(client.records) for _ in range(3)]
         more = [place for place, _ in invited]
@@ -190,7 +198,8 @@ async def test_a_cluster_grows_to_seven_members_and_shrinks_to_four(tmp_path: Pa
         epoch = await swap(cluster, client, places, members)
         await reach(http, [*places, *more], epoch)
         client.agreed(await http.post_all([*places, *more], client.put(b"k", b"2")))
-        gone, left = [more[0], *places[:2]], [*places[2:], *more[1:]]
+        gone = [more[0], *places[:2]]
+        left = [*places[2:], *more[1:]]
         fewer = tuple(m for m in members if m.name in {p.name for p in left})
         epoch = await swap(cluster, client, [*gone, *left], fewer)
         await reach(http, left, epoch)
@@ -223,7 +232,9 @@ async def test_a_watch_misses_no_event_across_switches_and_replacements(tmp_path
     """Switch to Raft and back, then replace every member. No event is missed or duplicated."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
-        http, places, operator = cluster.http, list(cluster.places), cluster.operator
+        http = cluster.http
+        places = list(cluster.places)
+        operator = cluster.operator
         genesis = cluster.genesis.record
         async with (
             Client.connect(genesis, cluster.client) as client,
@@ -247,7 +258,8 @@ async def test_a_watch_misses_no_event_across_switches_and_replacements(tmp_path
                     order = operator.order(raw.records, members)
                     await operator.post(places, order)
                     epoch = raw.records.current.epoch + 1
-                    gone, places = places[0], [*places[1:], place]
+                    gone = places[0]
+                    places = [*places[1:], place]
                     await reach(http, places, epoch)
                     assert await raw.follow(http, place) == epoch
                     await until(lambda p=gone: is_removed(http, p), what="it is out")
@@ -305,8 +317,10 @@ async def test_a_member_changes_its_key_under_load(tmp_path: Path) -> None:
     """Two rotations, then all restart. No write is lost, no watch breaks, no old key remains."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
-        http, places = cluster.http, cluster.places
-        genesis, place = cluster.genesis.record, places[1]
+        http = cluster.http
+        places = cluster.places
+        genesis = cluster.genesis.record
+        place = places[1]
         seeds = []
         async with (
             Client.connect(genesis, cluster.client) as client,
@@ -360,7 +374,8 @@ async def test_a_connected_client_learns_an_epoch_without_fetching_it(
     """Only the member whose key the record replaces sends it, so that connection ends meanwhile."""
     monkeypatch.setattr("dwcp_replica.api.epochs.RECORDS_MAX", 0)  # a fetch gets nothing
     async with Tasks(tmp_path) as cluster:
-        records, places = (await cluster.bootstrap()).records, cluster.places
+        records = (await cluster.bootstrap()).records
+        places = cluster.places
         for place in places[1:]:
             replies = cluster.running[place.name].running.admission.replies
             monkeypatch.setattr(replies, "announce", lambda *_: None)
@@ -383,8 +398,10 @@ async def test_a_member_that_was_down_during_its_key_change_catches_up(tmp_path:
     """Its log ends in the old epoch and its volume has both keys. It catches up from the others."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
-        http, places = cluster.http, cluster.places
-        place, others = places[1], [places[0], *places[2:]]
+        http = cluster.http
+        places = cluster.places
+        place = places[1]
+        others = [places[0], *places[2:]]
         shown = await cluster.operator.next_key(place, raw.records)
         await cluster.stop(place)
         order = cluster.operator.order(
@@ -404,7 +421,8 @@ async def test_a_member_that_was_down_during_its_key_change_catches_up(tmp_path:
 @pytest.mark.parametrize("case", ["epoch", "signature", "member", "garbage", "size"])
 async def test_an_invalid_key_request_creates_no_key(shared_cluster: Tasks, case: str) -> None:
     raw = await shared_cluster.open_session()
-    place, ask = shared_cluster.places[1], shared_cluster.operator.ask_key
+    place = shared_cluster.places[1]
+    ask = shared_cluster.operator.ask_key
     match case:
         case "epoch":
             code, answer = await ask(place, raw.records, epoch=1)

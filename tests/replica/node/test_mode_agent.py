@@ -42,7 +42,8 @@ async def decided(http: Http, places: list[Place]) -> list[dict[str, Any]]:
 @pytest.mark.thorough
 async def test_all_members_decide_the_same_mode_from_their_reports(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
-        http, places = cluster.http, cluster.places
+        http = cluster.http
+        places = cluster.places
         await cluster.operator.bootstrap(places, settings(QUICK_MODES))
 
         statuses: list[dict[str, Any]] = []
@@ -70,7 +71,9 @@ async def test_all_members_decide_the_same_mode_from_their_reports(tmp_path: Pat
 async def test_a_fixed_mode_stays_until_it_is_auto_again(tmp_path: Path) -> None:
     """Measurements favor Raft, but the settings say Internet."""
     async with Tasks(tmp_path) as cluster:
-        http, places, operator = cluster.http, cluster.places, cluster.operator
+        http = cluster.http
+        places = cluster.places
+        operator = cluster.operator
         genesis = (await operator.bootstrap(places, settings(QUICK_MODES))).record
         raw = RawClient(genesis, cluster.client)
 
@@ -106,7 +109,8 @@ async def test_a_fixed_mode_stays_until_it_is_auto_again(tmp_path: Path) -> None
 async def test_without_detection_links_are_measured_and_nothing_is_reported(tmp_path: Path) -> None:
     modes = ModePolicy(measure_ms=50, probe_bytes=0)
     async with Tasks(tmp_path) as cluster:
-        http, places = cluster.http, cluster.places
+        http = cluster.http
+        places = cluster.places
         await cluster.operator.bootstrap(places, settings(modes))
 
         async def measured() -> bool:
@@ -127,7 +131,8 @@ async def test_a_leader_far_from_the_others_hands_over_to_one_of_them(
     modes = ModePolicy(detect=False, measure_ms=400, probe_bytes=0)
     monkeypatch.setattr(mode_agent, "PLACE_ROUNDS", 4)
     async with Tasks(tmp_path) as cluster:
-        http, places = cluster.http, cluster.places
+        http = cluster.http
+        places = cluster.places
         async with proxied(places) as links:
             # this much, because a busy machine also delays the near members
             links.slow_down([("", places[0].name)], 0.3)
@@ -191,7 +196,8 @@ async def test_a_failover_is_counted(tmp_path: Path) -> None:
     """f+1 members want Raft to end, so PBFT takes over although Raft is preferred."""
     modes = ModePolicy(first="Datacenter", probe_bytes=0)
     async with Tasks(tmp_path) as cluster:
-        http, places = cluster.http, cluster.places
+        http = cluster.http
+        places = cluster.places
         cluster.operator.protocol = "raft"
         await cluster.operator.bootstrap(places, settings(modes))
         for place in places[:2]:

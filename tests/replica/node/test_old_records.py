@@ -46,7 +46,9 @@ def answer_first(liars: list[Any], genesis: EpochRecord) -> None:
 async def test_no_client_believes_two_liars_among_seven(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster, AsyncExitStack() as clients:
         raw = await cluster.bootstrap(PATIENT)
-        http, places, genesis = cluster.http, cluster.places, cluster.genesis.record
+        http = cluster.http
+        places = cluster.places
+        genesis = cluster.genesis.record
         idle = await clients.enter_async_context(Client.connect(genesis, cluster.client))
         await idle.put("before", "")
         invited = [await cluster.invite(raw.records) for _ in range(3)]

@@ -15,7 +15,8 @@ from support.replica.harness import PATIENT, Tasks
 
 def cluster(directory: Path, trust: Trust) -> Tasks:
     tasks = Tasks(directory, 4 if trust == "Byzantine" else 3)
-    tasks.operator.protocol, tasks.operator.trust = "raft", trust
+    tasks.operator.protocol = "raft"
+    tasks.operator.trust = trust
     return tasks
 
 

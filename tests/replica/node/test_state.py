@@ -105,7 +105,8 @@ async def test_a_member_that_was_away_fetches_the_state(
     monkeypatch.setattr("dwcp.limits.channel.QUEUE_FRAMES_MAX", 16)
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
-        away, others = cluster.places[3], cluster.places[:3]
+        away = cluster.places[3]
+        others = cluster.places[:3]
         await write(cluster, client, cluster.places, 3)
         await cluster.stop(away)
         await write(cluster, client, others, 60)

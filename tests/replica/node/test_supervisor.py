@@ -29,7 +29,8 @@ async def test_members_keep_voting_when_measuring_links_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As in a rolling update in which all members measured a closed connection at the same time."""
-    broken, measure = True, LinkMonitor.end_round
+    broken = True
+    measure = LinkMonitor.end_round
 
     def end_round(self: LinkMonitor) -> None:
         if broken:

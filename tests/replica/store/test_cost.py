@@ -112,7 +112,8 @@ def test_repeated_scans_in_a_transaction_exceed_its_budget(compares: bool, value
             request = TxnRequest(success=(marker, *(nothing,) * count))
         return store.execute(request, ANSWER_BYTES)[0]
 
-    revision, used = store.revision, store.meter.used
+    revision = store.revision
+    used = store.meter.used
     assert passes(100) == failures.OVER_BUDGET
     assert store.meter.used - used <= 1500 + 10
     assert (store.revision, store.keys.live(b"marker")) == (revision, None)
@@ -204,7 +205,8 @@ def test_an_operation_over_its_budget_is_refused_and_changes_nothing(operation: 
     store.execute(DeleteRangeRequest(b"a", b"b"), ANSWER_BYTES)
     store.execute(PutRequest(b"large", bytes(300_000)), ANSWER_BYTES)
     store.save()
-    before, limited = records.digest(), KeyStore(records, SMALL)
+    before = records.digest()
+    limited = KeyStore(records, SMALL)
     assert limited.execute(operation, ANSWER_BYTES)[0] == failures.OVER_BUDGET
     limited.save()
     assert records.digest() == before
@@ -246,7 +248,8 @@ def test_the_keys_of_a_large_delete_can_be_counted_at_an_earlier_revision() -> N
 def test_a_limited_range_is_counted_without_passing_its_keys(tmp_path: Path, limit: int) -> None:
     """In a transaction that has written, at an old revision, and while deleted keys are pending."""
     records = LmdbRecords(tmp_path)
-    store, now = KeyStore(records), RangeRequest(b"0010", b"1400", limit=limit)
+    store = KeyStore(records)
+    now = RangeRequest(b"0010", b"1400", limit=limit)
     store.execute(nested([PutRequest(b"%04d" % number) for number in range(1500)]), ANSWER_BYTES)
     records.commit()
     store.execute(now, ANSWER_BYTES)  # builds the index
@@ -299,7 +302,8 @@ def test_records_that_were_deleted_since_the_last_commit_are_skipped_at_once(
             lookups += 1
             return super().__getitem__(key)
 
-    records, lookups = LmdbRecords(tmp_path), 0
+    records = LmdbRecords(tmp_path)
+    lookups = 0
     records.update({b"%04d" % number: b"v" for number in range(1000)})
     records.commit()
     records._held.values = Counting()
@@ -325,7 +329,8 @@ def test_checking_many_grants_counts_towards_the_budget() -> None:
 
 def test_a_client_that_has_used_up_its_share_of_an_entry_gets_only_cheap_operations() -> None:
     driver = Driver(StoreLimits(entry_budget=1500))
-    mine, other = driver.open(), driver.open(BOB)
+    mine = driver.open()
+    other = driver.open(BOB)
     driver.one(signed(mine, 1, *(PutRequest(b"%d" % number) for number in range(1000))))
     scan = RangeRequest(*EVERYTHING, min_mod_revision=2**40)
     operations = (scan, scan, scan, DeleteRangeRequest(*EVERYTHING), PutRequest(b"k"))
@@ -341,7 +346,8 @@ def test_a_client_that_has_used_up_its_share_of_an_entry_gets_only_cheap_operati
 def test_a_client_cannot_fill_every_entry_with_expensive_work() -> None:
     limits = StoreLimits(envelope_budget=250, entry_budget=500)
     driver = Driver(limits)
-    mine, other = driver.open(), driver.open(BOB)
+    mine = driver.open()
+    other = driver.open(BOB)
     for at in range(100):
         puts = (PutRequest(b"%d/%d" % (at, number)) for number in range(10))
         driver.one(signed(other, 1 + at, *puts, acked=at, signer=BOB))

@@ -60,7 +60,8 @@ def test_members_agree_whenever_they_digest_commit_and_restart(
     steps: list[tuple[int, int, int, bool]],
 ) -> None:
     """Each step sets or removes a run of records, so that ranges split and merge."""
-    calm, busy = MemoryRecords(), MemoryRecords()
+    calm = MemoryRecords()
+    busy = MemoryRecords()
     for start, count, kind, is_checkpoint in steps:
         value = VALUES[kind]
         run = [key_of(start + n) for n in range(1 if kind == 3 else count)]
@@ -112,7 +113,8 @@ def test_any_changed_byte_changes_the_digest() -> None:
 @pytest.mark.thorough
 @pytest.mark.parametrize(("mine", "theirs"), [(1, 2000), (2000, 3), (1500, 2600)])
 def test_aligned_ranges_have_the_bounds_of_another_state(mine: int, theirs: int) -> None:
-    records, wanted = filled(mine), filled(theirs).ranges().table().ranges
+    records = filled(mine)
+    wanted = filled(theirs).ranges().table().ranges
     for start in range(0, len(wanted), 2):
         records.ranges().align(wanted[start : start + 2])
     assert [one.low for one in records.ranges().table().ranges] == [one.low for one in wanted]

@@ -133,7 +133,8 @@ class Etcd:
             return created | EMPTY_INTERVAL
         start = item.get("start_revision", 0) or self.store.revision + 1
         filters = tuple(name.upper() for name in item.get("filters", ()))
-        after, prev_kv = (start - 1, LAST), item.get("prev_kv", False)
+        after = (start - 1, LAST)
+        prev_kv = item.get("prev_kv", False)
         progress: Case = {}
         for request in item.get("during", ()):
             if request["op"] == "watch_progress":

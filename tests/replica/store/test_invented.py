@@ -53,8 +53,10 @@ def operations(draw: Random, shape: Any, count: int) -> tuple[Operation, ...]:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_every_signed_envelope_with_random_operations_is_answered(seed: int) -> None:
-    draw, driver = Random(seed), Driver()
-    session, sequence = opened(driver, seed), 0
+    draw = Random(seed)
+    driver = Driver()
+    session = opened(driver, seed)
+    sequence = 0
     answers: Counter[str] = Counter()
     for number in range(ENVELOPES):
         shape = Operation if draw.random() < 0.1 else KeyOperation | Command | HandOverRequest
@@ -70,7 +72,8 @@ def test_every_signed_envelope_with_random_operations_is_answered(seed: int) -> 
         results = decode_results(driver.one(envelope).results)
         answers.update(type(result).__name__ for result in results)
         if any(isinstance(one, SessionClosed) for one in results):
-            session, sequence = opened(driver, 1000 * seed + number + 10), 0
+            session = opened(driver, 1000 * seed + number + 10)
+            sequence = 0
         elif any(isinstance(one, EnvelopeFailure) for one in results):
             sequence -= 1  # nothing was executed
         if number % 50 == 0:

@@ -259,7 +259,8 @@ def test_a_leader_cannot_end_a_lease_by_holding_back_its_renewal(
     protocol: Protocol, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sim = leased(protocol, liar=True, timeout_ms=4000)
-    holder, liar = sim.clients[-1], sim.hosts[0].liar
+    holder = sim.clients[-1]
+    liar = sim.hosts[0].liar
     id_ = next(id_ for id_ in IDS if any(h.store.key_store.leases.get(id_) for h in sim.hosts))
 
     def has_no_renewal(_sender: int, message: object) -> bool:

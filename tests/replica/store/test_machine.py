@@ -235,7 +235,8 @@ def test_a_write_that_has_another_outcome_without_the_commands_is_noticed(
 
 
 def test_a_damaged_mark_is_not_taken_for_changed_code(tmp_path: Path) -> None:
-    log, file = Log(BANK_1, ResultsFile(tmp_path)), tmp_path / "results"
+    log = Log(BANK_1, ResultsFile(tmp_path))
+    file = tmp_path / "results"
     log.run(Command(b"1"))
     file.write_bytes(file.read_bytes()[:-8] + b"some damage")
     assert log.replayed(reopened(tmp_path)).digest() == log.store.digest()

@@ -174,7 +174,8 @@ def test_former_members_reports_do_not_count() -> None:
 
 def test_a_member_asks_for_the_decided_protocol_once_it_has_caught_up() -> None:
     log = MemberLog(4)
-    modes, genesis = log.store.modes, log.genesis
+    modes = log.store.modes
+    genesis = log.genesis
     assert modes.preference(genesis, 0) is None, "PBFT runs, and nothing else was decided"
     for _ in range(3):
         log.round([1, 1, 1, 1])

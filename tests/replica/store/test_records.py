@@ -46,7 +46,8 @@ def test_scan_is_ordered_and_half_open(make: Make) -> None:
 
 
 def test_equal_content_means_equal_digest_whatever_the_history(make: Make) -> None:
-    straight, winding = make(), make()
+    straight = make()
+    winding = make()
     rng = Random(7)
     for n in rng.sample(range(300), 300):
         winding.set(b"%03d" % n, b"old")

@@ -114,7 +114,9 @@ TWO_SESSIONS = StoreLimits(sessions=SessionLimits(per_client=2))
 
 def test_a_new_session_replaces_the_longest_idle_one_of_its_own_client() -> None:
     driver = Driver(TWO_SESSIONS)
-    foreign, used, _idle = driver.open(BOB), driver.open(), driver.open()
+    foreign = driver.open(BOB)
+    used = driver.open()
+    _idle = driver.open()
     driver.stamp_ms += 1
     driver.one(envelope(used, 1, PUT))
     driver.stamp_ms += 2 * MINUTE_MS
@@ -130,7 +132,8 @@ def test_clients_that_are_all_active_do_not_evict_each_other() -> None:
 
 def test_only_a_request_that_an_evicted_session_cannot_have_executed_may_be_sent_again() -> None:
     driver = Driver(TWO_SESSIONS)
-    session, _ = driver.open(), driver.open()
+    session = driver.open()
+    _ = driver.open()
     executed = envelope(session, 1, PUT, time_ms=NOW_MS)
     driver.one(executed)
     driver.stamp_ms += MINUTE_MS + 1
@@ -158,7 +161,8 @@ def test_dead_programs_of_one_client_make_room_for_another() -> None:
 def test_markers_of_unacknowledged_answers_fit_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "REPLY_RECORD_BYTES", 8 * 1024**2)
     driver = Driver()
-    spared, session = envelope(driver.open(BOB), 1, PUT, signer=BOB), driver.open()
+    spared = envelope(driver.open(BOB), 1, PUT, signer=BOB)
+    session = driver.open()
     items = [spared, *(envelope(session, sequence, PUT) for sequence in range(1, 65))]
     driver.apply(*items)
     assert sum(name[0] == 2 for name, _ in driver.store.records()) <= 16
@@ -169,7 +173,8 @@ def test_markers_of_unacknowledged_answers_fit_the_budget(monkeypatch: pytest.Mo
 @pytest.mark.thorough
 @given(st.lists(st.tuples(st.integers(0, 6), st.sampled_from([0, 0, 1, 2 * MINUTE_MS]))))
 def test_a_restarted_member_evicts_the_same_sessions(steps: list[tuple[int, int]]) -> None:
-    steady, restarted = Driver(TWO_SESSIONS), Driver(TWO_SESSIONS)
+    steady = Driver(TWO_SESSIONS)
+    restarted = Driver(TWO_SESSIONS)
     for sequence, (session, later_ms) in enumerate([(0, 0)] * 4 + steps, start=1):
         for driver in steady, restarted:
             driver.stamp_ms += later_ms
@@ -285,7 +290,8 @@ def test_a_repeated_close_is_answered() -> None:
 
 def test_idle_sessions_expire_despite_refused_or_repeated_requests() -> None:
     driver = Driver()
-    busy, idle = driver.open(), driver.open()
+    busy = driver.open()
+    idle = driver.open()
     first = envelope(idle, 1, PUT)
     driver.one(first)
     driver.stamp_ms += 60 * MINUTE_MS

@@ -86,7 +86,8 @@ def test_the_digest_covers_every_kind_of_record() -> None:
 def test_deleted_records_are_removed_from_the_digest() -> None:
     """Acknowledged replies, and closed and expired sessions. Each was in the digest before."""
     driver = Driver()
-    alice, bob = driver.open(), driver.open(BOB)
+    alice = driver.open()
+    bob = driver.open(BOB)
 
     def assert_digest() -> None:
         assert driver.store.digest() == from_scratch(driver.store)
@@ -148,7 +149,8 @@ def test_incremental_digest_equals_from_scratch_and_replay(
 
     This also holds for a store that was restarted between any two envelopes.
     """
-    driver, replay = Driver(), Store(GENESIS, records=MemoryRecords())
+    driver = Driver()
+    replay = Store(GENESIS, records=MemoryRecords())
     kept = MemoryRecords()
     for event in events:
         match event:
@@ -275,7 +277,8 @@ def test_lookup_returns_nothing_for_a_new_request() -> None:
 
 
 def test_executing_an_entry_in_steps_gives_the_same_result() -> None:
-    whole, stepped = Driver(), Driver()
+    whole = Driver()
+    stepped = Driver()
     for driver in (whole, stepped):
         driver.open()
     items = (envelope(1, 1, PutRequest(b"a")), envelope(1, 2, RangeRequest(b"a")))

@@ -163,7 +163,8 @@ def test_housekeeping_that_fails_is_undone_and_tried_again_later(
 @pytest.mark.parametrize("error", [MemoryError(), RecursionError(), OSError(), lmdb.Error()])
 def test_an_exception_that_depends_on_the_member_stops_it(error: Exception) -> None:
     log = Log()
-    log.records.fails_at, log.records.error = 2, error
+    log.records.fails_at = 2
+    log.records.error = error
     with pytest.raises(type(error)):
         log.run(PutRequest(b"a"))
 

@@ -26,11 +26,15 @@ def join(value: bytes, first: int, parts: Sequence[bytes]) -> bytes:
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 def test_the_records_and_their_sizes_are_those_of_a_dict(seed: int) -> None:
-    random, stored = Random(seed), MemoryRecords()
-    records, model, number = UndoRecords(stored), dict[bytes, bytes](), 0
+    random = Random(seed)
+    stored = MemoryRecords()
+    records = UndoRecords(stored)
+    model = dict[bytes, bytes]()
+    number = 0
     marks: list[dict[bytes, bytes]] = []
     for _ in range(4000):
-        key, value = random.choice(KEYS), random.randbytes(random.randrange(3))
+        key = random.choice(KEYS)
+        value = random.randbytes(random.randrange(3))
         match random.choice(
             ["set", "remove", "get", "scan", "keep", "undo", *["mark", "add", "add"] * 3]
         ):
@@ -41,7 +45,8 @@ def test_the_records_and_their_sizes_are_those_of_a_dict(seed: int) -> None:
                 records.remove(key)
                 model.pop(key, None)
             case "add":
-                key, number = BLOCKS[number // 8 % 2], number + random.choice([1, 1, 1, 2])
+                key = BLOCKS[number // 8 % 2]
+                number = number + random.choice([1, 1, 1, 2])
                 records.extend(key, number, value, join)
                 model[key] = join(model.get(key, b""), number, [value])
             case "get":
@@ -66,7 +71,8 @@ def test_the_records_and_their_sizes_are_those_of_a_dict(seed: int) -> None:
 def test_the_writes_of_a_request_reach_the_records_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    log, counts = Log(), list[int]()
+    log = Log()
+    counts = list[int]()
     log.run(PutRequest(b"0"), PutRequest(b""))  # starts the logs of the audit trail
     update = log.records.update
     monkeypatch.setattr(log.records, "update", lambda new: (counts.append(len(new)), update(new)))

@@ -26,7 +26,8 @@ both = pytest.mark.parametrize("protocol", ["pbft", "raft"])
 
 def refused(simulation: Simulation, number: int, size_bytes: int) -> Envelope:
     """A request in a session that does not exist yet."""
-    signer, genesis = simulation.admin._signer, simulation.genesis.hash()
+    signer = simulation.admin._signer
+    genesis = simulation.genesis.hash()
     put = PutRequest(b"k", bytes(size_bytes))
     body = msgspec.msgpack.encode(EnvelopeBody(10**6, number + 1, number, (put,)))
     envelope = Envelope(signer.public_key, body, signer.sign(envelope_signing_bytes(genesis, body)))
@@ -102,7 +103,8 @@ def test_a_flood_of_refused_requests_does_not_replace_a_distant_or_slow_leader(
     setting = replace(pursuing("frame", protocol), liars={}, clients=2)
     scenario = replace(setting.scenario(1), timeout_ms=2000, interval=100, think_ms=0)
     simulation = Simulation(replace(scenario, machines=(Machine(sync_ms=sync_ms),) * 4))
-    simulation.world.link, simulation.world.connected = link, True
+    simulation.world.link = link
+    simulation.world.connected = True
     for number in range(3000):
         request = refused(simulation, number, 0)
         simulation.world.at(500 + 3 * number, simulation.hosts[0].envelope, request)
@@ -116,7 +118,8 @@ def test_requests_that_a_liar_plants_at_the_backups_do_not_replace_the_leader() 
     simulation = Simulation(replace(scenario, timeout_ms=2000, machines=(Machine(),) * 4))
     _, *backups, liar = simulation.hosts
     for number in range(8):
-        request, at_ms = refused(simulation, number, 0), 1000 * (number + 1)
+        request = refused(simulation, number, 0)
+        at_ms = 1000 * (number + 1)
         for backup in backups:
             simulation.world.at(at_ms, backup.receive, liar.identity, Forward((request,)))
             simulation.world.at(at_ms + 1, backup.envelope, request)

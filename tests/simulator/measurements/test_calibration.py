@@ -36,6 +36,7 @@ def test_the_predicted_best_leader_is_faster_than_the_predicted_worst(
     sites = ("Frankfurt", "Frankfurt", "Virginia", "Sydney")
     turns = [Case(protocol, sites[k:] + sites[:k], "Frankfurt") for k in range(4)]
     by_place = {case.answer_ms()[1]: case for case in turns}
-    best, worst = compare(by_place[min(by_place)], 1), compare(by_place[max(by_place)], 1)
+    best = compare(by_place[min(by_place)], 1)
+    worst = compare(by_place[max(by_place)], 1)
     assert best.measured_ms < worst.measured_ms
     assert best.predicted_ms < worst.predicted_ms

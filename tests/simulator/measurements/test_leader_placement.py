@@ -46,7 +46,8 @@ def test_leadership_moves_to_the_member_with_the_lowest_latency(
     sim.world.run(45_000, lambda: False)
     assert [move[0] for move in sim.moves] == way[:-1]
     assert sim.primary() == way[-1]
-    first_ms, last_ms = sim.moves[0][2], sim.moves[-1][2]
+    first_ms = sim.moves[0][2]
+    last_ms = sim.moves[-1][2]
     sim.stop_placing()
     sim.finish()
     calls = [call for call in sim.clients[0].calls[1:] if call.returned_ms is not None]
@@ -70,7 +71,8 @@ def test_leadership_moves_to_the_member_with_the_lowest_latency(
 @pytest.mark.slow
 def test_hand_overs_to_an_idle_liar_back_off() -> None:
     """Everyone always believes that member 1 should lead, but as leader it proposes nothing."""
-    minutes, wait_ms = 8, 15_000
+    minutes = 8
+    wait_ms = 15_000
     sim = FalseDistances(
         "pbft",
         (CLIENT,) * 4,

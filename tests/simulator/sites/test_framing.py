@@ -46,10 +46,8 @@ class Attack:
         self.wait(1000)
 
     def request(self, session: int, sequence: int = 1) -> Envelope:
-        signer, put = (
-            self.run.clients[-1].session._signer,
-            PutRequest(b"k", b"%d" % next(self._values)),
-        )
+        signer = self.run.clients[-1].session._signer
+        put = PutRequest(b"k", b"%d" % next(self._values))
         body = msgspec.msgpack.encode(EnvelopeBody(session, sequence, sequence - 1, (put,)))
         sig = signer.sign(envelope_signing_bytes(self.run.genesis.hash(), body))
         request = Envelope(signer.public_key, body, sig)

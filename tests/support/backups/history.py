@@ -67,7 +67,9 @@ class History(Tasks):
     def __init__(self, root: Path) -> None:
         super().__init__(root)
         self.places = [Retaining(p.name, p.data, p.token_file) for p in self.places]
-        self.root, self.key, self.written = root, root / "backup.key", 0
+        self.root = root
+        self.key = root / "backup.key"
+        self.written = 0
         self.options = ("--data", root, "--key-file", self.key)
         run("keygen", self.key)
 
@@ -92,7 +94,8 @@ class History(Tasks):
 
     async def change_client(self) -> None:
         """Start an epoch with a new client, which writes from now on."""
-        genesis, signer = self.genesis.record, Ed25519Signer.generate()
+        genesis = self.genesis.record
+        signer = Ed25519Signer.generate()
         clients = (*genesis.clients, ClientIdentity("later", signer.public_key, ALL_RIGHTS))
         order = AdminOrder(
             0, genesis.protocol, genesis.members, bytes(64), clients=clients, expires_ms=NEVER_MS

@@ -45,8 +45,10 @@ class Ledger:
     def __init__(self, **genesis: Any) -> None:
         members = Members(others=("ann", "bob"))
         members.genesis = replace(members.genesis, **genesis)
-        self._genesis, self._signers = members.signed_genesis(), members.signers
-        self.record, self.hash = members.genesis, members.genesis.hash()
+        self._genesis = members.signed_genesis()
+        self._signers = members.signers
+        self.record = members.genesis
+        self.hash = members.genesis.hash()
         self.certified: list[CertifiedRecord] = []
         self.entries: list[Entry] = []
         self.store = Store(self.record, records=MemoryRecords())
@@ -57,7 +59,8 @@ class Ledger:
 
     def write(self, *operations: Operation, client: str = "ann", user: bytes = b"") -> None:
         """Execute an entry with one request."""
-        session, acked = [*self._sequences].index(client) + 1, self._sequences[client]
+        session = [*self._sequences].index(client) + 1
+        acked = self._sequences[client]
         self._sequences[client] += 1
         self._send(client, EnvelopeBody(session, acked + 1, acked, operations, users=(user,)))
 
@@ -71,7 +74,8 @@ class Ledger:
         if has_entry:
             order = AdminOrder(epoch, "pbft", (), bytes(64))
             self._append((), AdminSwitch("pbft", 0, order))
-        last, scope = self.entries[-1].header, scope_of(self._genesis.record, self.record)
+        last = self.entries[-1].header
+        scope = scope_of(self._genesis.record, self.record)
         record = successor(self.record, start_index=last.index, start_hash=last.hash(), **changes)
         votes = self._votes(slot_signing_bytes(scope, "slot-commit", epoch, 0, record.hash()))
         self.certified.append(CertifiedRecord(record, 0, votes))
@@ -110,7 +114,8 @@ class Ledger:
         return "--data", path
 
     def _send(self, client: str, body: EnvelopeBody) -> None:
-        key, data = signer(client), msgspec.msgpack.encode(body)
+        key = signer(client)
+        data = msgspec.msgpack.encode(body)
         sig = key.sign(envelope_signing_bytes(self.hash, data))
         self._append((Envelope(key.public_key, data, sig),))
 
@@ -128,7 +133,8 @@ class Ledger:
         return tuple(VoteSig(n, key.sign(signed)) for n, key in enumerate(self._signers[:3]))
 
     def _certificate(self, kind: VoteKind, state: bytes = b"") -> Certificate:
-        header, scope = self.entries[-1].header, scope_of(self._genesis.record, self.record)
+        header = self.entries[-1].header
+        scope = scope_of(self._genesis.record, self.record)
         votes = self._votes(vote_signing_bytes(scope, kind, header, state))
         return Certificate(kind, header, state, votes)
 

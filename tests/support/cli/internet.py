@@ -89,7 +89,8 @@ class Internet:
                 os.write(*heapq.heappop(held)[1:])
             wait_s = max(0, held[0][0] - time.monotonic()) if held else IDLE_S
             for device in select.select(devices, [], [], wait_s)[0]:
-                source, packet = devices.index(device), os.read(device, 2048)
+                source = devices.index(device)
+                packet = os.read(device, 2048)
                 if (target := self._route(source, packet)) is not None:
                     due_s = time.monotonic() + self._one_way_ms[source][target] / 1000
                     heapq.heappush(held, (due_s, devices[target], packet))
@@ -112,7 +113,8 @@ def internet(one_way_ms: Sequence[Sequence[float]]) -> Iterator[Internet]:
     """One host for each row of the delays."""
     with ExitStack() as stack, ThreadPoolExecutor(1) as thread:
         hosts = [thread.submit(Host, number, stack).result() for number in range(len(one_way_ms))]
-        network, stop = Internet(hosts, one_way_ms), threading.Event()
+        network = Internet(hosts, one_way_ms)
+        stop = threading.Event()
         carrying = thread.submit(network.carry, stop)
         try:
             yield network

@@ -45,7 +45,8 @@ async def writes_per_s(clients: Sequence[Client]) -> float:
 
 
 async def forge_orders(attacker: Attacker) -> None:
-    policy, (own,) = attacker.sites.policy, attacker.listed().members
+    policy = attacker.sites.policy
+    (own,) = attacker.listed().members
 
     def puppet(name: str) -> SiteMember:
         member = replace(own.member, name=name, identity=KEYS[0].public_key)
@@ -98,7 +99,8 @@ async def misuse_the_store(hostile: Client, honest: Client) -> None:
 
 async def evict(honest: Sequence[AnySite], attacker: Attacker, witness: Client) -> float:
     """The seconds from three applies until a client has the record without the site."""
-    policy, began_s = policy_of(honest, 2, allowVeto=True), time.monotonic()
+    policy = policy_of(honest, 2, allowVeto=True)
+    began_s = time.monotonic()
     applies = asyncio.gather(*(asyncio.to_thread(site.apply, policy=policy) for site in honest))
     accepted = 0
     while witness.record.has_client(KEYS[0].public_key) and time.monotonic() - began_s < 90:
@@ -122,7 +124,8 @@ async def attack(
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         clients = [await enter(Client.from_directory(root, deadline_ms=30_000)) for root in others]
-        paris, attacker = clients[0], Attacker(hostile, await enter(open_session()))
+        paris = clients[0]
+        attacker = Attacker(hostile, await enter(open_session()))
         before = await writes_per_s(clients)
         await asyncio.to_thread(stack.enter_context, liar)
         await forge_orders(attacker)

@@ -25,7 +25,9 @@ class Cluster:
     """Four replicas in this event loop, and clients with their own keys."""
 
     def __init__(self, tasks: Tasks, genesis: EpochRecord, keys: list[Ed25519Signer]) -> None:
-        self.tasks, self.genesis, self.keys = tasks, genesis, keys
+        self.tasks = tasks
+        self.genesis = genesis
+        self.keys = keys
 
     def client(self, person: int, folder: Path | None = None, *via: int) -> Client:
         names = [self.tasks.places[number].name for number in via] or None

@@ -35,7 +35,8 @@ class Epochs:
 
     def next(self, **changes: Any) -> CertifiedRecord:
         """End the epoch. The next record has these changes."""
-        before, unique = self.record, self.record.hash()
+        before = self.record
+        unique = self.record.hash()
         self.record = successor(
             before, start_hash=digest("start", unique), seals=digest("seals", unique), **changes
         )

@@ -50,7 +50,9 @@ def session_of(inner: dwcp.Client) -> object:
 
 
 def preloaded_objects_work_in_each_worker() -> None:
-    config, doc, lock = client.mirror(NAME), client.doc(NAME), client.lock("preloaded")
+    config = client.mirror(NAME)
+    doc = client.doc(NAME)
+    lock = client.lock("preloaded")
 
     def work() -> None:
         with lock:
@@ -91,7 +93,8 @@ def a_child_leaves_its_parents_blocks() -> None:
 
 
 def a_child_of_a_paused_loop_exits() -> None:
-    shared, loop = dwcp.Client.from_directory(DIRECTORY, short_lived=True), asyncio.new_event_loop()
+    shared = dwcp.Client.from_directory(DIRECTORY, short_lived=True)
+    loop = asyncio.new_event_loop()
 
     async def write() -> object:
         while await shared.put(NAME, "") and not all(shared.connected.values()):
@@ -108,7 +111,9 @@ def a_child_of_a_paused_loop_exits() -> None:
 
 
 def a_fork_waits_until_the_clients_thread_holds_no_lock() -> None:
-    held, entered, forking = threading.Lock(), threading.Event(), threading.Event()
+    held = threading.Lock()
+    entered = threading.Event()
+    forking = threading.Event()
     os.register_at_fork(before=forking.set)
     dwcp._blocking.BUSY_S_MAX = 60  # the machine may be busy
 

@@ -69,7 +69,8 @@ class Trial:
 
     async def pause_a_holder(self, client: Client) -> None:
         """Stop a holder just before its write, and let it go on after a successor has written."""
-        tokens, before = self.tokens, len(self.tokens["paused"])
+        tokens = self.tokens
+        before = len(self.tokens["paused"])
         await client.put("trial/pause", "")
         await self.wait(lambda: len(tokens["paused"]) > before, "a holder pauses")
         token = tokens["paused"][-1]
@@ -106,7 +107,8 @@ async def run(
     mode: str = "guarded",
 ) -> tuple[Trial, list[str]]:
     """Pause one holder during each fault. Returns the trial, and the promises that were broken."""
-    (processes, directory), trial = cluster, Trial()
+    (processes, directory) = cluster
+    trial = Trial()
     async with Client.from_directory(directory) as client:
         await client.delete(prefix="trial/")
         async with AsyncExitStack() as stack:

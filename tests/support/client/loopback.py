@@ -73,7 +73,8 @@ class LoopbackMember:
 
     def be(self, store: Store) -> None:
         """Use this store, and serve watches from it."""
-        self.genesis, self.store = self.cluster.members.genesis, store
+        self.genesis = self.cluster.members.genesis
+        self.store = store
         self.pulls = PendingPulls(store, self.limits, self.page, self.denied)
 
     @property
@@ -307,7 +308,8 @@ class Loopback:
 
     def _report_disks(self) -> None:
         """The stores are in memory, so every member has defragmented as soon as it is asked to."""
-        keys, genesis = self.nodes[0].store.key_store, self.members.genesis.hash()
+        keys = self.nodes[0].store.key_store
+        genesis = self.members.genesis.hash()
         if keys.disks.state.defragmented < (asked := keys.keys.head.defragments):
             report = DiskReport(asked, defragmented=asked)
             signed = (member_envelope(genesis, signer, report) for signer in self.members.signers)

@@ -59,7 +59,8 @@ async def process_cluster(
         async with Http() as http:
             operator = Operator(http, [processes.client])
             if protocol == "raft":
-                operator.protocol, operator.modes = protocol, ModePolicy(first="Datacenter")
+                operator.protocol = protocol
+                operator.modes = ModePolicy(first="Datacenter")
             genesis = await operator.bootstrap(processes.places, settings)
         directory = path / "cluster"
         directory.mkdir()

@@ -75,7 +75,8 @@ class Watching:
 
     def next_record(self, members: Sequence[Member], **more: object) -> CertifiedRecord:
         """A record with these members, decided by a quorum of the current members."""
-        genesis, before = self.members.genesis, self.checker.records.current
+        genesis = self.members.genesis
+        before = self.checker.records.current
         record = successor(before, members=tuple(members), **more)
         scope = scope_of(genesis, before)
         signed = slot_signing_bytes(scope, "slot-commit", before.epoch, 0, record.hash())

@@ -132,7 +132,8 @@ class World:
 
     def apply(self, member: int, count: int = 1) -> list[Reply]:
         """Let a member execute up to `count` log entries, and return its replies."""
-        store, replies = self.stores[member], []
+        store = self.stores[member]
+        replies = []
         for _ in range(count):
             if store.applied_index >= len(self.log):
                 break
@@ -176,7 +177,8 @@ class World:
         reader = Store(self.members.genesis, self.store_limits, records=MemoryRecords())
         for index, batch in enumerate(self.log, start=1):
             reader.apply(index, batch)
-        stamp_ms, key = reader.stamp_ms, self.members.client
+        stamp_ms = reader.stamp_ms
+        key = self.members.client
 
         def execute(body: EnvelopeBody) -> Result:
             envelope = Envelope(key.public_key, msgspec.msgpack.encode(body), bytes(64))
@@ -242,7 +244,8 @@ class World:
             count = self.random.randint(0, len(queue))
         else:
             count = len(queue)
-        taken, queue[:] = queue[:count], queue[count:]
+        taken = queue[:count]
+        queue[:] = queue[count:]
         return taken
 
 

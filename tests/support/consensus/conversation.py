@@ -265,7 +265,8 @@ class Conversation:
 
     def set_mode(self, mode: Mode, protocol: Protocol | None = None) -> None:
         """Give the first replica the admin's order for a fixed spec.mode."""
-        record, modes = self.replicas[0].status().record, ModePolicy(first=mode)
+        record = self.replicas[0].status().record
+        modes = ModePolicy(first=mode)
         self.feed(0, Order(mode_order(self.genesis, record, self.admin, modes, protocol)))
 
     def deliver(self) -> None:
@@ -285,7 +286,8 @@ class Conversation:
 
     def step(self) -> list[tuple[int, int, PeerMessage]]:
         """Remove the messages in flight without delivering them."""
-        arrived, self.inbox = self.inbox, []
+        arrived = self.inbox
+        self.inbox = []
         return arrived
 
     def wait(self, ms: int) -> None:

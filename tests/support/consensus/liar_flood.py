@@ -162,7 +162,8 @@ def main(seconds: float, seed: int | None, first: int | None) -> None:
     if seed is not None:
         FloodedConversation(seed).run()
         return
-    until_s, first = time.monotonic() + seconds, secrets.randbits(32) if first is None else first
+    until_s = time.monotonic() + seconds
+    first = secrets.randbits(32) if first is None else first
     count = failures = 0
     while time.monotonic() < until_s and failures < FAILURES_MAX:
         try:

@@ -106,7 +106,8 @@ def two_starts(stage: ScriptedLiar) -> tuple[NewView, NewView]:
     stage.step()  # these three proposals are lost
     stage.hand_over(0)
     stage.deliver()
-    short, long = stage.log_of(2), stage.log_of(0)
+    short = stage.log_of(2)
+    long = stage.log_of(0)
     assert (len(short), len(long)) == (1, 4)
     changes = {**stage.changes(2), 1: stage.change(2, short)}
     new_views = []

@@ -66,7 +66,8 @@ class SitesConversation(Conversation):
 
     def site_member(self, site: str, replica: int, **fields: Any) -> SiteMember:
         signer = self.signers[replica]
-        key, name = signer.public_key, f"talk-{site}-{replica}"
+        key = signer.public_key
+        name = f"talk-{site}-{replica}"
         member = replace(Member(name, key, key, f"{site}:1", f"https://{site}:2"), **fields)
         return SiteMember(member, signer.sign(SiteMember(member, b"").claim()))
 
@@ -112,7 +113,8 @@ class SitesConversation(Conversation):
         return SitesOrder(policy, tuple(approvals), lists)
 
     def handover(self, admin: HashSigner) -> SitesOrder:
-        policy, genesis = self.policy(1), self.genesis.hash()
+        policy = self.policy(1)
+        genesis = self.genesis.hash()
         change = AdminChange(self.record.epoch + 1, NO_ADMIN, bytes(64), bytes(64))
         approval = Approval(
             site="paris", policy=policy.hash(), current=ZERO_HASH, expires_ms=self.expires_ms

@@ -44,7 +44,8 @@ class Stateful(Conversation):
 
     def _engine(self, me: int) -> Replica:
         store = Store(self.genesis, records=MemoryRecords(self.committed[me]))
-        self.stores[me], self.checkpoints[me] = store, CheckpointStore(store)
+        self.stores[me] = store
+        self.checkpoints[me] = CheckpointStore(store)
         replica = Replica(
             genesis=self.genesis,
             me=me,

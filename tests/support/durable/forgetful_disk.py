@@ -108,7 +108,8 @@ def run(program: Program, start: Moment = EMPTY, *, is_recorded: bool = True) ->
 
 @contextmanager
 def _syncs_of_libraries(sync: Callable[[int], int]) -> Iterator[None]:
-    process, hook = ctypes.CDLL(None), ctypes.c_void_p()
+    process = ctypes.CDLL(None)
+    hook = ctypes.c_void_p()
     if hasattr(process, "dwcp_on_sync"):
         hook = ctypes.c_void_p.in_dll(process, "dwcp_on_sync")
     callback = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int)(sync)
@@ -123,7 +124,9 @@ class _Disk:
     def __init__(self, root: Path, start: Moment, stack: ExitStack) -> None:
         self.moments: list[Moment] = []
         self.promises = dict(start.promises)
-        self._root, self._start, self._stack = root, start, stack
+        self._root = root
+        self._start = start
+        self._stack = stack
         self._nodes = dict(start.nodes)
         self._open: dict[int, tuple[int, int]] = {}
         """By inode: the node, and a descriptor, which keeps the inode from being used again."""

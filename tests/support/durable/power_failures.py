@@ -61,7 +61,8 @@ def cut_at_every_step(scenario: str, seed: int) -> int:
     """Raise an error if a promise is broken. Returns the number of steps."""
     print(f"replay: PYTHONPATH=tests python -m support.durable.power_failures {seed} {scenario}")
     work, start = SCENARIOS[scenario]
-    random, moments = Random(seed), run(work)
+    random = Random(seed)
+    moments = run(work)
     for names, data in ((1, 0), (0, 0), (0.5, 0.5), (0.8, 1)):
         for moment in moments:
             left = moment.after_power_failure(random, names=names, data=data)
@@ -153,7 +154,8 @@ def _state_at(index: int) -> dict[bytes, bytes]:
 
 
 def write_state(root: Path, promises: Promises) -> None:
-    wal, state = open_wal(root / "wal")[0], StateDirectory.open(root / "state", MAP_BYTES)
+    wal = open_wal(root / "wal")[0]
+    state = StateDirectory.open(root / "state", MAP_BYTES)
     with closing(wal), closing(state), pytest.MonkeyPatch.context() as patch:
         patch.setattr("dwcp_replica.durable.lmdb_writer.TRANSACTION_RECORDS_MAX", KEYS // 3)
 
@@ -191,7 +193,8 @@ async def _cut_log(compactor: LogCompactor, saved: int) -> None:
 def start_state(root: Path, promises: Promises) -> None:
     found, damage = read(root / "wal")
     assert damage is None or damage.harmless, damage
-    alarms, logger = BufferingHandler(100), logging.getLogger("dwcp_replica.durable")
+    alarms = BufferingHandler(100)
+    logger = logging.getLogger("dwcp_replica.durable")
     logger.addHandler(alarms)
     try:
         with closing(StateDirectory.open(root / "state", MAP_BYTES)) as state:

@@ -36,9 +36,11 @@ def main(seconds: int, seed: int | None, only: tuple[str, ...], replay: str | No
 
 def _run(report: Report, targets: tuple[str, ...], seed: int, seconds: int) -> None:
     """Give each target the same share of the time."""
-    spent_s, rounds = dict.fromkeys(targets, 0.0), Counter[str]()
+    spent_s = dict.fromkeys(targets, 0.0)
+    rounds = Counter[str]()
     while sum(spent_s.values()) < seconds:
-        target, began_s = min(spent_s, key=spent_s.__getitem__), time.monotonic()
+        target = min(spent_s, key=spent_s.__getitem__)
+        began_s = time.monotonic()
         run_round(report, f"{target}:{seed + rounds[target]}")
         spent_s[target] += time.monotonic() - began_s
         rounds[target] += 1

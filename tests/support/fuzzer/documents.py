@@ -89,7 +89,9 @@ def run(report: Report, draw: Random, *, large: bool) -> None:
 
 class _Round:
     def __init__(self, report: Report, draw: Random, *, large: bool) -> None:
-        self.report, self.draw, self.large = report, draw, large
+        self.report = report
+        self.draw = draw
+        self.large = large
         members = Members(others=AUTHORS)
         self.genesis = members.genesis
         self.authors = [signer(name) for name in AUTHORS]
@@ -126,7 +128,8 @@ class _Round:
 
     def edit(self, wide: Any = None) -> None:
         """Send one operation. With `wide`, it repeats an edit of that type."""
-        draw, parents = self.draw, self.parents()
+        draw = self.draw
+        parents = self.parents()
         first = self.prepare(parents, draw.choice((3, 1000, 60_000) if wide else (1, 3, 40)))
         kind = wide or draw.choice(FREQUENT)
         if not wide:
@@ -143,10 +146,12 @@ class _Round:
 
     def burst(self) -> None:
         """Send the same edits in many operations: all concurrent, or in a row in any order."""
-        draw, parents = self.draw, self.parents()
+        draw = self.draw
+        parents = self.parents()
         count = draw.choice((30, 300, 1100, 3000) if self.large else (30,))
         edits = (self.prepare(parents, 1), self.values.of(draw.choice(EDITS), extreme=0))
-        in_a_row, burst = draw.random() < 0.5, []
+        in_a_row = draw.random() < 0.5
+        burst = []
         for number in range(count):
             unique = Insert(self.path, "text", (ROOT, 0), right=True, content=str(number))
             before = [*parents, *burst[-1:]] if in_a_row else parents
@@ -185,7 +190,8 @@ class _Round:
     def collect(self) -> None:
         document = self.document
         with self.report.measure("compacting a document", None, exempt=always):
-            before, waiting = document.view(), len(document.held)
+            before = document.view()
+            waiting = len(document.held)
             document.collect(document.heads)
             _, state, _ = decode_image(document.image, self.rules.authors.cluster_version)
             assert state.view() == before, "an image keeps the content"
@@ -196,7 +202,8 @@ class _Round:
 
     def parents(self) -> list[_SignedOperation]:
         """Usually the heads. Without some of them, the operation is concurrent to others."""
-        draw, applied = self.draw, list(self.applied.values())
+        draw = self.draw
+        applied = list(self.applied.values())
         heads = [self.applied[name] for name in self.document.heads if name in self.applied][
             :MAX_HEADS
         ]
@@ -205,7 +212,8 @@ class _Round:
 
     def prepare(self, parents: Sequence[_SignedOperation], count: int) -> Insert:
         """Tell the generator what edits can refer to. Returns an insertion that must come first."""
-        draw, kind = self.draw, self.kinds[0]
+        draw = self.draw
+        kind = self.kinds[0]
         path = self.path if draw.random() < 0.8 else draw.choice(PATHS)
         counts = [count, *(parent.inserted[path, kind] for parent in parents)]
         runs = [(reference, count) for reference, count in enumerate(counts) if count]

@@ -89,7 +89,8 @@ class _Server:
             await stream.close()
         answer = stream.answers[0]
         if method.name == "Auth.Authenticate" and not isinstance(answer, Error):
-            self.tokens[request.name], answer.token = answer.token, ""
+            self.tokens[request.name] = answer.token
+            answer.token = ""
         return answer
 
 
@@ -134,8 +135,11 @@ class _Round:
     def __init__(
         self, report: Report, draw: Random, ours: _Server, theirs: _Server, *, large: bool
     ) -> None:
-        self.report, self.draw, self.large = report, draw, large
-        self.ours, self.theirs = ours, theirs
+        self.report = report
+        self.draw = draw
+        self.large = large
+        self.ours = ours
+        self.theirs = theirs
         self.values = Values(draw, draw.choice((65_536, 2**20, 2**21)) if large else 65_536)
         self.revision = 1
         self.leases = [1, 2]

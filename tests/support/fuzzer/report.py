@@ -75,7 +75,8 @@ class Report:
     def took(self, step: Step, spent_s: float, *, where: str = "") -> None:
         """Record the processor time of an operation. `where` is set if it was interrupted."""
         self.sent[step.kind] += 1
-        spent_s, exempt = spent_s / step.count, step.was_exempt
+        spent_s = spent_s / step.count
+        exempt = step.was_exempt
         if spent_s > self.slowest.get(exempt, (0.0, ""))[0]:
             self.slowest[exempt] = spent_s, f"{step.kind}, in round {self.round}"
         if where or (spent_s > self.limit_s and not exempt):
@@ -149,7 +150,10 @@ def _interrupt(*_: object) -> None:
 class _Brief(reprlib.Repr):
     def __init__(self) -> None:
         super().__init__()
-        self.maxlevel, self.maxtuple, self.maxlist, self.maxdict = 8, 4, 4, 12
+        self.maxlevel = 8
+        self.maxtuple = 4
+        self.maxlist = 4
+        self.maxdict = 12
         self.maxstring = 120
 
     def repr1(self, x: Any, level: int) -> str:

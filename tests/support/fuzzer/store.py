@@ -99,7 +99,9 @@ def run(report: Report, draw: Random, *, large: bool, kind: type[Round] | None =
 
 class Round:
     def __init__(self, report: Report, draw: Random, records: LmdbRecords, *, large: bool) -> None:
-        self.report, self.draw, self.large = report, draw, large
+        self.report = report
+        self.draw = draw
+        self.large = large
         rights = {"limited": draw.choice(LIMITED), "other": draw.choice((ALL_RIGHTS, *LIMITED))}
         self.members = Members(others=tuple(rights), rights=rights)
         genesis = self.members.genesis
@@ -112,7 +114,8 @@ class Round:
         self.trail = TrailCheck(self.store)
         self.clients = [client.key for client in genesis.clients]
         self.values = Values(draw, MAX_ENVELOPE_BYTES - 256 if large else 16_384)
-        self.kinds, self.orders = dealt(draw, KINDS + FREQUENT), dealt(draw, ORDERS)
+        self.kinds = dealt(draw, KINDS + FREQUENT)
+        self.orders = dealt(draw, ORDERS)
         self.stamp_ms = NOW_MS
         self.sessions: dict[bytes, tuple[int, int]] = {}
         """Each client's session, and its last sequence number."""
@@ -151,7 +154,8 @@ class Round:
 
     def learn(self) -> None:
         """Tell the generator which values mean something now."""
-        revision, record = self.store.revision, self.store.record
+        revision = self.store.revision
+        record = self.store.record
         revisions = (revision, revision, revision + 1, revision - 1, revision // 2, 2)
         self.values.known = dict.fromkeys(REVISIONS, revisions) | {
             "key": KEYS,
@@ -180,7 +184,8 @@ class Round:
         draw = self.draw
         count = draw.choice((0, 100, 3000, 30_000, 30_000, 250_000) if self.large else (0, 100))
         size_bytes = min(draw.choice((1, 1, 100, 10_000, 1_000_000)), 64 * 2**20 // max(count, 1))
-        value, keys = bytes(size_bytes if self.large else 1), draw.choice((count, count, 10, 1))
+        value = bytes(size_bytes if self.large else 1)
+        keys = draw.choice((count, count, 10, 1))
         lease = draw.choice((0, 0, 1))
         self.send([wire.LeaseGrantRequest(3600, number) for number in self.leases])
         each = max(1, min(MAX_ENVELOPE_OPERATIONS, 2**20 // (len(value) + 32)))
@@ -195,7 +200,8 @@ class Round:
 
     def request(self, given: Any = None) -> None:
         """Send an operation as a client or member that may send it. By default, draw one."""
-        draw, values = self.draw, self.values
+        draw = self.draw
+        values = self.values
         kind = next(self.kinds) if given is None else type(given)
         if kind in wire.MEMBER_KINDS:
             operation = given or values.of(kind, wide=draw.random() < 0.05)
@@ -259,7 +265,8 @@ class Round:
     def pull(self) -> None:
         if (pull := _decoded(self.values.of(Pull, wide=self.draw.random() < 0.1), Pull)) is None:
             return
-        keys, pull = self.store.key_store.keys, trimmed(pull)
+        keys = self.store.key_store.keys
+        pull = trimmed(pull)
         with self.report.measure("Pull", pull):
             read_page(
                 keys,
@@ -275,7 +282,8 @@ class Round:
 
     def order(self) -> None:
         """Check a SWITCH. If it is valid, run some requests in the next epoch."""
-        kind, record = next(self.orders), self.store.record
+        kind = next(self.orders)
+        record = self.store.record
         order = self.values.of(kind, wide=self.draw.random() < 0.1)
         scope = scope_of(self.genesis, record)
         if isinstance(order, AdminSwitch):
@@ -320,7 +328,8 @@ class Round:
         return replace(drawn, order=order)
 
     def version_switch(self) -> VersionSwitch:
-        record, offers = self.store.record, []
+        record = self.store.record
+        offers = []
         for number, key in enumerate(self.members.signers):
             offer = VersionOffer(record.epoch, record.version + 1, 0, number, bytes(64))
             signed = offer.signing_bytes(scope_of(self.genesis, record))
@@ -329,8 +338,11 @@ class Round:
 
     def sites_switch(self) -> SitesSwitch:
         """A valid first policy. Each site has one of the members, and one client."""
-        record, genesis, admin = self.store.record, self.genesis.hash(), self.members.admin
-        names, lists = tuple("wxyz"), []
+        record = self.store.record
+        genesis = self.genesis.hash()
+        admin = self.members.admin
+        names = tuple("wxyz")
+        lists = []
         lines = tuple(sites.Site(name, signer(name).public_key, "host:1") for name in names)
         prefix = sites.Prefix(self.draw.choice(("", "", "a")), self.draw.choice((0, 2**30)), names)
         policy = sites.Policy(1, lines, (prefix,), founder="w")

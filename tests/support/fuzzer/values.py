@@ -63,7 +63,8 @@ class Values:
 
     def of(self, shape: Any, *, wide: bool = False, extreme: float | None = None) -> Any:
         """A value of a type. `extreme` is the probability that a field gets an extreme value."""
-        draw, info = self._draw, info_of(shape)
+        draw = self._draw
+        info = info_of(shape)
         self._extreme = draw.choice((0, 0.03, 0.1, 0.3)) if extreme is None else extreme
         self._default = draw.choice((0.3, 0.7, 0.9))
         self._widths = draw.choice((1, 1, 2)) if wide else 0
@@ -114,7 +115,9 @@ class Values:
         return bool(is_needed) or self._draw.random() >= self._default
 
     def _sequence(self, info: Any, name: str, depth: int) -> Any:
-        draw, least, most = self._draw, info.min_length or 0, info.max_length
+        draw = self._draw
+        least = info.min_length or 0
+        most = info.max_length
         if self._widths and draw.random() < 0.6:
             self._widths -= 1
             count = draw.choice((draw.choice(WIDTHS), most or draw.choice((128, 2**20))))
@@ -124,7 +127,8 @@ class Values:
         return _joined(tuple, [self._value(info.item_type, name, depth + 1) for _ in range(count)])
 
     def _wide(self, info: Any, name: str, depth: int, count: int) -> tuple[Any, ...]:
-        outer, self._counting = self._counting, self._draw.choice((0, 0.3, 0.6))
+        outer = self._counting
+        self._counting = self._draw.choice((0, 0.3, 0.6))
         items = [self._value(info, name, depth) for _ in range(self._draw.choice((1, 1, 2)))]
         self._counting = outer
         size_bytes = max(len(msgspec.msgpack.encode(_at(item, count))) for item in items)
@@ -183,7 +187,8 @@ class Values:
         return self._leaf(info)
 
     def _length(self, info: Any) -> int:
-        least, most = info.min_length or 0, info.max_length
+        least = info.min_length or 0
+        most = info.max_length
         if most is not None:
             return self._draw.choice((least, most))
         is_huge = self._draw.random() < 0.05
@@ -268,7 +273,8 @@ def fits(info: Any, value: Any) -> bool:
             return type(value) is int and low <= value <= high
         case types.BytesType() | types.StrType():
             kind = bytes if isinstance(info, types.BytesType) else str
-            least, most = info.min_length or 0, info.max_length or INT64_MAX
+            least = info.min_length or 0
+            most = info.max_length or INT64_MAX
             return type(value) is kind and least <= len(value) <= most
         case types.TupleType():
             is_tuple = type(value) is tuple and len(value) == len(info.item_types)

@@ -20,7 +20,9 @@ class Etcd:
     """A server that can be killed and restarted. Its data and its log are in `directory`."""
 
     def __init__(self, directory: Path, *options: str, module: str = "etcd") -> None:
-        self._directory, self._options, self._module = directory, options, module
+        self._directory = directory
+        self._options = options
+        self._module = module
         self._peer, self.url = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
         self._process: asyncio.subprocess.Process | None = None
 

@@ -62,7 +62,8 @@ async def serving(
     client: Client, *, accounts: bool, limits: GatewayLimits | None = None
 ) -> AsyncIterator[tuple[Backend, GatewayMetrics]]:
     """Run a gateway for this client's cluster."""
-    backend, metrics = Backend(client, timeout_ms=TIMEOUT_MS), GatewayMetrics()
+    backend = Backend(client, timeout_ms=TIMEOUT_MS)
+    metrics = GatewayMetrics()
     backend.limits = limits or backend.limits
     runner = JsonServer(Backends(backend), metrics).runner()
     rpc = RpcServer(Backends(backend), metrics)

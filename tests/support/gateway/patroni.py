@@ -110,7 +110,8 @@ class Patroni:
 
     def __init__(self, programs: Path, endpoint: str) -> None:
         postgres = postgres_programs()
-        self._psql, self._patroni = postgres / "psql", programs
+        self._psql = postgres / "psql"
+        self._patroni = programs
         self.place = Path(tempfile.mkdtemp(prefix="dwcp-patroni-"))
         self.nodes = [Node(f"pg{at}", self.place, postgres, endpoint) for at in range(3)]
         if os.geteuid() == 0:

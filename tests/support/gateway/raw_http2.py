@@ -21,15 +21,18 @@ from dwcp_gateway.grpc.http2_headers import (
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.gateway.harness import Running
 
-PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
+PUT = "/etcdserverpb.KV/Put"
+RANGE = "/etcdserverpb.KV/Range"
 
 
 class RawClient:
     """A client that sends arbitrary frames."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
-        self._encoder, self._decoder = hpack.Encoder(), hpack.Decoder()
+        self.reader = reader
+        self.writer = writer
+        self._encoder = hpack.Encoder()
+        self._decoder = hpack.Decoder()
 
     def headers(self, path: str = RANGE, **more: str) -> bytes:
         fields = {

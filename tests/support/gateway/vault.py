@@ -22,14 +22,16 @@ class Vault:
     """The HTTP API of one server."""
 
     def __init__(self, address: str, log: Path) -> None:
-        self._address, self._log = address, log
+        self._address = address
+        self._log = log
         self.token = ""
         self.failures = 0
 
     def call(self, method: str, path: str, **body: Any) -> Any:
         """Return the answer's JSON. Repeats the call while the server is not ready for it."""
         data = json.dumps(body).encode() if body else None
-        url, headers = f"http://{self._address}/v1/{path}", {"X-Vault-Token": self.token}
+        url = f"http://{self._address}/v1/{path}"
+        headers = {"X-Vault-Token": self.token}
         answers = []
 
         def missing() -> str:

@@ -26,8 +26,10 @@ from typing import Any
 
 F_FULLFSYNC = 51
 OPEN_MAX = 10_240
-BOOT_SESSION, PROCESS = [1, 200], [1, 14, 1]
-open_path, read_link = Path.open, Path.readlink
+BOOT_SESSION = [1, 200]
+PROCESS = [1, 14, 1]
+open_path = Path.open
+read_link = Path.readlink
 
 
 def hide(owner: object, names: str) -> None:
@@ -82,7 +84,8 @@ def sysctl(numbers: Any, length: int, value: Any, size: Any, *_new: object) -> i
 
 
 def imitate_macos() -> None:
-    control, fsync = fcntl.fcntl, os.fsync
+    control = fcntl.fcntl
+    fsync = os.fsync
 
     def with_full_sync(fd: int, command: int, *rest: Any) -> Any:
         if command != F_FULLFSYNC:

@@ -246,7 +246,8 @@ class WatchedApiServer(ApiServer):
         *_, where, plural = request.path.split("/")
         place = (plural, where if "/namespaces/" in request.path else "", "")
         self.selectors[request.path] = request.query.get("labelSelector", "")
-        stream, before = web.StreamResponse(), dict[str, Object]()
+        stream = web.StreamResponse()
+        before = dict[str, Object]()
         await stream.prepare(request)
         while request.transport is not None:
             items = json.loads(self._list(place, request.query).text or "")["items"]
@@ -263,7 +264,8 @@ class WatchedApiServer(ApiServer):
 @asynccontextmanager
 async def serving_watches(kubeconfig: Path) -> AsyncIterator[WatchedApiServer]:
     """Run the server on a loopback port, and write a kubeconfig for it."""
-    server, app = WatchedApiServer(), web.Application()
+    server = WatchedApiServer()
+    app = web.Application()
     app.router.add_route("*", "/{path:.*}", server.answer)
     runner = web.AppRunner(app, shutdown_timeout=0.1, access_log=None)
     await runner.setup()

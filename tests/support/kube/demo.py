@@ -51,7 +51,8 @@ class Table:
 
 def demo(sandbox: Sandbox) -> None:
     """Run all steps, from an empty machine to a cluster that has lost two primaries."""
-    table, cluster = Table(), Cluster(sandbox, "default", "quickstart")
+    table = Table()
+    cluster = Cluster(sandbox, "default", "quickstart")
     table.step("Kubernetes, image, operator", lambda: product.up(sandbox))
     clear(cluster)
     table.step("apply until Available", lambda: apply(cluster), AVAILABLE_S_MAX)

@@ -52,7 +52,8 @@ class User:
 
     def __init__(self, cluster: Cluster, kubeconfig: Path, home: Path) -> None:
         self._sandbox = sandbox = cluster.sandbox
-        self.home, self.folder = home, home / "work"
+        self.home = home
+        self.folder = home / "work"
         self.folder.mkdir()
         self.kubeconfig = home / "config"
         self.kubeconfig.write_bytes(kubeconfig.read_bytes())
@@ -123,7 +124,8 @@ class Running:
     """A command that does not end by itself."""
 
     def __init__(self, process: subprocess.Popen[str], file: Path) -> None:
-        self.process, self._file = process, file
+        self.process = process
+        self._file = file
 
     def wait_for(self, text: str) -> str:
         """Wait until it has printed this text, and return all that it has printed."""

@@ -62,7 +62,8 @@ def allowed(schema: Schema) -> st.SearchStrategy[Any]:
         return st.from_regex(re.compile(schema["pattern"].replace("$", r"\Z")))
     match schema["type"]:
         case "integer":
-            low, high = schema.get("minimum", 1), schema.get("maximum", 31)
+            low = schema.get("minimum", 1)
+            high = schema.get("maximum", 31)
             return st.one_of(st.sampled_from([4, 7, 10]), st.integers(low - 1, high + 1))
         case "string":
             return st.text(alphabet="abc-./:1", min_size=0, max_size=12)

@@ -56,7 +56,8 @@ class KubeSite(Cluster):
 
     def wait_for_policy(self, version: int) -> None:
         def missing() -> str:
-            policy, ready = self.status().get("policy", {}), self.condition("Ready")
+            policy = self.status().get("policy", {})
+            ready = self.condition("Ready")
             is_done = policy.get("version") == version and ready["status"] == "True"
             return "" if is_done else f"policy {version} at {self.site}: {policy}, {ready}"
 
@@ -67,7 +68,8 @@ class KubeSite(Cluster):
         names = {f"ledger-{self.site}-{number}" for number in numbers}
 
         def missing() -> str:
-            pods, ready = self.pods().keys(), self.condition("Ready")
+            pods = self.pods().keys()
+            ready = self.condition("Ready")
             is_done = pods == names and ready["status"] == "True"
             return "" if is_done else f"{names}, not {[*pods]}: {ready}"
 
@@ -98,7 +100,8 @@ class KubeSite(Cluster):
 @contextmanager
 def kube_sites(sandbox: Sandbox, *names: str) -> Iterator[list[KubeSite]]:
     """Sites that have applied nothing yet. Their namespaces are removed after the block."""
-    run, ports = next(_RUNS), itertools.count(FIRST_PORT, 2 * SLOTS)
+    run = next(_RUNS)
+    ports = itertools.count(FIRST_PORT, 2 * SLOTS)
     sites = [KubeSite(sandbox, f"{name}-{run}", name, next(ports)) for name in names]
     for site in sites:
         product.make_namespace(sandbox, site.namespace)

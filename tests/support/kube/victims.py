@@ -16,7 +16,8 @@ def _find(*words: str) -> list[psutil.Process]:
 
     A local cluster or another sandbox with the same names may be running next to this one.
     """
-    processes, ours = [], f"/{Sandbox().layout.name}/"
+    processes = []
+    ours = f"/{Sandbox().layout.name}/"
     for process in psutil.process_iter():
         try:
             line = process.cmdline()

@@ -17,7 +17,8 @@ VIEWER = "dwcpclusters,pods,persistentvolumeclaims,configmaps"
 @contextmanager
 def installed(cluster: Cluster, image: str) -> Iterator[str]:
     """Run the console in the cluster's namespace. Yields its address for a browser."""
-    sandbox, (repository, _, tag) = cluster.sandbox, image.rpartition(":")
+    sandbox = cluster.sandbox
+    (repository, _, tag) = image.rpartition(":")
     files = authority(None, "test", utc()).issue("console", ["localhost"], utc())
     literals = [f"--from-literal={name}={data.decode()}" for name, data in files.items()]
     sandbox.kubectl("create", "secret", "generic", "console-tls", cluster.where, *literals)

@@ -14,7 +14,8 @@ from dwcp_gateway.migrate.stores import single_request
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.proto.kv_pb2 import KeyValue
 
-PREFIX, PREFIX_END = b"load/", b"load0"
+PREFIX = b"load/"
+PREFIX_END = b"load0"
 TICK_S = 0.01
 REST_S = 20
 
@@ -49,7 +50,8 @@ class Load:
 
     def worst_ms(self) -> float:
         """The longest wait for an answer since the last call."""
-        latencies_s, self.latencies_s = self.latencies_s, []
+        latencies_s = self.latencies_s
+        self.latencies_s = []
         return 1000 * max(latencies_s, default=0.0)
 
     async def all_seen(self) -> None:
@@ -68,7 +70,8 @@ class Load:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Send load to the proxy while the block runs, then wait for all answers."""
-        writer, watcher = GrpcChannel([self.address], timeout_s=20), GrpcChannel([self.address])
+        writer = GrpcChannel([self.address], timeout_s=20)
+        watcher = GrpcChannel([self.address])
         watching = asyncio.create_task(self._watch(watcher))
         async with asyncio.timeout(REST_S):
             await self.changed.wait()  # the watch is established
@@ -92,7 +95,8 @@ class Load:
 
     async def _pace(self, channel: GrpcChannel) -> None:
         loop = asyncio.get_running_loop()
-        began_s, read = loop.time(), 0
+        began_s = loop.time()
+        read = 0
         while True:
             passed_s = loop.time() - began_s
             while self.sent < passed_s * self.writes_per_s:

@@ -16,7 +16,8 @@ from support.peers.packages import conda_with
 from support.replica.ports import free_port
 from support.sandbox.shell import run, wait_until
 
-USER, PASSWORD = "tester", "only-for-tests"
+USER = "tester"
+PASSWORD = "only-for-tests"
 
 
 def certify(root: Path) -> None:
@@ -53,7 +54,8 @@ def s3_server(root: Path, iam: dict[str, Any] | None = None) -> Iterator[dict[st
     ports = {part: free_port() for part in ("master", "volume", "filer", "s3")}
     for part, port in ports.items():
         command += [f"-{part}.port={port}", f"-{part}.port.grpc={free_port()}"]
-    endpoint, authority = f"https://127.0.0.1:{ports['s3']}", (root / "tls.crt").read_text()
+    endpoint = f"https://127.0.0.1:{ports['s3']}"
+    authority = (root / "tls.crt").read_text()
     store = S3Store(
         "backups",
         endpoint=endpoint,

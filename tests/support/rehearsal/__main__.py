@@ -31,7 +31,8 @@ SHOWN_MAX: Final = 15
 
 def rehearse(customer: Customer, chosen: Collection[str]) -> None:
     """Run the chosen steps without a break. If there are none, spread all over an hour."""
-    recorder, hold_s = customer.recorder, QUICK_HOLD_S if chosen else HOLD_S
+    recorder = customer.recorder
+    hold_s = QUICK_HOLD_S if chosen else HOLD_S
     with recorder.monitoring():
         with recorder.load():
             began_s = time.monotonic()
@@ -62,7 +63,8 @@ def run(chosen: Collection[str]) -> None:
     shutil.rmtree(FOLDER, ignore_errors=True)
     FOLDER.mkdir(parents=True)
     provider = Provider()
-    sandbox, recorder = provider.sandbox, Recorder(provider.sandbox, TIMELINE)
+    sandbox = provider.sandbox
+    recorder = Recorder(provider.sandbox, TIMELINE)
     try:
         provider.up()
         os.environ["PATH"] = f"{sandbox.programs}:{os.environ['PATH']}"  # helm renders the operator

@@ -60,11 +60,13 @@ def write(client: dwcp.SyncClient) -> None:
     stop = threading.Event()
 
     def caller(service: str, pause_s: float) -> None:
-        name, wait_s = secrets.token_hex(8), 0.0
+        name = secrets.token_hex(8)
+        wait_s = 0.0
         while not stop.wait(wait_s):
             try:
                 emit("acknowledged", service, f"{name}={write_once(client, service, name)}")
-                name, wait_s = secrets.token_hex(8), pause_s
+                name = secrets.token_hex(8)
+                wait_s = pause_s
             except (OSError, HTTPException, errors.DWCPError) as error:
                 # No metric counts Busy, which comes from the client's own queue.
                 is_http = isinstance(error, HTTPError)

@@ -54,7 +54,8 @@ def operator(image: str) -> list[Object]:
     objects = list(yaml.safe_load_all(text))
     (deployment,) = (one for one in objects if one["kind"] == "Deployment")
     pod = deployment["spec"]["template"]["spec"]
-    pod["nodeSelector"], pod["containers"][0]["resources"] = HOME, PREFERRED
+    pod["nodeSelector"] = HOME
+    pod["containers"][0]["resources"] = PREFERRED
     return objects
 
 
@@ -63,7 +64,8 @@ def cluster() -> Object:
     blocks = BLOCK.findall((DOCS / "how-to" / "operations.md").read_text())
     resource = yaml.safe_load(next(text for language, text in blocks if language == "yaml"))
     spec = resource["spec"]
-    spec["storage"]["size"], spec["logRetention"] = "2Gi", "256Mi"
+    spec["storage"]["size"] = "2Gi"
+    spec["logRetention"] = "256Mi"
     for part in (spec, spec["gateway"]):
         part["resources"]["requests"]["cpu"] = "250m"
     spec["podTemplate"] = spec["gateway"]["podTemplate"] = {"spec": {"nodeSelector": POOL}}

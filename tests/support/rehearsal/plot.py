@@ -9,8 +9,14 @@ from typing import Final
 from support.rehearsal.judge import PAUSE_S_MAX
 from support.rehearsal.timeline import SERVICES, Period, Timeline
 
-WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 960, 490, 130, 930, 60, 446
-PANEL, ROW = 90, 22
+WIDTH = 960
+HEIGHT = 490
+LEFT = 130
+RIGHT = 930
+TOP = 60
+BOTTOM = 446
+PANEL = 90
+ROW = 22
 BLUE, GREEN, AMBER, RED, GRAY = "#0969da", "#8fd19e", "#f2cc60", "#cf222e", "#d0d7de"
 LABELS: Final = {"keys": "Python client", "shop": "Shop", "vault": "Vault"}
 FIELDS: Final = {"Available": "Available", "ready": "Members ready", "mode": "Mode"}

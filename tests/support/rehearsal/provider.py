@@ -129,7 +129,8 @@ class Provider:
     @contextmanager
     def slow_link(self, zone: str, mbit: int, one_way_s: float) -> Iterator[None]:
         """Slow down all traffic between the Pods of this zone and those of other nodes."""
-        nodes, matches = self._nodes(), []
+        nodes = self._nodes()
+        matches = []
         with ExitStack() as undo:
             for to in nodes:
                 device = f"dev {to.bridge}"

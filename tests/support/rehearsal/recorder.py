@@ -165,7 +165,8 @@ class Recorder:
     @contextmanager
     def monitoring(self) -> Iterator[None]:
         """Watch the resource and the members' exits, and scrape the metrics."""
-        stop, exits = threading.Event(), ExitWatch(self._sandbox)
+        stop = threading.Event()
+        exits = ExitWatch(self._sandbox)
 
         def scrape() -> None:
             while not stop.wait(SCRAPE_S):
@@ -214,7 +215,8 @@ class Recorder:
             list(pool.map(self._scrape, self._sandbox.get("pods", "--all-namespaces")["items"]))
 
     def _scrape(self, pod: dict[str, Any]) -> None:
-        name, component = pod["metadata"]["name"], pod["metadata"].get("labels", {}).get(COMPONENT)
+        name = pod["metadata"]["name"]
+        component = pod["metadata"].get("labels", {}).get(COMPONENT)
         if component == "gateway" or pod["metadata"]["namespace"] == "dwcp-system":
             self._note_crashes(pod)
         port = {"member": CLIENT_PORT, "gateway": PROBES_PORT}.get(component)
@@ -224,7 +226,8 @@ class Recorder:
             http.sock = self._sandbox.connect(address, port)
             if component == "member":
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-                context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+                context.check_hostname = False
+                context.verify_mode = ssl.CERT_NONE
                 http.sock = context.wrap_socket(http.sock)
             http.request("GET", "/metrics")
             self.take_metrics(component, name, http.getresponse().read().decode())

@@ -195,7 +195,8 @@ def _rotate_members_and_admin(customer: Customer) -> None:
 
 def _rotate_clients(customer: Customer) -> None:
     """Running programs move to a second client. The other keys are replaced in place."""
-    spec, busy = customer.spec, ("web", "shop")
+    spec = customer.spec
+    busy = ("web", "shop")
     spec["clients"] += [
         client | {"name": f"{client['name']}-2"}
         for client in spec["clients"]
@@ -236,7 +237,8 @@ def _replace_file(customer: Customer, secret: str, file: str, *command: str) -> 
 
 def restore(customer: Customer, hold_s: float) -> None:
     """Take a last backup, delete the cluster with its volumes and keys, and restore it."""
-    store, old = customer.backups, customer.status()
+    store = customer.backups
+    old = customer.status()
     _wait_for_archive(customer)
     customer.wait_for_backup(store)
     customer.kubectl("delete", "dwcpbackup", store)

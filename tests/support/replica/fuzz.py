@@ -62,7 +62,8 @@ def table(tallies: dict[str, Tally], seed: int, seconds: float, at: str) -> str:
 @click.option("--write", type=click.Path(path_type=Path), help="Put the table into this page.")
 def main(frames: int, seed: int, write: Path | None) -> None:
     """Mutate frames of every kind; stop at the first that does harm."""
-    began_s, at = time.monotonic(), commit()
+    began_s = time.monotonic()
+    at = commit()
     tallies = {"a member": Tally(frames), "a stranger": Tally(frames)}
     between_members(tallies["a member"], seed)
     from_strangers(tallies["a stranger"], seed)

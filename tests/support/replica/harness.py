@@ -611,7 +611,8 @@ class Tasks:
         self.limits = limits or NodeLimits()
         self._make_hooks = make_hooks
         self._log_bytes = log_bytes
-        self._directory, self._count = directory, count
+        self._directory = directory
+        self._count = count
         self.genesis: SignedGenesis
         self.places = [Place.make(directory, number) for number in range(count)]
         self.client = Ed25519Signer.generate()

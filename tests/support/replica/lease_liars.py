@@ -53,7 +53,8 @@ def _make_it_lie(liar: RunningReplica, lie: str) -> None:
     """Change what the member's engine hears."""
     core: Any = liar.engine.core
     honest: Callable[[object], Ready] = core.step
-    began_ms, clock_ms = core_of(core).now_ms, core_of(core).clock.ms
+    began_ms = core_of(core).now_ms
+    clock_ms = core_of(core).clock.ms
     hold_s = 0.9 * liar.record.settings.request_timeout_ms / 1000
     released: set[bytes] = set()
     sequences = count(10**6)
@@ -110,7 +111,8 @@ async def measure(directory: Path, protocol: Protocol, lie: str, ttl_s: int) -> 
         cluster.operator.protocol = protocol
         await cluster.bootstrap(Settings())
         members = [cluster.running[place.name].running for place in cluster.places]
-        liar, honest = members[0], members[1]
+        liar = members[0]
+        honest = members[1]
         assert liar is not None
         assert honest is not None
         async with Client.connect(cluster.genesis.record, cluster.client) as client:

@@ -47,7 +47,8 @@ def list_of(policy: Policy, site: str, member: SiteMember) -> SiteList:
 
 
 def sites_genesis() -> EpochRecord:
-    policy, lists = policy_of(NAMES), []
+    policy = policy_of(NAMES)
+    lists = []
     for site in NAMES:
         key = signer(f"member of {site}").public_key
         member = Member(f"test-{site}-0", key, key, f"{site}:1", f"https://{site}:2")

@@ -105,14 +105,18 @@ async def measure(
                 return Cost(took, size, await reported("epoch", "view") == views)
 
             async with Client.from_directory(root, deadline_ms=90_000) as client:
-                links.rate_bps, links.delay_s, links.carried_bytes = mbit * MB, rtt_ms / 2000, 0
+                links.rate_bps = mbit * MB
+                links.delay_s = rtt_ms / 2000
+                links.carried_bytes = 0
                 await client.put("first", "1")
-                views, began_s = await reported("epoch", "view"), time.monotonic()
+                views = await reported("epoch", "view")
+                began_s = time.monotonic()
                 assert views == {(0, 1)}
                 await asyncio.gather(*(client.put(f"k{n}", os.urandom(MB)) for n in range(puts)))
                 burst = await cost(began_s, 3)
             records = RecordChain(genesis.record, Ed25519Verifier())
             members = (*records.current.members[:3], await operator.invite(new, genesis, records))
-            links.carried_bytes, began_s = 0, time.monotonic()
+            links.carried_bytes = 0
+            began_s = time.monotonic()
             await operator.post(places, operator.order(records, members, is_learning=True))
             return burst, await cost(began_s, 1, new)

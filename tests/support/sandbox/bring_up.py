@@ -91,7 +91,8 @@ def record_for(sandbox: Sandbox, nodes: int, volumes: int) -> record.Record:
     if stored is None:
         tunables, absent = record.machine_before()
     else:
-        tunables, absent = stored.tunables, stored.absent
+        tunables = stored.tunables
+        absent = stored.absent
     programs = str(binaries.directory(sandbox.cache))
     return record.Record(
         nodes, volumes, programs, sandbox.layout.stack, tunables=tunables, absent=absent

@@ -19,7 +19,9 @@ class Containers(ExitStack):
 
     def __init__(self, images: Images, tag: str, folder: Path, names: Sequence[str]) -> None:
         super().__init__()
-        self._images, self._tag, self._folder = images, tag, folder
+        self._images = images
+        self._tag = tag
+        self._folder = folder
         self._runc = ["runc", f"--root={folder}/runc"]
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self.addresses = {name: f"192.0.2.{at}" for at, name in enumerate(("host", *names), 1)}
@@ -61,7 +63,8 @@ class Containers(ExitStack):
         (network,) = (one for one in spec["linux"]["namespaces"] if one["type"] == "network")
         network["path"] = f"/run/netns/{_id(name)}"
         for volume in service.get("volumes", ()):
-            source, target = self._folder / f"volume-{volume['source']}", volume["target"]
+            source = self._folder / f"volume-{volume['source']}"
+            target = volume["target"]
             if not source.exists():  # a new volume gets its owner from the image
                 run(["cp", "-a", f"{root}{target}", source])
             mount = {"source": str(source), "destination": target, "options": ["bind"]}

@@ -85,7 +85,8 @@ class _Workload:
     """Draws requests that fit the present state of a store."""
 
     def __init__(self, dice: _Dice, store: Store) -> None:
-        self._dice, self._store = dice, store
+        self._dice = dice
+        self._store = store
         lengths = dice.pick((0,), (0, 130), (0, 0, 130, 507, 1100))  # LMDB allows 511 bytes
         self._keys = [
             prefix + b"x" * dice.choice(lengths) + b"%d" % number
@@ -97,7 +98,8 @@ class _Workload:
         self._sent: list[Envelope] = []
 
     def batch(self) -> Batch:
-        dice, index = self._dice, self._store.applied_index + 1
+        dice = self._dice
+        index = self._store.applied_index + 1
         if index == 1:
             opening = EnvelopeBody(0, 0, 0, (ops.OpenSession(bytes(16), NOW_MS),))
             return Batch(NOW_MS, tuple(_envelope(client, opening) for client in _CLIENTS))
@@ -128,7 +130,8 @@ class _Workload:
         )
 
     def _request(self) -> Envelope:
-        dice, session = self._dice, self._dice.randint(1, len(_CLIENTS))
+        dice = self._dice
+        session = self._dice.randint(1, len(_CLIENTS))
         self._sequences[session] += 1
         sequence = self._sequences[session]
         kinds = (self._write, self._write, self._many_puts, self._txn, self.read, self._other)
@@ -144,7 +147,8 @@ class _Workload:
         return ops.PutRequest(key, self._dice.randbytes(self._dice.pick(0, 3, 3, 300, 1100)), lease)
 
     def _write(self) -> Any:
-        dice, key = self._dice, self._dice.choice(self._keys)
+        dice = self._dice
+        key = self._dice.choice(self._keys)
         return dice.pick(
             self._put(key, 0),
             self._put(key, dice.pick(1, 2)),
@@ -193,10 +197,13 @@ class _Copy:
 
     def __init__(self, store: Store) -> None:
         store.on_error(reraise)
-        self.store, self.checkpoints = store, CheckpointStore(store)
+        self.store = store
+        self.checkpoints = CheckpointStore(store)
 
     def execute(self, record: EpochRecord, batch: Batch, between: Callable[[], None]) -> _Result:
-        store, answers, costs = self.store, [], []
+        store = self.store
+        answers = []
+        costs = []
         if store.record.epoch != record.epoch:
             store.enter(record)
         meter = store.key_store.meter
@@ -213,7 +220,8 @@ class _Copy:
 class _Comparison:
     def __init__(self, dice: _Dice, path: Path, keys: KeyLimits) -> None:
         self.counts: Counter[str] = Counter()
-        self._dice, self._path = dice, path
+        self._dice = dice
+        self._path = path
         self._genesis = self._record = replace(GENESIS, encoded_settings=dice.settings().encoded())
         self._limits = StoreLimits(
             envelope_budget=dice.pick(400, 70_000), entry_budget=dice.pick(900, 200_000), keys=keys
@@ -224,7 +232,8 @@ class _Comparison:
         self._start()
 
     def run(self) -> None:
-        dice, calm = self._dice, self._calm
+        dice = self._dice
+        calm = self._calm
         while len(self._log) < ENTRIES:
             missed = dice.randint(2, 15) if dice.chance(0.08) else 1
             for _ in range(missed):
@@ -266,9 +275,11 @@ class _Comparison:
         self.counts["restarts"] += 1
 
     def _transfer(self) -> None:
-        source, target = self._calm.checkpoints, self._disturbed.checkpoints
+        source = self._calm.checkpoints
+        target = self._disturbed.checkpoints
         view = source.shown(source.saved)
-        ranges, digest = view.table().ranges, view.table().digest
+        ranges = view.table().ranges
+        digest = view.table().digest
         target.begin_transfer((source.saved, digest))
         for wanted in self._dice.sample(ranges, len(ranges)):
             if target.align([wanted]) != [wanted]:
@@ -287,7 +298,8 @@ class _Comparison:
     def _catch_up(self) -> None:
         copy = self._disturbed
         for record, batch, wanted in self._log[copy.store.applied_index :]:
-            result, index = copy.execute(record, batch, self._disturb), copy.store.applied_index
+            result = copy.execute(record, batch, self._disturb)
+            index = copy.store.applied_index
             for name, one, other in zip(result._fields, result, wanted, strict=True):
                 assert one == other, f"the copies differ in their {name} at entry {index}"
             if self._dice.chance(0.4):

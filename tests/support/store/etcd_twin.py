@@ -75,7 +75,8 @@ class Twin:
             self.execute(LeaseRevokeRequest(id_))
 
     def execute(self, operation: Any) -> Any:
-        now, changes = dict(self.snapshots[-1]), []
+        now = dict(self.snapshots[-1])
+        changes = []
         if isinstance(operation, TxnRequest):
             for item in self.taken(operation, now):
                 if isinstance(item, RangeRequest) and 0 != item.revision < self.compacted:

@@ -23,7 +23,8 @@ PUT = PutRequest(b"k", b"v")
 
 def scenario(driver: Driver) -> None:
     """A little of everything that changes state."""
-    alice, bob = driver.open(), driver.open(BOB)
+    alice = driver.open()
+    bob = driver.open(BOB)
     for i in range(1, 90):
         driver.one(
             envelope(alice, i, PutRequest(b"k%d" % (i % 7), b"v%d" % i), acked=max(0, i - 5))

@@ -108,7 +108,8 @@ def check(operation: Any) -> Any:
     return rule and rule(operation, WorkMeter())
 
 
-ADMIN, USER = bytes([1]) * 32, bytes([2]) * 32
+ADMIN = bytes([1]) * 32
+USER = bytes([2]) * 32
 
 
 def enter_clients(store: KeyStore, rights: ClientRights = NO_RIGHTS) -> KeyStore:

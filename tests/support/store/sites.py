@@ -67,7 +67,8 @@ class SitesStore(Driver):
         self.genesis = replace(
             GENESIS, clients=(ClientIdentity("paris", key_of("paris"), ALL_RIGHTS),)
         )
-        self.records, self._limits = Flaky(), limits
+        self.records = Flaky()
+        self._limits = limits
         self.store = Store(self.genesis, limits, records=self.records)
         self._machine = machine
         self.store.enter(with_machine(self.genesis, machine))

@@ -25,7 +25,8 @@ class SmallStore(Driver):
         self.limits = StoreLimits(keys=limits or KeyLimits())
         self.store = Store(self.genesis, self.limits, records=MemoryRecords())
         self.store.on_error(reraise)
-        self._session, self._sequence = self.open(), 0
+        self._session = self.open()
+        self._sequence = 0
 
     @property
     def quota(self) -> Quota:

@@ -47,7 +47,9 @@ class TrailCheck:
         self._rows_before_step = 0
         store.trail.record = self._listen
         store.trail.undone = self._take_back
-        self._store, self._revision, self._checked = store, store.revision, 0
+        self._store = store
+        self._revision = store.revision
+        self._checked = 0
 
     def _listen(self, request: Request, step: Callable[[], object]) -> object:
         self._rows_before_step = len(self.rows)
@@ -61,8 +63,10 @@ class TrailCheck:
 
     def matches_events(self, signer: bytes) -> None:
         """Check the rows since the last call, which one envelope has added."""
-        store, keys = self._store, self._store.key_store.keys
-        rows, start = self.rows[self._checked :], max(self._revision + 1, keys.head.compacted)
+        store = self._store
+        keys = self._store.key_store.keys
+        rows = self.rows[self._checked :]
+        start = max(self._revision + 1, keys.head.compacted)
         before, self._revision, self._checked = self._revision, store.revision, len(self.rows)
         names = {one.key: one.name for one in store.record.clients}
         events = keys.events((start, 0), store.revision + 1)

@@ -24,7 +24,8 @@ class TestFilter:
         assert len(filter_.bits) <= 3000 * BITS_PER_ENTRY // 8 + 1
 
     def test_another_salt_gives_other_false_positives(self) -> None:
-        held, others = self.names(500, "held"), self.names(20_000, "other")
+        held = self.names(500, "held")
+        others = self.names(20_000, "other")
         first = filter_of(held, 1)
         colliding = [name for name in others if may_hold(first, name)][:20]
         assert len(colliding) >= 5

@@ -12,7 +12,8 @@ from dwcp.wire.documents.gossip import Processed, decode_client_gossip
 from dwcp.wire.documents.operations import SyncMessage
 from support.crdt.people import document, rules, signers
 
-A_TO_B, B_TO_A = 1, 2
+A_TO_B = 1
+B_TO_A = 2
 
 
 class Pair:

@@ -32,7 +32,8 @@ def outbox() -> Outbox:
 
 
 def test_f_plus_one_receipts_make_an_operation_safe() -> None:
-    box, operation = outbox(), edited()
+    box = outbox()
+    operation = edited()
     box.add(operation)
     assert box.unsafe() == [operation]
     assert [box.receive(receipt(operation, member)) for member in (5, 0, 2)] == [False, False, True]
@@ -41,7 +42,8 @@ def test_f_plus_one_receipts_make_an_operation_safe() -> None:
 
 
 def test_one_member_counts_once() -> None:
-    box, operation = outbox(), edited()
+    box = outbox()
+    operation = edited()
     box.add(operation)
     for _ in range(5):
         assert not box.receive(receipt(operation, 1))
@@ -52,7 +54,8 @@ def test_one_member_counts_once() -> None:
     "changes", [{"sig": bytes(64)}, {"member": 6}, {"member": 7}, {"epoch": 5}, {"document": "x"}]
 )
 def test_an_invalid_receipt_does_not_count(changes: dict[str, object]) -> None:
-    box, operation = outbox(), edited()
+    box = outbox()
+    operation = edited()
     box.add(operation)
     for member in (0, 1):
         box.receive(receipt(operation, member))
@@ -61,14 +64,17 @@ def test_an_invalid_receipt_does_not_count(changes: dict[str, object]) -> None:
 
 
 def test_a_receipt_for_another_operation_does_not_count() -> None:
-    box, operation, other = outbox(), edited(), edited("notes2")
+    box = outbox()
+    operation = edited()
+    other = edited("notes2")
     box.add(operation)
     assert not any(box.receive(receipt(other, member)) for member in range(7))
     assert box.unsafe() == [operation]
 
 
 def test_receipts_of_an_earlier_epoch_do_not_count() -> None:
-    box, operation = outbox(), edited()
+    box = outbox()
+    operation = edited()
     box.add(operation)
     for member in (0, 1):
         box.receive(receipt(operation, member))
@@ -93,7 +99,8 @@ def test_the_outbox_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     [(5, "Byzantine", 2), (6, "Byzantine", 3), (3, "Crash", 2), (5, "Crash", 3)],
 )
 def test_a_safe_operation_outlives_all_that_may_be_down(n: int, trust: str, needed: int) -> None:
-    box, operation = Outbox("notes", replace(voters(n), trust=trust), Ed25519Verifier()), edited()
+    box = Outbox("notes", replace(voters(n), trust=trust), Ed25519Verifier())
+    operation = edited()
     box.add(operation)
     made_safe = [box.receive(receipt(operation, member)) for member in range(n)]
     assert made_safe.index(True) + 1 == needed

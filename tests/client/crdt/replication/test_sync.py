@@ -69,7 +69,8 @@ def assert_equal(a: Document, b: Document) -> None:
 
 def branches(common: int, left: int, right: int) -> tuple[Document, Document]:
     """Two replicas with a common history, each with some operations of its own."""
-    a, b = document(), document()
+    a = document()
+    b = document()
     for _ in range(common):
         b.receive(typed(a, 0))
     for _ in range(left):
@@ -133,7 +134,8 @@ def test_only_what_differs_is_sent() -> None:
 
 
 def test_messages_are_bounded() -> None:
-    a, b = document(), document()
+    a = document()
+    b = document()
     for _ in range(12):
         typed(a, 0, "y" * 60_000)
     pair = Pair(a, b)
@@ -147,7 +149,8 @@ def test_messages_are_bounded() -> None:
 @pytest.mark.thorough
 def test_a_receiver_is_silent_until_a_stream_ends() -> None:
     """Sending a summary after each message would rebuild the whole filter each time."""
-    a, b = document(), document()
+    a = document()
+    b = document()
     for _ in range(12):
         typed(a, 0, "y" * 60_000)
     pair = Pair(a, b)
@@ -164,7 +167,8 @@ def test_a_receiver_is_silent_until_a_stream_ends() -> None:
 
 @pytest.mark.thorough
 def test_an_interrupted_transfer_resumes_on_a_new_connection() -> None:
-    a, b = document(), document()
+    a = document()
+    b = document()
     for _ in range(12):
         typed(a, 0, "y" * 60_000)
     first = Pair(a, b)
@@ -263,7 +267,8 @@ class TestLiars:
     @pytest.mark.thorough
     def test_operations_without_predecessors_wait_within_a_limit(self) -> None:
         """A liar withholds the first operation and sends the rest. Memory use stays bounded."""
-        a, b = document(), document()
+        a = document()
+        b = document()
         operations = [typed(a, 0) for _ in range(HELD_PER_AUTHOR_MAX + 50)]
         state = SyncState()
         receive(b, state, SyncMessage(b.name, None, tuple(operations[1:])))
@@ -276,8 +281,10 @@ class TestLiars:
     @pytest.mark.thorough
     def test_a_thousand_invented_predecessors_do_not_hide_a_real_one(self) -> None:
         """Requests by hash are divided among the authors. Otherwise b would never ask."""
-        honest, b = document(), document()
-        first, second = typed(honest, 1), typed(honest, 1)
+        honest = document()
+        b = document()
+        first = typed(honest, 1)
+        second = typed(honest, 1)
         for number in range(HELD_PER_AUTHOR_MAX):
             past = (number + 1).to_bytes(32, "big")
             body = OperationBody("notes", 0, 1, 2, 0, (past,), (), 0, 0, b"x" * 20, ())
@@ -293,7 +300,8 @@ class TestLiars:
         assert first.hash() in message.summary.need
 
     def test_a_message_of_another_document_is_refused(self) -> None:
-        a, b = document("one"), document("two")
+        a = document("one")
+        b = document("two")
         typed(a, 0)
         message = SyncMessage("one", None, tuple(a.operations()))
         assert receive(b, SyncState(), message).refused == ("document",)
@@ -302,7 +310,9 @@ class TestLiars:
 
 def test_honest_replicas_converge_despite_selective_sending() -> None:
     """A liar sends a different half to each of two honest replicas, which then sync."""
-    liar, a, b = document(), document(), document()
+    liar = document()
+    a = document()
+    b = document()
     first = [typed(liar, 0) for _ in range(5)]
     fork = document()
     for operation in first[:2]:
@@ -348,7 +358,8 @@ def test_an_operation_hidden_by_a_false_positive_is_requested_by_hash(followers:
 
     b does not know a's epoch and cannot accept a's operations, so it depends on a's filter.
     """
-    a, b = document(members=Members(newest=1)), document(members=Members(newest=0))
+    a = document(members=Members(newest=1))
+    b = document(members=Members(newest=0))
     for _ in range(5):
         b.receive(typed(a, 0))
     for _ in range(12):

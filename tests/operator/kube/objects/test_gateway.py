@@ -39,10 +39,8 @@ def test_a_gateway_does_not_have_the_members_label() -> None:
 
 
 def test_users_need_a_certificate_unless_the_gateway_is_anonymous() -> None:
-    closed, opened = (
-        container(deployment_of(gateway={}))["args"],
-        container(deployment_of(**READER))["args"],
-    )
+    closed = container(deployment_of(gateway={}))["args"]
+    opened = container(deployment_of(**READER))["args"]
     assert "--tls-client-authority" in closed
     assert "--tls-client-authority" not in opened
     assert all("--tls-key" in arguments for arguments in (closed, opened))
@@ -83,10 +81,8 @@ def test_no_gateway_runs_during_hibernation() -> None:
 
 
 def test_gateway_pods_are_restricted_and_probed_without_tls() -> None:
-    pod, gateway = (
-        deployment_of(gateway={})["spec"]["template"]["spec"],
-        container(deployment_of(gateway={})),
-    )
+    pod = deployment_of(gateway={})["spec"]["template"]["spec"]
+    gateway = container(deployment_of(gateway={}))
     assert pod["automountServiceAccountToken"] is False
     assert pod["securityContext"]["runAsNonRoot"] is True
     assert gateway["securityContext"]["readOnlyRootFilesystem"] is True

@@ -12,7 +12,8 @@ def test_the_cluster_id_is_the_uid_or_the_adopted_id() -> None:
 
 
 def test_a_new_cluster_of_the_same_name_shares_no_volume_key_or_token() -> None:
-    old, new = subject(), subject(uid="aaaaaaaa-89ab-4cde-8f01-23456789abcd")
+    old = subject()
+    new = subject(uid="aaaaaaaa-89ab-4cde-8f01-23456789abcd")
     for name in ("admin_secret", "site_secret", "genesis_map"):
         assert getattr(old, name) != getattr(new, name)
     for member in old.members:

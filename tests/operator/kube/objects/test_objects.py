@@ -31,7 +31,8 @@ def owned_by(owners: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def test_reclaim_follows_the_resource_in_both_directions() -> None:
-    keep, remove = subject(), subject(storage={"reclaim": "Delete"})
+    keep = subject()
+    remove = subject(storage={"reclaim": "Delete"})
     assert storage.reclaim_patch(keep, owned_by([])) is None
     assert storage.reclaim_patch(remove, owned_by([remove.owner()])) is None
     owned = storage.reclaim_patch(remove, owned_by([]))

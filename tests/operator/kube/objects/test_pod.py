@@ -33,7 +33,8 @@ def container(body: dict[str, Any]) -> dict[str, Any]:
 
 
 def test_the_restricted_pod_security_standard_is_met() -> None:
-    spec, inner = pod_of()["spec"], container(pod_of())
+    spec = pod_of()["spec"]
+    inner = container(pod_of())
     assert spec["securityContext"]["runAsNonRoot"] is True
     assert spec["securityContext"]["runAsUser"] > 0
     assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}

@@ -40,7 +40,8 @@ def holder(server: ApiServer) -> str:
 
 async def test_only_one_of_two_candidates_acquires_the_lease(clock: Clock) -> None:
     async with serving() as (server, api):
-        first, second = make(api, "a", clock), make(api, "b", clock)
+        first = make(api, "a", clock)
+        second = make(api, "b", clock)
         waits = {asyncio.create_task(e.acquire()) for e in (first, second)}
         done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED, timeout=20)
         assert len(done) == 1
@@ -52,9 +53,11 @@ async def test_only_one_of_two_candidates_acquires_the_lease(clock: Clock) -> No
 
 async def test_a_lease_that_is_renewed_is_never_taken(clock: Clock) -> None:
     async with serving() as (_, api):
-        first, second = make(api, "a", clock), make(api, "b", clock)
+        first = make(api, "a", clock)
+        second = make(api, "b", clock)
         await first.acquire()
-        hold, wait = asyncio.create_task(first.hold()), asyncio.create_task(second.acquire())
+        hold = asyncio.create_task(first.hold())
+        wait = asyncio.create_task(second.acquire())
         while clock.now_s < 2 * elector.DURATION_S:
             await clock.advance(2, first, second)
         assert not hold.done()
@@ -67,7 +70,8 @@ async def test_a_lease_that_is_renewed_is_never_taken(clock: Clock) -> None:
 
 async def test_a_silent_holder_stops_acting_before_another_begins(clock: Clock) -> None:
     async with serving() as (server, api):
-        first, second = make(api, "a", clock), make(api, "b", clock)
+        first = make(api, "a", clock)
+        second = make(api, "b", clock)
         await first.acquire()
         assert not await second.try_acquire()
         await clock.advance(elector.DURATION_S - 1)
@@ -115,7 +119,8 @@ async def test_a_lease_that_is_released_or_has_our_identity_is_acquired_at_once(
     clock: Clock,
 ) -> None:
     async with serving() as (_, api):
-        first, second = make(api, "a", clock), make(api, "b", clock)
+        first = make(api, "a", clock)
+        second = make(api, "b", clock)
         await first.acquire()
         await make(api, "a", clock).acquire()  # the same container, started again
         await first.release()

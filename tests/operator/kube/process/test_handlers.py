@@ -84,7 +84,8 @@ async def test_a_standby_only_watches_and_a_holder_that_loses_the_lease_exits(
     metadata = {"namespace": LEASE[1], "name": LEASE[2]}
     lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata}
     server.put("leases", {**lease, "spec": other})
-    server.forbidden, port = {"gone"}, free_port()
+    server.forbidden = {"gone"}
+    port = free_port()
     variables = {"DWCP_NAMESPACES": "gone,shop", "DWCP_LIVENESS_PORT": str(port)}
     async with operator("dwcp_operator", **variables) as process, aiohttp.ClientSession() as http:
         watches = len(OWNED + RESOURCES)
@@ -114,7 +115,8 @@ async def test_definitions_that_are_installed_later_are_watched(server: WatchedA
 async def test_an_operator_that_starts_during_an_outage_is_alive_and_recovers(
     server: WatchedApiServer,
 ) -> None:
-    server.away, port = True, free_port()
+    server.away = True
+    port = free_port()
     started = operator("dwcp_operator", DWCP_LIVENESS_PORT=str(port))
     async with started as process, aiohttp.ClientSession() as http:
         ports = psutil.Process(process.pid).net_connections
@@ -141,7 +143,8 @@ def test_our_own_status_starts_no_round_but_every_change_of_an_object_does() -> 
 @pytest.mark.slow
 async def test_objects_that_arrive_at_start_up_are_indexed_together() -> None:
     """One by one, kopf would wake each of them for every later one."""
-    first_lists, tasks = FirstLists(), []
+    first_lists = FirstLists()
+    tasks = []
     for _ in range(3):
         tasks.append(asyncio.create_task(first_lists.wait()))
         await asyncio.sleep(0)

@@ -64,7 +64,8 @@ async def running(loops: Loops, rounds: Rounds, *names: Name) -> AsyncIterator[N
 
 
 async def test_changes_share_one_round_that_reads_everything() -> None:
-    loops, rounds = Loops(OperatorMetrics()), Rounds()
+    loops = Loops(OperatorMetrics())
+    rounds = Rounds()
     async with running(loops, rounds, DEMO):
         for version in "123":
             loops.notice(DEMO, ["a", version])
@@ -76,14 +77,17 @@ async def test_changes_share_one_round_that_reads_everything() -> None:
 
 
 async def test_the_loop_of_a_deleted_resource_is_closed_and_forgotten() -> None:
-    loops, rounds = Loops(OperatorMetrics()), Rounds(None)
+    loops = Loops(OperatorMetrics())
+    rounds = Rounds(None)
     await loops.run(DEMO, rounds)
     assert rounds.closed == rounds.asked == 1
     assert not loops._running
 
 
 async def test_a_recreated_resource_waits_for_the_loop_of_the_deleted_one() -> None:
-    loops, old, new = Loops(OperatorMetrics()), Rounds(60.0, None), Rounds()
+    loops = Loops(OperatorMetrics())
+    old = Rounds(60.0, None)
+    new = Rounds()
     async with running(loops, old, DEMO), running(loops, new, DEMO):
         assert (old.asked, old.closed) == (2, 1)
 
@@ -94,7 +98,8 @@ def is_alive(loops: Loops) -> bool:
 
 async def test_health_fails_while_a_round_does_not_end() -> None:
     now = [1000.0]
-    loops, rounds = Loops(OperatorMetrics(), lambda: now[0]), Rounds()
+    loops = Loops(OperatorMetrics(), lambda: now[0])
+    rounds = Rounds()
     rounds.hangs = asyncio.Event()
     async with running(loops, rounds, DEMO):
         now[0] += AGE_S_MAX - 1
@@ -138,7 +143,8 @@ async def test_a_lasting_refusal_is_shown_but_an_outage_is_not(
 
 
 async def test_endless_events_start_a_limited_number_of_rounds() -> None:
-    loops, rounds = Loops(OperatorMetrics(), lambda: 0.0), Rounds()
+    loops = Loops(OperatorMetrics(), lambda: 0.0)
+    rounds = Rounds()
     async with running(loops, rounds, DEMO):
         for version in range(50 * pace.WAKES_BURST):
             loops.notice(DEMO, [str(version)])
@@ -161,7 +167,8 @@ async def test_a_loop_starts_again_after_a_404_until_kopf_has_seen_the_deletion(
 
 @pytest.mark.slow
 async def test_a_failed_round_is_tried_again_with_everything_read() -> None:
-    loops, rounds = Loops(OperatorMetrics()), Rounds(ApiError("GET", 0, "NoAnswer", "away"), None)
+    loops = Loops(OperatorMetrics())
+    rounds = Rounds(ApiError("GET", 0, "NoAnswer", "away"), None)
     await loops.run(DEMO, rounds)
     assert (rounds.asked, rounds.touched) == (2, 1)
 

@@ -177,7 +177,8 @@ def hunt(
     bug: PlantedBug, stop: Callable[[], bool] = lambda: False, first_seed: int = 1
 ) -> HuntResult:
     """Simulate seeds until one fails. Then check that it doesn't fail without the bug."""
-    seed, failure = first_seed - 1, ""
+    seed = first_seed - 1
+    failure = ""
     with planted(bug):
         while seed < bug.seeds_max and not failure and not (seed and stop()):
             seed += 1
@@ -186,7 +187,8 @@ def hunt(
     caught = failure.startswith(("Violation", "AssertionError"))
     without = _failure_without_bugs(bug.setting, seed) if caught else ""
     if without:
-        caught, failure = False, f"fails without the bug too: {without}"
+        caught = False
+        failure = f"fails without the bug too: {without}"
     return HuntResult(bug.name, caught=caught, seeds=seed, seconds=0.0, failure=failure[:160])
 
 

@@ -127,7 +127,8 @@ def slot_votes_in_an_abandoned_view(patches: Patches) -> None:
         accepted = core.ending.slot.voted
         original(core, view)
         if accepted is not None and slot.may_sign(core):
-            epoch, scope = core.record.epoch, core.membership.scope
+            epoch = core.record.epoch
+            scope = core.membership.scope
             signed = slot_signing_bytes(scope, "slot-commit", epoch, *accepted)
             sig = core.signer.sign(signed)
             core.out.broadcast(SlotVote(epoch, *accepted, "slot-commit", core.me, sig))
@@ -160,12 +161,15 @@ def votes_without_state(patches: Patches) -> None:
     original = succession.begin
 
     def begin(core: Core, past: PastEpochs) -> bool:
-        fetched, core.execution.transfer = core.execution.transfer, None
-        stateless, core.execution.stateless = core.execution.stateless, False
+        fetched = core.execution.transfer
+        core.execution.transfer = None
+        stateless = core.execution.stateless
+        core.execution.stateless = False
         try:
             return original(core, past)
         finally:
-            core.execution.transfer, core.execution.stateless = fetched, stateless
+            core.execution.transfer = fetched
+            core.execution.stateless = stateless
 
     patches.set(succession, "begin", begin)
 

@@ -165,7 +165,8 @@ def _shown_certificates(patches: Patches, judge: Callable[[RaftCore, Point | Non
     `judge` returns True or False, or None if the log decides.
     """
     shown: dict[tuple[int, int, int], Point | None] = {}
-    request, objection = election.request, election.objection
+    request = election.request
+    objection = election.objection
 
     def asks(core: RaftCore, campaign: Any) -> Any:
         key = (core.me, campaign.term, core.log.last)
@@ -228,7 +229,8 @@ def votes_without_the_start(patches: Patches) -> None:
 
 def ready_of_the_next_epoch_only(patches: Patches) -> None:
     """A removed member accepts READY only from the next epoch, and not from later ones."""
-    count_ready, begin = EpochManager._count_ready, EpochManager.begin
+    count_ready = EpochManager._count_ready
+    begin = EpochManager.begin
 
     def begins(self: EpochManager, core: Core, before: EpochRecord) -> None:
         begin(self, core, before)

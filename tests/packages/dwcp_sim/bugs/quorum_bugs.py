@@ -244,7 +244,8 @@ def stale_checkpoint_accepted(patches: Patches) -> None:
             or header.index > core.certificates.final
         ):
             return
-        core.checkpoints.stable, core.checkpoints.low = certificate, header.index
+        core.checkpoints.stable = certificate
+        core.checkpoints.low = header.index
         core.checkpoints.by_index[header.index] = certificate
         core.out.persist(CertificateRecord(certificate))
         core.out.emit(CheckpointStable(header.index, certificate.state))

@@ -169,7 +169,8 @@ def length_before_term(patches: Patches) -> None:
     """A replica prefers the longer log, whatever its term."""
 
     def log_objection(core: RaftCore, shown: LogBranch) -> str | None:
-        tip, mine = shown.tip, core.log.tip
+        tip = shown.tip
+        mine = core.log.tip
         return "log-behind" if (tip.index, tip.term) < (mine.index, mine.term) else None
 
     patches.set(election, "log_objection", log_objection)
@@ -179,7 +180,8 @@ def vote_without_certificate_check(patches: Patches) -> None:
     """A replica votes for a candidate whose log lacks an entry with a prepared certificate."""
 
     def log_objection(core: RaftCore, shown: LogBranch) -> str | None:
-        tip, mine = shown.tip, core.log.tip
+        tip = shown.tip
+        mine = core.log.tip
         return "log-behind" if (tip.term, tip.index) < (mine.term, mine.index) else None
 
     patches.set(election, "log_objection", log_objection)
@@ -298,7 +300,8 @@ def vote_not_durable(patches: Patches) -> None:
 
 def leader_resumes_its_term(patches: Patches) -> None:
     """A leader continues to lead its term after a restart."""
-    original_resume, original_begin = driver.resume, driver.begin
+    original_resume = driver.resume
+    original_begin = driver.begin
 
     def resume(core: RaftCore, entered: int) -> None:
         original_resume(core, entered)

@@ -147,7 +147,8 @@ def view_change_hides_prepared(patches: Patches) -> None:
     original = view_change.my_change
 
     def my_change(core: PbftCore) -> ViewChange:
-        prepared, core.certificates.highest_prepared = core.certificates.highest_prepared, None
+        prepared = core.certificates.highest_prepared
+        core.certificates.highest_prepared = None
         try:
             return original(core)
         finally:

@@ -83,7 +83,8 @@ def log_cut_above_execution(patches: Patches) -> None:
     original = collection.collect
 
     def collect(core: Core) -> None:
-        saved, core.execution.saved = core.execution.saved, core.checkpoints.low
+        saved = core.execution.saved
+        core.execution.saved = core.checkpoints.low
         original(core)
         core.execution.saved = saved
 

@@ -101,7 +101,8 @@ def slot_change_hides_prepared(patches: Patches) -> None:
     original = slot.start_change
 
     def start_change(core: Core, view: int) -> None:
-        held, core.ending.slot.prepared = core.ending.slot.prepared, None
+        held = core.ending.slot.prepared
+        core.ending.slot.prepared = None
         original(core, view)
         now = core.ending.slot
         now.prepared = now.prepared or held
@@ -149,14 +150,13 @@ def old_order(patches: Patches) -> None:
 
 def old_admin_key(patches: Patches) -> None:
     """An admin key that was replaced can still sign orders."""
-    original, known = triggers.admin_order_fault, set[bytes]()
+    original = triggers.admin_order_fault
+    known = set[bytes]()
 
     def order_fault(membership: Membership, order: AdminOrder, stamp_ms: int) -> str | None:
         known.add(membership.record.admin)
-        reason, signed = (
-            original(membership, order, stamp_ms),
-            order.signing_bytes(membership.scope),
-        )
+        reason = original(membership, order, stamp_ms)
+        signed = order.signing_bytes(membership.scope)
         is_signed = any(membership.verifier.verify(key, signed, order.sig) for key in known)
         return None if reason == "switch-signature" and is_signed else reason
 

@@ -150,7 +150,8 @@ class Checker:
             self._check_epoch_record(host, record.certified.record, record.certified.view)
         if not isinstance(record, CertificateRecord):
             return
-        header, kind = record.certificate.header, record.certificate.kind
+        header = record.certificate.header
+        kind = record.certificate.kind
         hash_ = header.hash()
         if kind == "prepare":
             key = (header.epoch, header.term, header.index)
@@ -169,7 +170,8 @@ class Checker:
 
     def _check_overdue_checkpoint(self, host: Host, entry: Entry) -> None:
         """Long after the last stable checkpoint, no SWITCH may cut off the votes for the next."""
-        index, record = entry.header.index, self._records.get(entry.header.epoch)
+        index = entry.header.index
+        record = self._records.get(entry.header.epoch)
         if record is None or index - self._newest_stable <= 3 * self._window:
             return
         interval = record.settings.checkpoint_interval
@@ -193,7 +195,8 @@ class Checker:
 
         A quorum must have decided it, and it must include all final entries.
         """
-        epoch, value = record.epoch, record.hash()
+        epoch = record.epoch
+        value = record.hash()
         if self._records.setdefault(epoch, record).hash() != value:
             self._fail(host, f"agreement: two records of epoch {epoch}")
         self.epochs = max(self.epochs, epoch + 1)
@@ -249,10 +252,13 @@ class Checker:
     def _check_log_bytes(self, host: Host, header: EntryHeader) -> None:
         """A member votes for no entry that follows too many bytes above its stable checkpoint."""
         ledger = self._promises[host.me].of(header.epoch)
-        size_bytes, at, count = 0, header.prev, 0
+        size_bytes = 0
+        at = header.prev
+        count = 0
         while (entry := self._entries.get(at)) is not None and entry.header.index > ledger.stable:
             count += entry.header.term == header.term
-            size_bytes, at = size_bytes + len(entry.body), entry.header.prev
+            size_bytes = size_bytes + len(entry.body)
+            at = entry.header.prev
         limit_bytes = ACCEPTED_INTERVALS * checkpoint_bytes(host.genesis.settings.quota_bytes)
         if size_bytes >= limit_bytes and count > IN_FLIGHT_MAX:
             self._fail(host, f"promise: voted above {size_bytes} bytes without a checkpoint")
@@ -270,7 +276,8 @@ class Checker:
 
         A later checkpoint of the same epoch is enough, too.
         """
-        start, mine = self._records[epoch], self._promises[host.me]
+        start = self._records[epoch]
+        mine = self._promises[host.me]
         leads = not start.start_index or start.start_hash in mine.entries
         held = (leads and not host.store.is_fetching_state) or mine.of(
             epoch

@@ -11,7 +11,8 @@ from dwcp_sim.scenario import Scenario
 
 def quota_fault(scenario: Scenario, store: Store, outcomes: tuple[Outcome, ...]) -> str | None:
     """What is wrong with the store's size or its compactions, or None."""
-    limits, view = scenario.store, store.key_store.quota.view()
+    limits = scenario.store
+    view = store.key_store.quota.view()
     is_refused = any(failures.NO_SPACE in decode_results(one.results) for one in outcomes)
     if limits is None:
         # No run fills the default quota.

@@ -140,7 +140,8 @@ class Admin:
     def _pursue(self) -> None:
         record = self.newest()
         if self._keys.get(record.admin, self._signer) is not self._signer:
-            stolen, self._signer = self._signer, self._keys[record.admin]
+            stolen = self._signer
+            self._signer = self._keys[record.admin]
             clients = (*record.clients, ClientIdentity("thief", STRANGER, ALL_RIGHTS))
             theft = AdminOrder(
                 record.epoch,

@@ -83,7 +83,8 @@ class LeaseTimes:
         """Look at the state after a new entry. Returns what is wrong, or None."""
         now_ms = host.world.now_ms
         for id_ in IDS:
-            lease, before = host.store.key_store.leases.get(id_), self._renewed.get(id_)
+            lease = host.store.key_store.leases.get(id_)
+            before = self._renewed.get(id_)
             if lease is not None and (before is None or before[0] != lease.renewal):
                 self._renewed[id_] = (lease.renewal, now_ms)
             elif lease is None and before is not None:

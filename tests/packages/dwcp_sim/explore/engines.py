@@ -165,7 +165,8 @@ class Engines:
 
     def describe(self, number: int) -> str:
         """Describe an input for a reader."""
-        cause, target = self.causes[number], self.targets[number]
+        cause = self.causes[number]
+        target = self.targets[number]
         if isinstance(cause, InputGroup):
             cause = cause.inputs[0]
         if isinstance(cause, FromPeer):
@@ -199,7 +200,8 @@ class Engines:
         effect = self._effects.get((state, number))
         if effect is None:
             self.steps += 1
-            me, cause = self.targets[number], self.causes[number]
+            me = self.targets[number]
+            cause = self.causes[number]
             effect = self._apply(_unpickled(self.known[state].pickled), me, cause)
             self._effects[(state, number)] = effect
         return effect

@@ -207,7 +207,8 @@ def two_terms() -> SearchCluster:
     may end.
     """
     builder = SceneBuilder("pbft", liar=0)
-    entry, below = builder.proposal(0), builder.proposal(0)
+    entry = builder.proposal(0)
+    below = builder.proposal(0)
     for member in (2, 3):
         builder.deliver_from_liar(member, PrePrepare(entry))
     builder.deliver_from(2, 3, Prepare)

@@ -118,7 +118,8 @@ class InvariantChecker:
         return violation
 
     def _judge(self, state: State) -> str:
-        engines, honest = self._cluster.engines, self._cluster.honest
+        engines = self._cluster.engines
+        honest = self._cluster.honest
         summaries = [engines.known[one].summary for one in state]
         for one in summaries[:honest]:
             self.epochs = max(self.epochs, one.epoch + 1)
@@ -260,7 +261,8 @@ class VisibleStepCache:
         self, shown: dict[int, tuple[int, ...]], sent: int
     ) -> list[tuple[int, tuple[int, ...]]]:
         """Keep only the states from which the others can still be reached by invisible inputs."""
-        engines, later = self.cluster.engines, set[int]()
+        engines = self.cluster.engines
+        later = set[int]()
         for state, path in shown.items():
             for number in bits(sent & ~self._without_effect.get(state, 0)):
                 after = engines.step(state, number).state
@@ -272,7 +274,8 @@ class VisibleStepCache:
 
     def _is_visible(self, state: int, after: int) -> bool:
         """True if other members can notice a difference between two states."""
-        known, then = self.cluster.engines.known[state], self.cluster.engines.known[after]
+        known = self.cluster.engines.known[state]
+        then = self.cluster.engines.known[after]
         return then.sent != known.sent or then.summary != known.summary
 
 
@@ -389,7 +392,8 @@ def deliver_input(
     cluster: SearchCluster, state: State, number: int
 ) -> tuple[State, list[int], str]:
     """Deliver an input to its member. If the member is a liar with two engines, both receive it."""
-    after, wrong = list(state), ""
+    after = list(state)
+    wrong = ""
     sent: list[int] = []
     for at, member in enumerate(cluster.members):
         if member == cluster.engines.targets[number]:

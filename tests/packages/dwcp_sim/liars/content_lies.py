@@ -191,7 +191,8 @@ class Forge(Liar):
         other = msgspec.structs.replace(
             header, batch=self.random_bytes(32), sig=self.random_bytes(64)
         )
-        whom, sig = self.random.choice(self.others), self.random_bytes(64)
+        whom = self.random.choice(self.others)
+        sig = self.random_bytes(64)
         double = DoubleVote("prepare", whom, header, b"", sig, other, b"", sig)
         return [Equivocation(header, other), double]
 
@@ -316,7 +317,8 @@ class BadNewView(Liar):
         """Replace the VIEW-CHANGEs or the view's first entry."""
         if not isinstance(out.message, NewView):
             return [out]
-        election, first = out.message.election, out.message.first
+        election = out.message.election
+        first = out.message.first
         lie = self.random.randrange(4)
         if lie == 0:
             prev = self.random_bytes(32)

@@ -159,7 +159,8 @@ class Withhold(GoalLiar):
 
     def alter(self, out: Outbound) -> list[Outbound]:
         """Leave out receivers and certificates."""
-        message, core = out.message, self._replica._core
+        message = out.message
+        core = self._replica._core
         if not self.is_leader or not isinstance(message, PrePrepare | Commit | Append):
             return [out]
         fed = [member for member in range(core.n) if member != core.me][: core.q - 1]
@@ -183,7 +184,8 @@ class Frame(GoalLiar):
     def on_timer(self) -> None:
         """Send the leader a newer request than the others."""
         leader = self._replica.followed
-        older, newer = self.own_request(), self.own_request()
+        older = self.own_request()
+        newer = self.own_request()
         for member in self.others if leader is not None else ():
             self.send_to(member, Forward((newer if member == leader else older,)))
 

@@ -188,7 +188,8 @@ class LyingCandidate(VotesForAll):
     def _chain(self) -> list[Entry]:
         """The known part of the real log, from its start."""
         chain: list[Entry] = []
-        prev, below = self.record.start_hash, self.record.start_index
+        prev = self.record.start_hash
+        below = self.record.start_index
         while (entry := self._entries.get(below + len(chain) + 1)) and entry.header.prev == prev:
             chain.append(entry)
             prev = entry.header.hash()
@@ -216,7 +217,8 @@ class LyingCandidate(VotesForAll):
 
     def _lead(self, member: int, certificate: VoteCertificate, chain: list[Entry]) -> None:
         at = max(1, len(chain) - self.random.choice((0, 1, 3)))
-        below, top = chain[at - 1].header, chain[-1]
+        below = chain[at - 1].header
+        top = chain[-1]
         like = msgspec.structs.replace(top.header, term=certificate.view)
         stamp_ms = decode_batch(top.body).stamp_ms + self.random.randint(0, 1)
         first = self._next(below, like, stamp_ms)

@@ -72,7 +72,8 @@ class SlotFlood(Liar):
         if isinstance(out.message, SlotProposal) and out.to == EVERYONE:
             return [Outbound(m, out.message) for m in self.others if m != self._victim]
         if isinstance(out.message, SlotVote) and out.message.phase == "slot-commit":
-            self._commit, self._bursts = out.message, 8
+            self._commit = out.message
+            self._bursts = 8
         return [out]
 
     def on_timer(self) -> None:

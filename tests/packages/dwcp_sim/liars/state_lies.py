@@ -107,7 +107,8 @@ class HiddenCheckpoints(Liar):
         if not places or not all(index in self._entries for index in places):
             return True
         run = [self._entries[index] for index in places]
-        shown, above = run[: catchup.ENTRIES_MAX], run[catchup.ENTRIES_MAX :]
+        shown = run[: catchup.ENTRIES_MAX]
+        above = run[catchup.ENTRIES_MAX :]
         links = tuple(entry.header for entry in above)
         self.send_to(sender, Entries(tuple(shown), links, final, ()))
         return False

@@ -135,7 +135,8 @@ class LockstepCluster:
         return self._done + Counter(signed=signed, checked=checked)
 
     def _round(self, asked: Sequence[Input]) -> None:
-        arrived, self._inbox = self._inbox, []
+        arrived = self._inbox
+        self._inbox = []
         events: list[list[Input]] = [[] for _ in range(self.n)]
         events[0] += asked
         for source, target, message in arrived:
@@ -145,7 +146,8 @@ class LockstepCluster:
 
     def _step(self, me: int, events: Sequence[Input]) -> None:
         """Process the events of a round. All records of the round are synced together."""
-        due, records = deque(events), 0
+        due = deque(events)
+        records = 0
         while due:
             ready = self._replicas[me].step(due.popleft())
             records += len(ready.persist)

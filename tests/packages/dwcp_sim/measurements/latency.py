@@ -169,6 +169,7 @@ def rows() -> list[Row]:
     results: list[Row] = []
     for n in SIZES:
         for label, client, one_way_ms in settings:
-            measured, floor = measured_ms(n, client, one_way_ms), floor_ms(n, client, one_way_ms)
+            measured = measured_ms(n, client, one_way_ms)
+            floor = floor_ms(n, client, one_way_ms)
             results += [Row(n, label, kind, measured[kind], floor[kind]) for kind in measured]
     return results

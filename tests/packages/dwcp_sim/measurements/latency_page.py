@@ -15,7 +15,11 @@ from dwcp_sim.measurements.latency import (
     wide_area,
 )
 
-_LEFT, _TOP, _BAR, _GAP, _GROUP = 270, 50, 12, 4, 24
+_LEFT = 270
+_TOP = 50
+_BAR = 12
+_GAP = 4
+_GROUP = 24
 _PIXELS_PER_MS = 1.2
 _COLOURS = {ORDERED: "#4c78a8", FAST_READ: "#72b7b2"}
 

@@ -63,7 +63,8 @@ class _PlacementSimulation(Simulation):
         if not host.up or host.gone:
             return
         status = host.core.status()
-        record, me = status.record, status.me
+        record = status.record
+        me = status.me
         leads = status.active and me is not None and status.primary == me
         may = turns.note_role(host.clock_ms, leads=leads, rotates=record.protocol == "pbft")
         to = self.better(host, record, me) if may and me is not None else None

@@ -58,7 +58,8 @@ class SitesChecker(Checker):
         super().durable(host, record)
         if not (host.honest and isinstance(record, EntryRecord)):
             return
-        header, batch = record.entry.header, decode_batch(record.entry.body)
+        header = record.entry.header
+        batch = decode_batch(record.entry.body)
         if batch.switch is not None:
             self._switches[header.hash()] = (header.epoch, batch.stamp_ms)
         current = self._records.get(header.epoch)
@@ -101,7 +102,8 @@ class SitesChecker(Checker):
     def _check_change(self, host: Host, epoch: int) -> None:
         if (after := self._records.get(epoch + 1)) is None:
             return
-        before, stamp_ms = self._records[epoch], self._ended_ms.get(epoch, 0)
+        before = self._records[epoch]
+        stamp_ms = self._ended_ms.get(epoch, 0)
         for fault in self._version_faults(before, after, stamp_ms):
             self._fail(host, f"version: {fault}")
         for fault in self._site_faults(before, after, stamp_ms):
@@ -119,7 +121,8 @@ class SitesChecker(Checker):
                 yield f"it rose without {member.name}"
 
     def _site_faults(self, before: EpochRecord, after: EpochRecord, stamp_ms: int) -> Iterator[str]:
-        old, new = sites_of(before), sites_of(after)
+        old = sites_of(before)
+        new = sites_of(after)
         if new is None:
             yield from ["the policy is gone"] if old else []
             return
@@ -150,7 +153,8 @@ class SitesChecker(Checker):
         return key in self._wishes.hostile_keys or stamp_ms <= until_ms
 
     def _policy_faults(self, old: Sites, new: Sites, stamp_ms: int) -> Iterator[str]:
-        sites, current = old.policy.sites, old.policy.hash()
+        sites = old.policy.sites
+        current = old.policy.hash()
         votes = sum(s.members for s in sites if self._approves(s.key, current, new, stamp_ms))
         if 2 * votes <= old.policy.size + max(1, (old.policy.size - 1) // 3):
             yield f"only {votes} of {old.policy.size} wanted the new policy"
@@ -160,7 +164,8 @@ class SitesChecker(Checker):
     def _list_faults(
         self, site: Site, listed: SiteList, last: SiteList | None, stamp_ms: int
     ) -> Iterator[str]:
-        wanted, hostile = self._wishes.lists, self._wishes.hostile_keys
+        wanted = self._wishes.lists
+        hostile = self._wishes.hostile_keys
         if (site.key, listed) in wanted and listed.expires_ms >= stamp_ms:
             if last and wanted[site.key, listed] < wanted.get((site.key, last), 0):
                 yield f"an older list of {site.name} came back"

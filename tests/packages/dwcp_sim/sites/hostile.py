@@ -50,9 +50,13 @@ class HostileSite:
         new_key: Callable[[], Signer],
         random: Random,
     ) -> None:
-        self._operators, self._wishes, self._hosts = operators, wishes, hosts
-        self._new_key, self._random = new_key, random
-        self._name, self._signer = operators.suspect.name, operators.signers[operators.suspect.key]
+        self._operators = operators
+        self._wishes = wishes
+        self._hosts = hosts
+        self._new_key = new_key
+        self._random = random
+        self._name = operators.suspect.name
+        self._signer = operators.signers[operators.suspect.key]
         self._members = [host for host in hosts if not host.honest]
         self._numbers = count(100)
         self._record = hosts[0].genesis
@@ -120,7 +124,8 @@ class HostileSite:
 
     def _send(self, order: SitesOrder) -> None:
         """Send an order to some members, as a peer or as a client, or propose it."""
-        sender, way = self._random.choice(self._members), self._random.random()
+        sender = self._random.choice(self._members)
+        way = self._random.random()
         if way < 0.1:
             self._propose(SitesSwitch(self._record.protocol, 0, order))
         for host in self._hosts:

@@ -76,7 +76,9 @@ class Operators:
         clients: Sequence[Signer],
     ) -> None:
         assert scenario.sites is not None, "only runs with sites have operators"
-        self._wishes, self._new_key, self._new_member = wishes, new_key, new_member
+        self._wishes = wishes
+        self._new_key = new_key
+        self._new_member = new_member
         self.genesis = ZERO_HASH
         self.admin = clients[0]
         self.signers = {self.admin.public_key: self.admin}
@@ -113,7 +115,9 @@ class Operators:
 
     def edit(self, action: SiteAction, name: str) -> None:
         """Change the manifest of the site with this name, or the policy at all sites."""
-        manifest, policy, site = self._manifests[name], self.wanted, self.wanted.site(name)
+        manifest = self._manifests[name]
+        policy = self.wanted
+        site = self.wanted.site(name)
         match action:
             case "replace-client" if name != self.home:
                 manifest.clients = [site_client(name, self._new_key())]
@@ -140,8 +144,10 @@ class Operators:
 
     def approve_once(self, action: SiteAction, current: Policy, clock_ms: int) -> list[SitesOrder]:
         """Approve a policy that is withdrawn at once, that too few sites want, or that is wrong."""
-        approving, genesis = self._honest(current), self.genesis
-        version, expires_ms = current.version + VERSION_STEP + 1, clock_ms + VALID_MS
+        approving = self._honest(current)
+        genesis = self.genesis
+        version = current.version + VERSION_STEP + 1
+        expires_ms = clock_ms + VALID_MS
         unreached = max(current.settings.keep_revisions, 10**9) + 1 + clock_ms
         settings = replace(current.settings, keep_revisions=unreached)
         policy = replace(current, version=version, encoded_settings=settings.encoded())
@@ -225,9 +231,11 @@ class Operators:
     def _approval(
         self, site: Site, current: Policy | None, policy: Policy, expires_ms: int, genesis: bytes
     ) -> Approval:
-        old, new = ZERO_HASH if current is None else current.hash(), policy.hash()
+        old = ZERO_HASH if current is None else current.hash()
+        new = policy.hash()
         if genesis == self.genesis:
-            wish, wishes = (site.key, old, new), self._wishes.approvals
+            wish = (site.key, old, new)
+            wishes = self._wishes.approvals
             wishes[wish] = max(wishes.get(wish, 0), expires_ms)
         unsigned = Approval(site=site.name, current=old, policy=new, expires_ms=expires_ms)
         return unsigned.signed(genesis, self.signers[site.key])

@@ -17,7 +17,9 @@ class Connection:
     """Delivers frames in order and loses none, until it breaks. Then all that it holds is lost."""
 
     def __init__(self, world: World, pair: Pair, deliver: Callable[[bytes], None]) -> None:
-        self._world, self._pair, self._deliver = world, pair, deliver
+        self._world = world
+        self._pair = pair
+        self._deliver = deliver
         self.channel = Channel(lambda: None, lambda _count: None)
         self._last_ms: dict[Pair, int] = {}
         self._assembler = Assembler(partial(self._send, pair[::-1], self._confirmed, b""))

@@ -31,7 +31,8 @@ def _written(count: int) -> bytearray:
 
 def _torn(count: int, whole: int, random: Random) -> bytearray:
     """The first `whole` records reached the disk, the next did not, and any later sectors did."""
-    data, size = _written(count), segment.SECTOR_BYTES
+    data = _written(count)
+    size = segment.SECTOR_BYTES
     first = segment.HEADER_BYTES + whole * _RECORD_BYTES
     for start in range(first - first % size, len(data), size):
         if start <= first or random.random() < 0.5:
@@ -90,7 +91,8 @@ class Disk:
         """The disk has free space again."""
         self._full = False
         if self._parked is not None:
-            done, self._parked = self._parked, None
+            done = self._parked
+            self._parked = None
             self._begin(done)
 
     def crash(self) -> None:

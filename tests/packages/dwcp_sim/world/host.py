@@ -157,7 +157,8 @@ class Host:
         self.identity = keys[0].public_key
         self.member = member_of(me, self.identity)
         self.name = self.member.name + suffix
-        self.record, self.epoch = genesis, 0
+        self.record = genesis
+        self.epoch = 0
         self.honest = liar is None
         self.liar = liar
         self.peers: list[Host] = []
@@ -381,7 +382,9 @@ class Host:
         With a slow disk, it may already be in a later one.
         """
         status = self.core.status()
-        self.view, self.record, self.epoch = status.view, status.record, epoch
+        self.view = status.view
+        self.record = status.record
+        self.epoch = epoch
         self.number = status.me
         self.was_member = self.was_member or self.number is not None
         self.places = {peer.identity: n for n, peer in enumerate(self.core.peers)}
@@ -404,7 +407,8 @@ class Host:
         """A client's request arrives."""
         if not self.up or (self.liar is not None and not self.liar.accepts_request(envelope)):
             return
-        now_s, is_client = self.clock_ms / 1000, self.record.has_client(envelope.client)
+        now_s = self.clock_ms / 1000
+        is_client = self.record.has_client(envelope.client)
         checked = self._admission.check(envelope, is_client=is_client)
         decision: Outcome | Refusal | Verdict
         if isinstance(checked, EnvelopeBody):
@@ -428,7 +432,8 @@ class Host:
         """Vote on the leases that have expired by this machine's clock."""
         if not self.up:
             return
-        voter, now_ms = self.lease_voter, self.clock_ms
+        voter = self.lease_voter
+        now_ms = self.clock_ms
         # The caller comes every POLL_MS, by a clock that may be a little faster than this one.
         is_due = voter.has_news() or now_ms + POLL_MS // 2 >= voter.due_ms()
         if is_due and (vote := voter.poll(now_ms, self.signer)) is not None:
@@ -455,7 +460,8 @@ class Host:
 
     def _answer_early(self) -> None:
         """Answer the linearizable reads whose index is executed, unless their epoch has ended."""
-        early, self._early = self._early, []
+        early = self._early
+        self._early = []
         for epoch, index, query in early:
             if epoch == self.record.epoch and index > self.store.applied_index:
                 self._early.append((epoch, index, query))
@@ -479,7 +485,8 @@ class Host:
 
     def may_read(self, operations: tuple[Read, ...]) -> bool:
         """True if this member has executed everything that it may have confirmed earlier."""
-        held, applied = not self.store.is_fetching_state, self.store.applied_index
+        held = not self.store.is_fetching_state
+        applied = self.store.applied_index
         if self.disk.mute is not None or not held or applied < self._read_from:
             return False
         return may_be_old(operations) or self.core.status().shows_newest(applied)
@@ -530,7 +537,8 @@ class Host:
     def _synced(self, count: int) -> None:
         incarnation = self.incarnation
         if self._saving is not None:
-            self.snapshot, self._saving = self._saving, None
+            self.snapshot = self._saving
+            self._saving = None
         self._draining = True
         for _ in range(count):
             if incarnation == self.incarnation:

@@ -65,7 +65,8 @@ class MemoryView:
 
     def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
         """See View."""
-        keys, high = self._keys, range_.high
+        keys = self._keys
+        high = range_.high
         stop = None if high is None else bisect_left(keys, high)
         return ((key, self.records[key]) for key in keys[bisect_left(keys, range_.low) : stop])
 

@@ -41,7 +41,8 @@ def _chosen(host: Host, query: Query) -> QueryReply:
 def _read(host: Host, query: Query, operations: tuple[Read, ...]) -> QueryReply:
     revision, results = host.store.read(query.client, operations)
     index = host.store.applied_index
-    epoch, number = host.record.epoch, host.number or 0
+    epoch = host.record.epoch
+    number = host.number or 0
     basis = host.store.basis if query.wants_basis else b""
     return QueryReply(
         query.digest(), index, revision, results, epoch, host.view, number, bytes(64), basis=basis

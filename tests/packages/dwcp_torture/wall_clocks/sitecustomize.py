@@ -23,7 +23,8 @@ class _ShiftedClock:
         member = dict(itertools.pairwise(sys.orig_argv)).get("--name", OTHERS)
         self._files = (directory / OTHERS, directory / member)
         self._true_ns = time.time_ns
-        self._shift_s, self._read_s = 0, -READ_EVERY_S
+        self._shift_s = 0
+        self._read_s = -READ_EVERY_S
 
     def time_ns(self) -> int:
         if time.monotonic() - self._read_s >= READ_EVERY_S:
@@ -31,7 +32,8 @@ class _ShiftedClock:
             for file in self._files:
                 with suppress(OSError):
                     shift_s = int(file.read_bytes())
-            self._shift_s, self._read_s = shift_s, time.monotonic()
+            self._shift_s = shift_s
+            self._read_s = time.monotonic()
         return self._true_ns() + self._shift_s * 10**9
 
     def time(self) -> float:
@@ -40,4 +42,5 @@ class _ShiftedClock:
 
 if __name__ == "sitecustomize" and VARIABLE in os.environ:
     _clock = _ShiftedClock(Path(os.environ[VARIABLE]))
-    time.time, time.time_ns = _clock.time, _clock.time_ns
+    time.time = _clock.time
+    time.time_ns = _clock.time_ns

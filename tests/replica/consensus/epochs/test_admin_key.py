@@ -27,7 +27,8 @@ from support.consensus.conversation import Conversation
 from support.replica.orders import admin_key_order, lasting_order
 
 replace = msgspec.structs.replace
-NEW, THIEF = HashSigner(digest("the next admin")), HashSigner(digest("a thief"))
+NEW = HashSigner(digest("the next admin"))
+THIEF = HashSigner(digest("a thief"))
 
 
 def started(protocol: Protocol = "pbft") -> Conversation:
@@ -53,7 +54,9 @@ def give(talk: Conversation, given: AdminOrder) -> None:
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> None:
     talk = started(protocol)
-    old, first, members = talk.admin, chain_of(talk), talk.genesis.members
+    old = talk.admin
+    first = chain_of(talk)
+    members = talk.genesis.members
     prepared = [
         lasting_order(first, old, members=tuple(members)),
         admin_key_order(first, old, THIEF),
@@ -85,7 +88,8 @@ def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> N
 
 def test_a_member_cannot_carry_out_a_change_that_was_only_announced() -> None:
     talk = started()
-    genesis, new = talk.genesis, talk.member(talk.join())
+    genesis = talk.genesis
+    new = talk.member(talk.join())
     announced = lasting_order(
         chain_of(talk), talk.admin, members=(*genesis.members[:3], new), is_learning=True
     )
@@ -101,7 +105,8 @@ def test_a_member_cannot_carry_out_a_change_that_was_only_announced() -> None:
 @pytest.mark.thorough
 def test_members_can_join_after_a_thiefs_orders_have_named_a_thousand() -> None:
     talk = started()
-    chain, members = chain_of(talk), talk.genesis.members
+    chain = chain_of(talk)
+    members = talk.genesis.members
     strangers = tuple(
         replace(members[0], name=f"stranger-{n}", identity=digest("stranger", b"%d" % n))
         for n in range(ORDERED_MAX)
@@ -135,7 +140,8 @@ def test_members_can_join_after_a_thiefs_orders_have_named_a_thousand() -> None:
 
 def test_a_new_admin_key_must_be_unused_and_signed_by_both_keys() -> None:
     talk = started()
-    genesis, chain = talk.genesis, chain_of(talk)
+    genesis = talk.genesis
+    chain = chain_of(talk)
     scope = scope_of(genesis, genesis)
     good = admin_change(genesis, genesis, talk.admin, NEW)
     changes = [

@@ -64,7 +64,8 @@ def test_every_member_has_the_same_clients_after_an_order(protocol: Protocol) ->
 def test_an_order_changes_the_request_timeout_from_the_next_epoch_on() -> None:
     """A silent primary is then replaced later. The next client order keeps the timeout."""
     talk = Conversation(timeout_ms=400)
-    chain, web = RecordChain(talk.genesis, talk.verifier), {"web": key("web").public_key}
+    chain = RecordChain(talk.genesis, talk.verifier)
+    web = {"web": key("web").public_key}
     slower = msgspec.structs.replace(talk.genesis.settings, request_timeout_ms=5000)
     talk.feed(0, Order(settings_order(chain, web, talk.admin, slower, "pbft")))
     talk.wait(1500)
@@ -101,7 +102,9 @@ def test_a_change_of_clients_survives_a_crash() -> None:
 
 def test_an_order_without_clients_or_with_shared_keys_is_refused() -> None:
     talk = Conversation()
-    chain, one, other = RecordChain(talk.genesis, talk.verifier), key("1"), key("2")
+    chain = RecordChain(talk.genesis, talk.verifier)
+    one = key("1")
+    other = key("2")
     member = talk.genesis.members[0].identity
     good = clients_order(chain, {"a": one.public_key, "b": other.public_key}, talk.admin)
     assert fault_of(talk, good) is None
@@ -127,7 +130,8 @@ def test_the_clients_of_an_order_have_a_size_limit(spare_bytes: int, fault: str 
 
 def test_settings_and_protocol_change_for_all_members_at_once() -> None:
     talk = Conversation(interval=4)
-    chain, web = RecordChain(talk.genesis, talk.verifier), {"web": key("web").public_key}
+    chain = RecordChain(talk.genesis, talk.verifier)
+    web = {"web": key("web").public_key}
     present = talk.genesis.settings
     wanted = msgspec.structs.replace(
         present, checkpoint_interval=3, modes=ModePolicy(first="Datacenter")

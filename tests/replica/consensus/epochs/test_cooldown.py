@@ -39,7 +39,9 @@ def test_the_cool_down_resets_24_hours_after_it_has_passed() -> None:
 
 def test_a_leader_that_always_fails_causes_few_switches_in_30_days() -> None:
     """For 30 days, Raft is retried as early as allowed and abandoned 5 s later."""
-    now_ms, switches, state = 0, 0, Cooldown()
+    now_ms = 0
+    switches = 0
+    state = Cooldown()
     while now_ms < 30 * DAY_MS:
         switches += 1
         state = state.failed(now_ms)
@@ -52,7 +54,9 @@ def test_the_worst_adversary_causes_at_most_210_switches_in_30_days() -> None:
     """It fails several times, behaves until it is forgiven, and starts again."""
 
     def switches(failures: int) -> int:
-        now_ms, count, state = 0, 0, Cooldown()
+        now_ms = 0
+        count = 0
+        state = Cooldown()
         while now_ms < 30 * DAY_MS:
             count += 1
             state = state.failed(now_ms)

@@ -247,7 +247,8 @@ def test_a_slot_primary_that_has_not_sealed_is_replaced_early() -> None:
     talk = served(3, interval=2)
     talk.crash(1)
     talk.order(SAME)
-    began_ms, timeout_ms = talk.now_ms, talk.genesis.settings.request_timeout_ms
+    began_ms = talk.now_ms
+    timeout_ms = talk.genesis.settings.request_timeout_ms
     while {talk.replicas[m].status().epoch for m in (0, 2, 3)} != {1}:
         talk.wait(50)
         assert talk.now_ms - began_ms < timeout_ms // 2, "the members wait for it"
@@ -260,7 +261,8 @@ def test_a_first_primary_that_missed_the_previous_epoch_is_replaced_early() -> N
     talk.order(SAME)
     talk.wait(50)
     talk.order(SAME, to=1)
-    began_ms, timeout_ms = talk.now_ms, talk.genesis.settings.request_timeout_ms
+    began_ms = talk.now_ms
+    timeout_ms = talk.genesis.settings.request_timeout_ms
     for status in (talk.replicas[m].status for m in (0, 1, 3)):
         while (status().epoch, status().view) < (2, 2):
             talk.wait(50)
@@ -549,7 +551,8 @@ def reseal(talk: Conversation, seal: Seal, **changes: object) -> Seal:
 @pytest.mark.parametrize("case", FORGERIES)
 def test_a_forged_message_of_a_switch_is_refused_and_changes_nothing(case: str) -> None:
     kind, forge = FORGERIES[case]
-    talk, fresh = served(2), served(2)
+    talk = served(2)
+    fresh = served(2)
     talk.wait(150)
     talk.order(SAME)
     source, target, message = recorded(talk, kind)[0]

@@ -40,9 +40,11 @@ def test_memory_and_log_do_not_grow_with_epochs(protocol: Protocol, puts: int) -
     talk = Stateful(interval=2, protocol=protocol)
     if puts:
         talk.open()
-    engine, most = talk.replicas[1], []
+    engine = talk.replicas[1]
+    most = []
     for epochs in (36, 36) if puts == 0 else (6, 12):
-        sizes, records = objects_in(), 0
+        sizes = objects_in()
+        records = 0
         for _ in range(epochs):
             refresh(talk, 1, puts)
             sizes |= objects_in(manager_of(engine))

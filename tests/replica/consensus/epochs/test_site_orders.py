@@ -43,7 +43,8 @@ def test_after_the_first_policy_the_admin_key_can_do_nothing(talk: SitesConversa
 
 def test_the_first_policy_needs_the_admin_key() -> None:
     talk = SitesConversation()
-    order, forged = talk.handover(talk.admin), talk.handover(talk.key("perth"))
+    order = talk.handover(talk.admin)
+    forged = talk.handover(talk.key("perth"))
     assert "admin key" in talk.problem(replace(order, approvals=forged.approvals))
     assert "admin key" in talk.problem(replace(order, admin_change=forged.admin_change))
     assert "admin key" in talk.problem(replace(order, policy=talk.policy(2)))
@@ -88,7 +89,9 @@ def test_a_site_makes_ten_changes_and_then_one_an_hour(talk: SitesConversation) 
 
 
 def test_a_site_cannot_add_records_forever(talk: SitesConversation) -> None:
-    record, genesis, start_ms = talk.record, talk.genesis.hash(), talk.replicas[0].clock_ms
+    record = talk.record
+    genesis = talk.genesis.hash()
+    start_ms = talk.replicas[0].clock_ms
 
     def change(order: SitesOrder, hours: int) -> str:
         nonlocal record
@@ -118,7 +121,8 @@ def test_a_site_that_invents_learners_blocks_only_itself(talk: SitesConversation
 
 
 def test_a_candidate_learns_only_while_the_approvals_last(talk: SitesConversation) -> None:
-    policy, replica = talk.policy(2, (*HONEST, "lima")), talk.replicas[0]
+    policy = talk.policy(2, (*HONEST, "lima"))
+    replica = talk.replicas[0]
     listed = talk.listed(policy, "lima", talk.join(), is_learning=True, expires_ms=2**40)
     first, renewed = (
         talk.approved(policy, listed, expires_ms=replica.clock_ms + ms) for ms in (500, 1500)
@@ -237,7 +241,8 @@ ATTACKS: list[tuple[str, Callable[[SitesConversation], SitesOrder]]] = [
 def test_an_invalid_order_is_refused_and_admits_no_learner(
     talk: SitesConversation, words: str, attack: Callable[[SitesConversation], SitesOrder]
 ) -> None:
-    order, core = attack(talk), talk.core(0)
+    order = attack(talk)
+    core = talk.core(0)
     assert words in talk.problem(order)
     assert switch_fault(core.membership, SitesSwitch("pbft", core.stamp_ms, order))
     talk.send(order)
@@ -265,7 +270,8 @@ def test_a_policy_that_depends_on_one_site_must_say_so(
 
 
 def test_a_fifth_site_has_no_veto(talk: SitesConversation) -> None:
-    policy, lima = talk.policy(2, (*SITES, "lima")), talk.join()
+    policy = talk.policy(2, (*SITES, "lima"))
+    lima = talk.join()
     talk.send(talk.approved(policy, talk.listed(policy, "lima", lima)), 2000)
     assert len(names(talk)) == 5
     talk.down.add(lima)

@@ -59,7 +59,8 @@ def test_a_crash_while_writing_a_new_log_file_takes_back_no_promise_of_the_slot(
     talk = prepared()
     accept_another_value(talk)
     before = talk.core(MEMBER).ending.slot
-    old, new = talk.records[MEMBER], talk.replicas[MEMBER].durable()
+    old = talk.records[MEMBER]
+    new = talk.replicas[MEMBER].durable()
     for count in range(len(new) + 1):
         talk.records[MEMBER] = old + new[:count]
         talk.restart(MEMBER)

@@ -15,7 +15,8 @@ from dwcp_runtime.wire.log import Batch
 from dwcp_runtime.wire.switch import VersionOffer, VersionSwitch
 from support.consensus.conversation import Conversation
 
-OLD, NEW = CLUSTER_VERSION, CLUSTER_VERSION + 1
+OLD = CLUSTER_VERSION
+NEW = CLUSTER_VERSION + 1
 
 
 @pytest.fixture(autouse=True)

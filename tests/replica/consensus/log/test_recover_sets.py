@@ -62,7 +62,9 @@ class Model:
     """Members 0 to f-1 lie. The others follow the rules of epochs.md."""
 
     def __init__(self, n: int, draw: st.DrawFn) -> None:
-        self.n, self.f, self.q = n, (n - 1) // 3, quorum(n)
+        self.n = n
+        self.f = (n - 1) // 3
+        self.q = quorum(n)
         self.draw = draw
         self.honest = {m: Member() for m in range(self.f, n)}
         self.terms: dict[int, Term] = {}

@@ -113,7 +113,8 @@ def test_a_recently_executed_request_is_not_proposed_again() -> None:
 
 
 def test_each_new_leader_may_repeat_a_request_once() -> None:
-    pool, digest = RequestPool(), envelope(1, 1).digest()
+    pool = RequestPool()
+    digest = envelope(1, 1).digest()
     for term in (TERM, (1, 1), (1, 2)):
         assert not pool.stale(digest, term)
         pool.executed([], term, 0)
@@ -136,7 +137,8 @@ def test_a_full_pool_makes_room_for_another_client() -> None:
 
 @pytest.mark.thorough
 def test_a_pool_that_is_full_of_bytes_makes_room_for_another_client() -> None:
-    pool, body = RequestPool(), bytes(PENDING_BYTES_PER_CLIENT_MAX - 128)
+    pool = RequestPool()
+    body = bytes(PENDING_BYTES_PER_CLIENT_MAX - 128)
     for client in range(PENDING_BYTES_MAX // PENDING_BYTES_PER_CLIENT_MAX):
         assert pool.add(Envelope(bytes([client]) * 32, body, bytes(64)), 0)
     assert pool.add(envelope(9, 0), 0)

@@ -111,7 +111,8 @@ def test_one_differing_measurement_restarts_the_dwell() -> None:
 def test_noise_at_a_threshold_does_not_make_the_mode_flap(threshold_ms: int, seed: int) -> None:
     """+-20% noise, for an hour of rounds every 10 s: the mode settles and stays."""
     rng = Random(seed)
-    decision, switches = Decision(Mode.HYBRID), 0
+    decision = Decision(Mode.HYBRID)
+    switches = 0
     for now_ms in range(0, 3_600_000, 10_000):
         reports = [network(threshold_ms * rng.uniform(0.8, 1.2)) for _ in range(4)]
         decision, switch = consider(decision, median(reports, 4), now_ms, RULES)

@@ -164,7 +164,8 @@ def test_a_forwarded_request_of_a_client_that_is_not_known_yet_is_no_forgery() -
 
 def test_two_proposals_for_one_index_convict_the_primary() -> None:
     talk = Conversation()
-    first, second = proposal(talk, talk.signers[0]), proposal(talk, talk.signers[0])
+    first = proposal(talk, talk.signers[0])
+    second = proposal(talk, talk.signers[0])
     assert first.entry.header.hash() != second.entry.header.hash()
     talk.receive(1, 0, first)
     talk.receive(1, 0, second)

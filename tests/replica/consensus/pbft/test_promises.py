@@ -87,7 +87,8 @@ def test_requests_are_executed_with_a_quorum_and_not_without(n: int) -> None:
 def test_execution_is_in_order_whatever_the_network_does(n: int) -> None:
     """Messages arrive in any order. Every member executes the same entries, in chain order."""
     for seed in range(5):
-        talk, draw = Conversation(n), Random(seed)
+        talk = Conversation(n)
+        draw = Random(seed)
         for number in range(6):
             talk.submit(0, "k", str(number))
         for _ in range(40):

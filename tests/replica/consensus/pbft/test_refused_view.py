@@ -47,7 +47,8 @@ def test_a_refused_new_view_changes_nothing() -> None:
     twice."""
     talk = Conversation(n=7, timeout_ms=4000)
     talk.down |= {0, 1}
-    start, now = talk.genesis.start_hash, talk.now_ms
+    start = talk.genesis.start_hash
+    now = talk.now_ms
     first = signed_entry(talk, 0, 1, 1, start, Batch(now, (talk.envelope("a", "1"),)))
     talk.receive(6, 0, PrePrepare(first))
     changes = {m: signed_change(talk, m, 2) for m in (0, 1)}

@@ -60,7 +60,8 @@ def test_a_view_change_sent_during_catch_up_is_accepted() -> None:
         talk.now_ms += 50
         for member in range(4):
             talk.feed(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
-        talk.losing, talk.losing_to = (NewView,), {3}
+        talk.losing = (NewView,)
+        talk.losing_to = {3}
         talk.deliver_once()
     assert talk.replicas[3].status().final == 3, "the first chunk has come"
     talk.crash(1)  # the primary of view 2 never comes back

@@ -30,8 +30,10 @@ def leaders(talk: Conversation) -> set[tuple[int, int]]:
 @both
 def test_a_leader_cannot_hide_a_request_behind_its_own(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
-    fillers, pool = own(talk, 0, 30), talk.core(0).pool
-    add, allowed = pool.add, list[Envelope]()
+    fillers = own(talk, 0, 30)
+    pool = talk.core(0).pool
+    add = pool.add
+    allowed = list[Envelope]()
     pool.add = lambda one, now_ms, **_: one in allowed and add(one, now_ms)  # type: ignore[method-assign,assignment]
     request = talk.envelope("a", "wanted")
     for backup in (1, 2, 3):

@@ -191,7 +191,8 @@ def appended(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     given = case["input"]
     builder = LogBuilder()
     chain = builder.entries(given["log"])
-    at, at_term = given["prev_index"], given["prev_term"]
+    at = given["prev_index"]
+    at_term = given["prev_term"]
     held = at <= len(chain) and (at == 0 or chain[at - 1].header.term == at_term)
     below = chain[:at] if held else []
     prev = builder.start(below, at) if held else Point(at, b"\2" * 32, at_term)
@@ -286,7 +287,8 @@ def repaired(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     """Figure 7: a third member helps elect the leader, whose log replaces the follower's."""
     given = case["input"]
     builder = LogBuilder()
-    talk, term = builder.talk, given["election_term"]
+    talk = builder.talk
+    term = given["election_term"]
     leader = builder.genesis.primary(term)
     follower = next(m for m in range(3) if m != leader)
     mine = builder.records(builder.entries(given["leader_log"]))

@@ -15,7 +15,8 @@ def test_a_single_write_costs_less_than_in_pbft(n: int) -> None:
     cluster = LockstepCluster(n, "raft")
     cluster.write(1)
     cost = cluster.write(1)
-    q, others = quorum(n, "Byzantine"), n - 1
+    q = quorum(n, "Byzantine")
+    others = n - 1
     # entry, ack and final certificate for every follower; prepared certificate and cert-ack for a
     # quorum
     assert cost.messages == 3 * others + 2 * (q - 1)

@@ -133,7 +133,8 @@ def test_a_term_must_start_with_an_empty_entry_after_the_elected_log() -> None:
 
 def test_two_entries_for_one_index_convict_the_leader() -> None:
     talk = cluster()
-    first, second = entry(talk, 0), entry(talk, 0)
+    first = entry(talk, 0)
+    second = entry(talk, 0)
     assert first.header.hash() != second.header.hash()
     talk.receive(1, 0, append(talk, first))
     ready = talk.replicas[1].step(FromPeer(0, append(talk, second)))

@@ -32,7 +32,8 @@ class Overtaken(Conversation):
 
     def let(self, kind: type[PeerMessage]) -> None:
         """Deliver the delayed messages of this kind."""
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
         for sender, message in waiting:
             if isinstance(message, kind):
                 super().receive(LATE, sender, message)

@@ -44,7 +44,8 @@ def test_a_member_restarts_from_every_prefix_of_its_log(n: int, trust: str) -> N
             assert status.halted is None
             assert status.final >= final, "what was durably final stays so"
             assert status.view >= view, "the term never goes back"
-            final, view = status.final, status.view
+            final = status.final
+            view = status.view
         assert final > 0
         assert view >= 3
 

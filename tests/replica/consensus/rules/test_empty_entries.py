@@ -102,7 +102,8 @@ def test_followers_that_still_execute_a_request_accept_the_empty_entry_after_it(
     talk.deliver()
     for replica in talk.replicas[1:]:
         execution = core_of(replica).execution
-        execution.applied, execution.has_garbage = delete - 1, False
+        execution.applied = delete - 1
+        execution.has_garbage = False
     talk.wait(2 * GAP_MS)
     assert [replica.status().last for replica in talk.replicas] == [delete + 1] * 4
     assert not any("empty" in line for line in talk.transcript)

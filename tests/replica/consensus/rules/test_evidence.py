@@ -49,7 +49,8 @@ class TwoChains:
     def _other_chain(self, length: int) -> list[Entry]:
         """Entries of the same term, signed by the same leader, with other contents."""
         genesis = self.talk.genesis
-        prev, entries = genesis.start_hash, []
+        prev = genesis.start_hash
+        entries = []
         for index in range(1, length + 1):
             envelope = self.talk.envelope(f"other {index}", "x")
             body = msgspec.msgpack.encode(Batch(self.talk.now_ms, (envelope,)))
@@ -68,7 +69,8 @@ class TwoChains:
             if self.protocol == "pbft":
                 self.tell(PrePrepare(entry))
             else:
-                at, term = header.index - 1, min(1, header.index - 1)
+                at = header.index - 1
+                term = min(1, header.index - 1)
                 self.tell(Append(0, 1, at, term, header.prev, (entry,), (), (), 0))
 
     def tell(self, message: PeerMessage, sender: int = LIAR) -> None:

@@ -33,7 +33,8 @@ class Backup:
 
     def __init__(self, record: EpochRecord, rtts_ms: Sequence[float] = (0.8, 0.8, 0.8)) -> None:
         self.now_ms = self.own_ms = 0.0
-        self.suspects, self.pool = False, set[bytes]()
+        self.suspects = False
+        self.pool = set[bytes]()
         keys = [record.members[number].identity for number in (0, 2, 3)]
         self.rtts_ms = dict(zip(keys, rtts_ms, strict=True))
         self.judge = Judge(record, self.pool.__contains__)
@@ -56,7 +57,8 @@ class Backup:
         self, took_ms: float, own_ms: float = 1, ahead: Sequence[Envelope] = (), backlog: int = 0
     ) -> bool:
         """For 30 s, requests wait behind those `ahead`. Each has an entry, with these times."""
-        end_ms, self.suspects = self.now_ms + 30_000, False
+        end_ms = self.now_ms + 30_000
+        self.suspects = False
         while self.now_ms < end_ms and not self.suspects:
             for one in (*ahead, *self.forward(requests(WAITING, 1, PUT_BYTES), backlog)):
                 self.entry([one], took_ms, own_ms)
@@ -64,7 +66,8 @@ class Backup:
 
     def suspects_a_queue(self, client: bytes, beside: Sequence[Envelope] = ()) -> bool:
         """38 requests of this client wait. Each entry has one of them, beside the given ones."""
-        queue, self.suspects = self.forward(requests(client, 38)), False
+        queue = self.forward(requests(client, 38))
+        self.suspects = False
         for _ in range(200):
             self.entry([queue.pop(0), *beside])
             queue += self.forward(requests(client, 1))
@@ -140,7 +143,8 @@ def test_quick_requests_do_not_hide_ignored_ones_unless_those_are_settled(is_set
 
 
 def test_equally_slow_leaders_are_not_replaced_again_and_again() -> None:
-    backup, suspected = Backup(PLAIN), []
+    backup = Backup(PLAIN)
+    suspected = []
     for turn in range(8):
         backup.judge.follow(PLAIN, turn % 4)
         suspected.append(backup.suspects_delays(100))
@@ -150,7 +154,8 @@ def test_equally_slow_leaders_are_not_replaced_again_and_again() -> None:
 
 
 def test_a_site_cannot_raise_the_tolerance_even_with_new_members() -> None:
-    backup, sites = Backup(SITES), sites_of(SITES)
+    backup = Backup(SITES)
+    sites = sites_of(SITES)
     assert sites is not None
     first, *others = sites.lists
     for epoch in range(8):

@@ -41,7 +41,8 @@ def end_epoch(talk: Conversation) -> None:
 
 def invented(talk: Conversation, after: EntryHeader, count: int) -> tuple[EntryHeader, ...]:
     """A chain of headers that the first primary has signed, and nobody has voted for."""
-    scope, headers = scope_of(talk.genesis, talk.genesis), [after]
+    scope = scope_of(talk.genesis, talk.genesis)
+    headers = [after]
     for _ in range(count):
         header = EntryHeader(0, 1, headers[-1].index + 1, bytes(32), headers[-1].hash(), bytes(64))
         sig = talk.signers[LIAR].sign(header.signing_bytes(scope))
@@ -56,7 +57,8 @@ def test_invented_headers_are_refused_without_checking_their_signatures(
     run = final_run(talk)
     links = invented(talk, run.entries[-1].header, 1000)
     end_epoch(talk)
-    checked, verify = [], HashVerifier.verify
+    checked = []
+    verify = HashVerifier.verify
 
     def counting(verifier: HashVerifier, key: bytes, message: bytes, sig: bytes, *_: bytes) -> bool:
         checked.append(sig)
@@ -97,7 +99,8 @@ def test_a_source_that_sends_an_ended_epoch_entry_by_entry_is_replaced() -> None
 
 def test_a_member_halts_if_certified_entries_contradict_its_final_ones() -> None:
     """Two clusters with the same keys stand for more than f liars."""
-    talk, other = Conversation(), Conversation()
+    talk = Conversation()
+    other = Conversation()
     for cluster, value in ((talk, "one"), (other, "another")):
         for key in "abc":
             cluster.submit(0, key, value)

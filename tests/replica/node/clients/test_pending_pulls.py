@@ -19,7 +19,8 @@ from support.store.failing import Log, fail_to_put
 
 @pytest.mark.parametrize("after", [(1, LAST - 1), (2**63 - 1, LAST - 1), (2**63 - 1, LAST)])
 async def test_a_pull_may_start_at_any_revision(after: tuple[int, int]) -> None:
-    driver, pages = Driver(), []
+    driver = Driver()
+    pages = []
     driver.one(envelope(driver.open(), 1, PutRequest(b"a")))
     pulls = PendingPulls(
         driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
@@ -30,7 +31,8 @@ async def test_a_pull_may_start_at_any_revision(after: tuple[int, int]) -> None:
 
 
 async def test_a_prompt_pull_is_answered_when_its_revision_is_executed() -> None:
-    driver, pages = Driver(), []
+    driver = Driver()
+    pages = []
     session = driver.open()
     pulls = PendingPulls(
         driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
@@ -66,7 +68,8 @@ async def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
 
 @pytest.mark.thorough
 async def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another() -> None:
-    driver, answered = Driver(), []
+    driver = Driver()
+    answered = []
     driver.one(envelope(driver.open(), 1, *[PutRequest(b"a")] * 100))
     pulls = PendingPulls(
         driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
@@ -101,7 +104,8 @@ async def test_pulls_with_long_keys_take_no_more_memory_than_others() -> None:
 async def test_events_after_a_failure_wait_until_a_quorum_has_reported_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    log, pages = Log(), []
+    log = Log()
+    pages = []
     pulls = PendingPulls(log.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail)
     for number, key in enumerate((b"before", b"after")):
         pulls.enter(BOB.public_key, Pull(number, key, b"", (1, LAST)), pages.append)
@@ -117,7 +121,8 @@ async def test_events_after_a_failure_wait_until_a_quorum_has_reported_it(
 
 
 async def test_other_work_gets_time_after_an_expensive_page() -> None:
-    driver, order = Driver(), []
+    driver = Driver()
+    order = []
     driver.one(envelope(driver.open(), 1, PutRequest(b"a")))
 
     def expensive(_page: object) -> None:

@@ -106,7 +106,8 @@ async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> Non
 @pytest.mark.thorough
 async def test_a_query_that_waits_for_an_entry_has_reached_no_limit() -> None:
     """This happens whenever a leader fails."""
-    queue, is_limit = ReadQueue(Store(GENESIS, records=MemoryRecords()), NodeLimits()), []
+    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()), NodeLimits())
+    is_limit = []
     queue.hold(query := _query(b"a"))
     queue.enter(query, BODY, pytest.fail, is_limit.append, 1)
     task = asyncio.create_task(queue.run())
@@ -117,7 +118,8 @@ async def test_a_query_that_waits_for_an_entry_has_reached_no_limit() -> None:
 
 
 def test_a_query_that_would_write_is_refused() -> None:
-    read, write = TxnRequest(success=(RangeRequest(b"k"),)), TxnRequest(failure=(PutRequest(b"k"),))
+    read = TxnRequest(success=(RangeRequest(b"k"),))
+    write = TxnRequest(failure=(PutRequest(b"k"),))
     deep = read
     for _ in range(200):
         deep = TxnRequest(success=(deep,))
@@ -137,7 +139,8 @@ async def test_the_large_reads_of_one_client_leave_room_for_the_others() -> None
 
 async def test_a_query_that_has_waited_too_long_is_refused() -> None:
     limits = NodeLimits(read_wait_s_max=-1.0)
-    queue, ended = ReadQueue(Store(GENESIS, records=MemoryRecords()), limits), []
+    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()), limits)
+    ended = []
     queue.hold(query := _query(b"a"))
     queue.enter(query, BODY, lambda *_: ended.append("read"), ended.append, 0)
     task = asyncio.create_task(queue.run())
@@ -149,7 +152,8 @@ async def test_a_query_that_has_waited_too_long_is_refused() -> None:
 
 async def test_other_work_gets_time_after_an_expensive_read() -> None:
     limits = NodeLimits(read_wait_s_max=60)
-    queue, order = ReadQueue(Store(GENESIS, records=MemoryRecords()), limits), []
+    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()), limits)
+    order = []
 
     def expensive(*_answer: object) -> None:
         time.sleep(4 * limits.read_slice_s_max)  # blocks the loop, as a long scan does
@@ -168,7 +172,8 @@ async def test_other_work_gets_time_after_an_expensive_read() -> None:
 
 @pytest.mark.thorough
 async def test_the_wait_for_an_entry_does_not_count_as_time_in_the_queue() -> None:
-    driver, ended = Driver(), []
+    driver = Driver()
+    ended = []
     queue = ReadQueue(driver.store, limits := NodeLimits())
     queue.hold(query := _query(b"a"))
     index = driver.store.applied_index + 1

@@ -56,7 +56,9 @@ def connect(cluster: Tasks, raw: RawClient, key: Ed25519Signer) -> Client:
 async def test_a_client_can_be_added_revoked_and_added_again_with_a_new_key(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
-        first, web, again = cluster.client, Ed25519Signer.generate(), Ed25519Signer.generate()
+        first = cluster.client
+        web = Ed25519Signer.generate()
+        again = Ed25519Signer.generate()
         with pytest.raises(errors.BadCluster, match="is not a client of cluster test in epoch 0"):
             connect(cluster, raw, web)
         await name_clients(cluster, raw, {"first": first.public_key, "web": web.public_key})
@@ -83,7 +85,8 @@ async def test_a_revoked_client_can_neither_write_nor_read(tmp_path: Path) -> No
     """Each member refuses both an envelope in an open session and a read that bypasses the log."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
-        http, places = cluster.http, cluster.places
+        http = cluster.http
+        places = cluster.places
         raw.agreed(await http.post_all(places, raw.put(b"k", b"1")))
         await name_clients(cluster, raw, {"other": Ed25519Signer.generate().public_key})
         for asked in (raw.put(b"k", b"2"), raw.query(RangeRequest(b"k"))):
@@ -127,7 +130,8 @@ async def test_a_connection_for_documents_ends_if_its_rights_change_or_are_unkno
     tmp_path: Path,
 ) -> None:
     async with Tasks(tmp_path) as cluster:
-        raw, key = await cluster.bootstrap(), cluster.client.public_key
+        raw = await cluster.bootstrap()
+        key = cluster.client.public_key
         running = cluster.running["test-0"].running
         frames = _FrameSource(running.documents, key, running.documents.join(key, lambda: None))
         running.store.begin_transfer((100, bytes(32)))

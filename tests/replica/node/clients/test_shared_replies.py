@@ -38,7 +38,8 @@ async def open_sessions(
     openings = [client.opening() for client in clients]
     for client, opening in zip(clients, openings, strict=True):
         client.opened((await cluster.http.post_all(cluster.places, opening))[0])
-    url, sessions = f"{cluster.places[0].url}/dwcp/v1/connect", []
+    url = f"{cluster.places[0].url}/dwcp/v1/connect"
+    sessions = []
     for client, wanted in zip(clients, shared, strict=True):
         socket = await stack.enter_async_context(cluster.http.session.ws_connect(url))
         hello = msgspec.msgpack.decode(await socket.receive_bytes(), type=ServerHello)

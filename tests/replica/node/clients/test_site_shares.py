@@ -53,7 +53,8 @@ def test_a_site_has_one_share_of_the_pool_and_one_turn_in_a_batch() -> None:
 
 
 def test_a_client_that_becomes_a_member_cannot_make_the_leader_propose_an_invalid_batch() -> None:
-    pool, replace = RequestPool(), msgspec.structs.replace
+    pool = RequestPool()
+    replace = msgspec.structs.replace
     pool.enter_epoch(RECORD)
     assert all(pool.add(request(HOSTILE[0], number), 0) for number in (0, 1))
     member = replace(RECORD.members[3], identity=HOSTILE[0])
@@ -92,7 +93,8 @@ def test_a_site_has_one_share_of_the_watches() -> None:
 
 
 def test_a_site_has_one_share_of_the_connections() -> None:
-    limit, shares = ConnectionLimit(4 * len(HOSTILE), NodeLimits()), shares_of(RECORD)
+    limit = ConnectionLimit(4 * len(HOSTILE), NodeLimits())
+    shares = shares_of(RECORD)
     with ExitStack() as held:
         for key in HOSTILE:
             held.enter_context(limit.holding(key, shares))
@@ -106,8 +108,10 @@ def test_a_site_has_one_share_of_the_connections() -> None:
     ("others", "share"), [((), 1), (("paris",), 0.5), (("paris", "ohio", "tokyo"), 0.25)]
 )
 def test_active_sites_get_equal_time(others: tuple[str, ...], share: float) -> None:
-    step, taken = 0, 0
-    turns, keys = SiteTime(lambda: RECORD, lambda: step / 100), [clients_of(s)[0] for s in others]
+    step = 0
+    taken = 0
+    turns = SiteTime(lambda: RECORD, lambda: step / 100)
+    keys = [clients_of(s)[0] for s in others]
     for step in range(2000):
         for key in keys:
             turns.charge(key.public_key, 0.0001)
@@ -118,7 +122,8 @@ def test_active_sites_get_equal_time(others: tuple[str, ...], share: float) -> N
 
 
 async def test_a_site_over_its_time_waits_and_cannot_go_through_its_own_member() -> None:
-    now_s, taken = 0.0, list[bytes]()
+    now_s = 0.0
+    taken = list[bytes]()
     turns = SiteTime(lambda: RECORD, lambda: now_s)
     turns.charge(HONEST, 0.0)
     for key in HOSTILE:

@@ -29,7 +29,8 @@ def add(file: DocumentFile, notes: Document) -> None:
 
 
 def test_a_restart_does_not_make_edits_young(tmp_path: Path) -> None:
-    notes, file = document("notes"), DocumentFile(tmp_path / "documents.db")
+    notes = document("notes")
+    file = DocumentFile(tmp_path / "documents.db")
     ages = OperationAges({})
     add(file, notes)
     assert look(ages, file, notes, 1000) == 0
@@ -48,7 +49,8 @@ def test_a_restart_does_not_make_edits_young(tmp_path: Path) -> None:
 
 
 def test_the_age_of_edits_restarts_when_a_document_is_renumbered(tmp_path: Path) -> None:
-    notes, file = document("notes"), DocumentFile(tmp_path / "documents.db")
+    notes = document("notes")
+    file = DocumentFile(tmp_path / "documents.db")
     ages = OperationAges({})
     add(file, notes)
     look(ages, file, notes, 1000)
@@ -60,7 +62,8 @@ def test_the_age_of_edits_restarts_when_a_document_is_renumbered(tmp_path: Path)
 
 
 def test_a_clock_that_was_set_back_makes_nothing_old(tmp_path: Path) -> None:
-    notes, file = document("notes"), DocumentFile(tmp_path / "documents.db")
+    notes = document("notes")
+    file = DocumentFile(tmp_path / "documents.db")
     ages = OperationAges({})
     add(file, notes)
     look(ages, file, notes, 9000)
@@ -72,7 +75,8 @@ def test_a_clock_that_was_set_back_makes_nothing_old(tmp_path: Path) -> None:
 
 @pytest.mark.thorough
 def test_the_number_of_age_marks_is_bounded() -> None:
-    notes, ages = document("notes"), OperationAges({})
+    notes = document("notes")
+    ages = OperationAges({})
     marks = None
     for second in range(0, 3000, 5):
         with notes.edit(signers(1)[0], epoch=0) as edit:

@@ -18,7 +18,8 @@ def test_an_owner_fills_only_its_own_share() -> None:
 
 
 def test_cheap_jobs_wait_for_one_costly_job_at_most() -> None:
-    queue, order = JobQueue(1 << 20), ""
+    queue = JobQueue(1 << 20)
+    order = ""
     for owner in "X" * 3 + "a" * 5:
         queue.put(owner, nothing, 0)
     while (taken := queue.take()) is not None:
@@ -28,7 +29,8 @@ def test_cheap_jobs_wait_for_one_costly_job_at_most() -> None:
 
 
 def test_idle_time_earns_no_credit() -> None:
-    queue, order = JobQueue(1 << 20), ""
+    queue = JobQueue(1 << 20)
+    order = ""
     for owner in "a" * 9:
         queue.put(owner, nothing, 0)
     while (taken := queue.take()) is not None:

@@ -145,7 +145,10 @@ async def test_a_member_accepts_no_forged_edit_from_mutated_frames(
 ) -> None:
     """It keeps running, trusts nothing unsigned, and still serves well-behaved peers."""
     async with member_at(tmp_path) as member:
-        link, mine, draw, heard = CLIENTS, CLIENTS + 1, Random(SEED), 0
+        link = CLIENTS
+        mine = CLIENTS + 1
+        draw = Random(SEED)
+        heard = 0
         member.connect(link, RecordingSink())
         frame = encode_gossip(FROM_CLIENTS[kind])  # type: ignore[arg-type]
         for _ in range(FRAMES):
@@ -159,7 +162,8 @@ async def test_a_member_accepts_no_forged_edit_from_mutated_frames(
             member.next_frame(link)
             await asyncio.sleep(0)
         assert heard, "nothing decodes: the test shows nothing"
-        well, sink = OPERATIONS, RecordingSink()
+        well = OPERATIONS
+        sink = RecordingSink()
         member.connect(mine, sink)
         member.take(mine, Open("notes"), 10)
         member.take(mine, FULL, len(frame))
@@ -179,7 +183,8 @@ async def test_a_client_accepts_no_forged_edit_or_receipt_from_mutated_frames(ki
     documents.store.reset("notes", 1)
     documents.exchanges.add(1)
     documents.outbox("notes").add(OPERATIONS[0])
-    draw, heard = Random(SEED), 0
+    draw = Random(SEED)
+    heard = 0
     frame = encode_gossip(FROM_REPLICAS[kind])  # type: ignore[arg-type]
     for _ in range(FRAMES):
         try:

@@ -60,7 +60,8 @@ async def test_an_entry_runs_to_its_end_under_the_settings_of_its_own_epoch(tmp_
     """Members learn of the next epoch at different times, and must make the same checkpoints."""
     replica = stalled_replica(tmp_path / "m-0")
     replica.engine.limits.execute_s_max = 0.0
-    engine, store = replica.engine, replica.store
+    engine = replica.engine
+    store = replica.store
     following = replace(
         store.record, epoch=1, start_index=1, encoded_settings=Settings(quota_bytes=64).encoded()
     )

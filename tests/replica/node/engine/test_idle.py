@@ -55,7 +55,8 @@ async def test_what_four_idle_members_do_in_a_second(
         counts.clear()
         began_ms = member.engine.now_ms
         await until(lambda: member.engine.now_ms > began_ms + SECONDS * 1000, what="idle time")
-        pings, seconds = counts["_on_ping"], (member.engine.now_ms - began_ms) / 1000
+        pings = counts["_on_ping"]
+        seconds = (member.engine.now_ms - began_ms) / 1000
         assert 0 < counts["sign"] == pings <= 30 * seconds
         assert 0 < counts["write"] - 2 * pings <= frames * seconds
         assert 0 < counts["step"] <= 36 * seconds

@@ -35,7 +35,8 @@ def spied(talk: Conversation, member: int, spy: Spy) -> None:
 
 
 def test_each_phase_of_an_entry_is_timed_once() -> None:
-    talk, spy = Conversation(), Spy()
+    talk = Conversation()
+    spy = Spy()
     spied(talk, 1, spy)
     talk.submit(0, "a", "1")
     for _ in range(4):
@@ -47,7 +48,8 @@ def test_each_phase_of_an_entry_is_timed_once() -> None:
 
 
 def test_entries_from_catch_up_are_not_timed() -> None:
-    talk, spy = Conversation(), Spy()
+    talk = Conversation()
+    spy = Spy()
     spied(talk, 3, spy)
     talk.isolate(3)
     talk.submit(0, "a", "1")

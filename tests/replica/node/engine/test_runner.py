@@ -46,7 +46,8 @@ async def test_nothing_is_sent_before_it_is_durable(
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap(PATIENT)
         primary = cluster.places[0]
-        held, release = threading.Event(), threading.Event()
+        held = threading.Event()
+        release = threading.Event()
 
         def slow(fd: int) -> None:
             if _on(fd, primary):
@@ -82,7 +83,8 @@ async def test_concurrent_writes_share_a_sync(
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap(PATIENT)
         primary = cluster.places[0]
-        gate, syncs = threading.Semaphore(0), []
+        gate = threading.Semaphore(0)
+        syncs = []
 
         def counted(fd: int) -> None:
             if _on(fd, primary):

@@ -180,7 +180,9 @@ async def test_useless_signature_checks_count_towards_the_share_of_all_but_the_l
     monkeypatch: pytest.MonkeyPatch, sender: int, progress: int, *, is_paused: bool
 ) -> None:
     monkeypatch.setattr("dwcp_replica.node.engine.intake.CHECK_S", 1.0)
-    message, inbox, limit = _pre_prepare(20), Inbox(), throttle.Throttle()
+    message = _pre_prepare(20)
+    inbox = Inbox()
+    limit = throttle.Throttle()
     async with _gate(Ed25519Verifier()) as gate:
         intake = Intake(GENESIS, GENESIS, gate, inbox, limit, leads=lambda member: member == 0)
         assert intake.receive(sender, message, len(message.entry.body)) is None

@@ -161,7 +161,8 @@ def test_reads_that_skip_the_log_need_permissions_too() -> None:
 
 
 def test_a_changed_permission_applies_to_the_next_operation() -> None:
-    store, put = store_with(WRITER), PutRequest(b"a/k")
+    store = store_with(WRITER)
+    put = PutRequest(b"a/k")
     assert not isinstance(store.execute(put, 1000, USER)[0], Failure)
     enter_clients(store, READER)
     assert isinstance(store.execute(put, 1000, USER)[0], Failure)

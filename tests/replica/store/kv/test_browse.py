@@ -50,7 +50,8 @@ def cost_of(store: KeyStore, operation: Any) -> tuple[Any, int]:
 def test_the_pages_of_a_folder_cover_each_key_once(
     names: set[bytes], prefix: bytes, limit: int, folders: bool
 ) -> None:
-    (store, _), prefix = make(), prefix[:1]
+    (store, _) = make()
+    prefix = prefix[:1]
     expected: Counter[bytes] = Counter()
     for name in names:
         run(store, PutRequest(name))
@@ -113,7 +114,8 @@ def test_large_values_are_cut_and_end_a_page_early() -> None:
     store, _ = make(limits)
     for key in (b"a", b"a", b"a", b"b", b"c"):
         run(store, PutRequest(key, bytes(10_000)))
-    page, history = run(store, ListRequest(b"")), run(store, HistoryRequest(b"a"))
+    page = run(store, ListRequest(b""))
+    history = run(store, HistoryRequest(b"a"))
     assert (page.following, history.more, len(history.kv.value)) == (b"c", True, 10_000)
     for previews in (page.entries, history.changes):
         assert [(len(p.kv.value), p.value_bytes) for p in previews] == [(PREVIEW_BYTES, 10_000)] * 2

@@ -122,7 +122,8 @@ def test_a_smaller_quota_trims_the_history_without_requests() -> None:
 
 @pytest.mark.thorough
 def test_overwrites_go_on_while_the_history_is_far_above_a_new_quota() -> None:
-    log, large = SmallStore(), PutRequest(b"k", bytes(MIB))
+    log = SmallStore()
+    large = PutRequest(b"k", bytes(MIB))
     log.run(*[PUT] * 3 * EVENTS_PER_SLICE)
     for _ in range(10):
         log.run(large)

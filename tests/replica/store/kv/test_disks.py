@@ -78,7 +78,8 @@ def test_low_disks_compact_the_history_but_a_liar_cannot() -> None:
 
 
 def test_a_shortage_can_end_after_the_largest_commit_or_with_a_small_copy() -> None:
-    shares, room_bytes = Shares.of(128 * MIB, 64 * MIB), 27 * MIB
+    shares = Shares.of(128 * MIB, 64 * MIB)
+    room_bytes = 27 * MIB
     assert not shares.is_low(room_bytes - shares.growth_bytes(room_bytes), 40 * MIB, was_low=True)
     assert shares.fits_copy(MIB // 16, shares.spare_bytes, is_low=True)
 
@@ -184,7 +185,8 @@ def test_a_report_does_not_count_towards_the_quota() -> None:
 @pytest.mark.parametrize("volume_mib", [128, 256, 1024, 4096, 32_768])
 def test_the_shares_leave_the_state_twice_its_quota(volume_mib: int) -> None:
     quota_bytes = largest_quota_bytes(volume_mib * MIB)
-    shares, step_bytes = Shares.of(quota_bytes, volume_mib * MIB), checkpoint_bytes(quota_bytes)
+    shares = Shares.of(quota_bytes, volume_mib * MIB)
+    step_bytes = checkpoint_bytes(quota_bytes)
     copied_bytes = (ACCEPTED_INTERVALS + 1) * step_bytes + 7 * MIB  # and two entries of any size
     assert 2 * copied_bytes + shares.log_growth_bytes * 5 // 4 <= shares.log_bytes
     others = shares.log_bytes + 2 * shares.evidence_bytes + shares.reserve_bytes

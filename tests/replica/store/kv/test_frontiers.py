@@ -128,7 +128,8 @@ def test_heads_that_do_not_ascend_are_refused() -> None:
 
 
 def test_only_all_members_together_can_forget_sessions() -> None:
-    log, forgetting = Voting(), msgspec.structs.replace(HERE, forgets=True)
+    log = Voting()
+    forgetting = msgspec.structs.replace(HERE, forgets=True)
     for member in range(4):
         assert log.agreed() is None
         log.vote(member, forgetting)
@@ -147,7 +148,8 @@ def test_votes_for_a_deleted_document_do_not_count_for_the_next_one() -> None:
 
 def test_deleted_documents_leave_nothing_and_make_room_for_their_owner() -> None:
     keys = Voting().store.key_store
-    table, sizes = keys.frontiers, set()
+    table = keys.frontiers
+    sizes = set()
     for name in map(str, range(100)):
         assert not isinstance(table.create(name, b"paris", 1), Failure)
         assert isinstance(table.create("second", b"paris", 1), Failure)

@@ -47,7 +47,8 @@ def test_counts_are_exact_after_any_changes(steps: list[tuple[str, bytes, bytes]
 
 
 def test_the_index_keeps_one_of_many_keys_and_forgets_deleted_ones() -> None:
-    records, keys = MemoryRecords(), [LIVE + b"%04d" % number for number in range(5000)]
+    records = MemoryRecords()
+    keys = [LIVE + b"%04d" % number for number in range(5000)]
     counter = index.KeyIndex(records, KeyLimits().block_weight)
     assert counter.count(LIVE, after(LIVE)) == 0
     records.update(dict.fromkeys(keys, b""))
@@ -76,7 +77,8 @@ def test_a_count_costs_the_same_with_a_stale_index() -> None:
 
 
 def test_after_a_restart_a_count_reads_only_its_own_range() -> None:
-    records, keys = MemoryRecords(), [LIVE + b"%04d" % number for number in range(5000)]
+    records = MemoryRecords()
+    keys = [LIVE + b"%04d" % number for number in range(5000)]
     records.update(dict.fromkeys(keys, b""))
     counter = index.KeyIndex(records, KeyLimits().block_weight)
     assert counter.count(keys[2000], keys[2100]) == 100

@@ -32,7 +32,9 @@ from support.client_changes import read_write, with_client, without_client
 from support.store.driver import ALICE, BOB, GENESIS
 from support.store.member_log import MemberLog, unsigned_envelope
 
-A, B, GATEWAY = ALICE.public_key, BOB.public_key, b"g" * 32
+A = ALICE.public_key
+B = BOB.public_key
+GATEWAY = b"g" * 32
 NEW_KEY = b"n" * 32
 A_AND_B = replace(
     GENESIS,
@@ -154,8 +156,10 @@ def test_a_liar_neither_grows_the_state_nor_repeats_a_vote() -> None:
 
 @pytest.mark.thorough
 def test_a_liars_votes_cause_little_work_and_delay_no_honest_vote() -> None:
-    store, count = KeyStore(MemoryRecords()), 1024
-    leases, renewals = store.leases, tuple((id_, id_) for id_ in range(1, count + 1))
+    store = KeyStore(MemoryRecords())
+    count = 1024
+    leases = store.leases
+    renewals = tuple((id_, id_) for id_ in range(1, count + 1))
     leases.enter(GENESIS)
     liar, *honest = (member.identity for member in GENESIS.members)
     for _, id_ in renewals:
@@ -189,7 +193,8 @@ def code(store: KeyStore, client: bytes, operation: KeyOperation) -> int:
 def test_one_client_cannot_take_all_leases() -> None:
     store = shared_store()
     store.enter(A_AND_B)
-    ok, full = [Code.OK], [Code.RESOURCE_EXHAUSTED]
+    ok = [Code.OK]
+    full = [Code.RESOURCE_EXHAUSTED]
     assert [code(store, B, LeaseGrantRequest(10, n + 1)) for n in range(64)] == ok * 56 + full * 8
     assert [code(store, A, LeaseGrantRequest(10, -n - 1)) for n in range(5)] == ok * 4 + full
     assert code(store, A, LeaseRevokeRequest(-1)) == Code.OK

@@ -60,7 +60,8 @@ def cost(store: KeyStore, operation: Any) -> int:
 
 
 def test_ranges_and_watches_keep_the_order_on_disk_and_in_memory(records: LmdbRecords) -> None:
-    store, keys = KeyStore(records), [b"k", STEM, *KEYS[:6], b"l"]
+    store = KeyStore(records)
+    keys = [b"k", STEM, *KEYS[:6], b"l"]
     for key in keys[::2]:
         run(store, PutRequest(key))
     records.commit()
@@ -100,7 +101,8 @@ def test_rights_depend_on_the_last_byte() -> None:
 
 
 def test_the_quota_counts_what_the_keys_take_on_disk(records: LmdbRecords) -> None:
-    store, random = KeyStore(records), Random(1)
+    store = KeyStore(records)
+    random = Random(1)
     for _ in range(50):
         run(store, PutRequest(random.randbytes(MAX_KEY_BYTES)))
     records.commit()

@@ -127,7 +127,8 @@ def test_compaction_deletes_exactly_the_old_versions(steps: list[Any]) -> None:
 @pytest.mark.thorough
 @given(STEPS)
 def test_compaction_does_not_change_the_hash_of_the_history(steps: list[Any]) -> None:
-    plain, other = make()[0], make()[0]
+    plain = make()[0]
+    other = make()[0]
     hashes: dict[int, bytes] = {}
     for step in steps:
         if not isinstance(step, int | CompactionRequest):
@@ -231,7 +232,8 @@ def test_a_transaction_whose_answer_is_too_large_changes_nothing() -> None:
     store, records = make()
     run(store, LeaseGrantRequest(60, 7))
     run(store, PutRequest(b"old", bytes(1000), lease=7))
-    before, head = dict(records.scan(b"")), msgspec.structs.asdict(store.keys.head)
+    before = dict(records.scan(b""))
+    head = msgspec.structs.asdict(store.keys.head)
     steps = (
         PutRequest(b"new", bytes(1000), lease=7),
         DeleteRangeRequest(b"old"),

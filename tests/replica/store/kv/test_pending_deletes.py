@@ -44,7 +44,8 @@ def random_step(rng: Random, revision: int) -> Any:
     """An operation, or a run of plain puts."""
     low, high = sorted(rng.sample(KEYS, 2))
     some = rng.choice((rng.sample(KEYS, 12), KEYS[rng.randrange(20) :][:20], [low]))
-    lease, value = rng.choice((0, *LEASES)), rng.choice((b"", b"v", bytes(1100)))
+    lease = rng.choice((0, *LEASES))
+    value = rng.choice((b"", b"v", bytes(1100)))
     delete = DeleteRangeRequest(low, rng.choice((high, b"\0", b"")), prev_kv=rng.random() < 0.2)
     steps = (
         [PutRequest(key, value) for key in some],
@@ -90,7 +91,8 @@ def check_sizes(store: KeyStore, records: MemoryRecords) -> None:
     store.mark()
     while store.keys.records.has_work:
         store.keys.records.advance()
-    stored, shown = dict(records.scan(b"")), store.keys.records.get
+    stored = dict(records.scan(b""))
+    shown = store.keys.records.get
     history = [one for one in stored.items() if one[0].startswith(HISTORY) or shown(one[0]) is None]
     assert store.quota.history_bytes == sum(record_bytes(*record) for record in history)
     assert store.quota.size_bytes == sum(record_bytes(*record) for record in stored.items())
@@ -117,7 +119,8 @@ def test_a_store_that_deletes_at_once_gives_the_same_answers(seed: int) -> None:
             block_weight=3 * index.KEY_WEIGHT,
             tombstones_max=4,
         )
-        (store, records), rng = make(limits), Random(seed)
+        (store, records) = make(limits)
+        rng = Random(seed)
         observed = [run(store, LeaseGrantRequest(60, lease)) for lease in LEASES]
         for _ in range(150):
             store.mark()
@@ -172,7 +175,8 @@ def test_each_entry_weighs_one_slice_and_a_restarted_member_has_the_same_digests
 ) -> None:
     limits = KeyLimits(slice_keys_max=300, weighed_per_finished=1)
     log = filled(1000, lease=1, limits=limits)
-    revision, records = log.store.revision, log.store.key_store.keys.records
+    revision = log.store.revision
+    records = log.store.key_store.keys.records
     keys = (LIVE + b"00999", ATTACHED + signed(1) + b"00999")
     key_bytes = sum(record_bytes(key, records.get(key)) for key in keys)
     assert log.run(operation, RangeRequest(*ALL, count_only=True))[1].count == 0
@@ -285,7 +289,8 @@ def test_a_full_store_takes_the_next_put_after_a_large_delete() -> None:
 
 def note_reads(log: SmallStore, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Returns a list that collects what scans read from now on, including hidden records."""
-    records, passed = log.store.key_store.keys.records._records, list[Any]()
+    records = log.store.key_store.keys.records._records
+    passed = list[Any]()
 
     def noted(items: Any) -> Any:
         return lambda *given, **named: (passed.append(one) or one for one in items(*given, **named))
@@ -321,7 +326,8 @@ def test_scans_pass_the_hidden_keys_only_once(order: Any, monkeypatch: pytest.Mo
 def test_keys_that_came_and_went_do_not_slow_down_scans(
     order: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log, read = filled(1000), RangeRequest(*ALL, sort_order=order)
+    log = filled(1000)
+    read = RangeRequest(*ALL, sort_order=order)
     log.run(DeleteRangeRequest(*ALL))
     log.run(*(PutRequest(b"%05d+" % number) for number in range(500, 700)))
     log.run(DeleteRangeRequest(*ALL), read)
@@ -367,10 +373,12 @@ def test_scans_read_a_large_hidden_value_only_once_and_cost_the_same(
     order: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limits = KeyLimits(at_once_keys_max=1)
-    log, costs = SmallStore(limits=limits), []
+    log = SmallStore(limits=limits)
+    costs = []
     log.run(*(PutRequest(b"%02d" % number + bytes(200), bytes(40_000)) for number in range(20)))
     log.run(DeleteRangeRequest(*ALL))
-    store, passed = log.store.key_store, note_reads(log, monkeypatch)
+    store = log.store.key_store
+    passed = note_reads(log, monkeypatch)
     for _ in range(2):
         passed.clear()
         before = store.meter.used

@@ -71,7 +71,8 @@ def full_store() -> SmallStore:
 @pytest.mark.thorough
 @given(STEPS)
 def test_the_size_is_that_of_all_records(steps: list[Any]) -> None:
-    (store, records), now_ms = make(), START_MS
+    (store, records) = make()
+    now_ms = START_MS
     for step in steps:
         if isinstance(step, int):
             pass_time(store, now_ms := now_ms + step)
@@ -163,7 +164,8 @@ def test_a_request_cannot_copy_values_far_beyond_the_quota() -> None:
 def test_the_votes_of_a_member_do_not_count() -> None:
     log = SmallStore()
     log.run(LeaseGrantRequest(60, 1))
-    keys, before = log.store.key_store, log.quota.size_bytes
+    keys = log.store.key_store
+    before = log.quota.size_bytes
     keys.leases.vote(GENESIS.members[0].identity, LeaseVote(1, 1, 0, ((1, 1),)))
     assert (lease := keys.leases.get(1)) is not None
     assert (len(lease.votes), log.quota.size_bytes) == (1, before)
@@ -203,7 +205,8 @@ def test_one_client_cannot_use_up_the_room_for_sessions() -> None:
 
 
 def test_a_users_machine_shares_the_quota() -> None:
-    log, numbers = SmallStore(machine=TALLY, quota_bytes=MIB), count()
+    log = SmallStore(machine=TALLY, quota_bytes=MIB)
+    numbers = count()
     taken = fill(log, lambda _: Command((b"%8d" % next(numbers)).ljust(5000)))
     assert 90 < taken < 110
     assert len(list(log.store.storage.scan(b"\x04", b"\x05"))) == taken

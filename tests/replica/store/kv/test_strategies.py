@@ -30,7 +30,8 @@ def setting(*rules: StrategyRule) -> StrategiesSetRequest:
 def test_rules_stay_until_they_are_replaced_and_create_no_revision() -> None:
     records = MemoryRecords()
     store = enter_clients(KeyStore(records))
-    before, revision = records.digest(), store.revision
+    before = records.digest()
+    revision = store.revision
     for rules in ((), (MANUAL, ALL), (ALL,)):
         answer, _ = store.execute(setting(*rules), 1000, ADMIN)
         assert answer == StrategiesResponse(DocumentSettings(rules))

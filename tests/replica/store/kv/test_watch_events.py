@@ -51,7 +51,8 @@ def pages(store: KeyStore, pull: Pull, bytes_max: int, events_max: int) -> list[
 def test_a_watch_gets_the_same_events_as_the_model(
     steps: list[Any], key: bytes, end: bytes, start: int, bytes_max: int, events_max: int
 ) -> None:
-    store, twin = make()[0], Twin(now_ms=START_MS)
+    store = make()[0]
+    twin = Twin(now_ms=START_MS)
     play(store, twin, steps)
     start = max(start, twin.compacted, 1)
     pull = Pull(0, key, end, (start - 1, LAST), prev_kv=True)
@@ -75,7 +76,8 @@ def test_a_watch_of_one_key_skips_the_history_of_others(
     changes: int, at_once_keys_max: int
 ) -> None:
     store, _ = make(KeyLimits(at_once_keys_max=at_once_keys_max))
-    own, revisions = cycle([PutRequest(b"lock", b"held"), DeleteRangeRequest(b"lock")]), []
+    own = cycle([PutRequest(b"lock", b"held"), DeleteRangeRequest(b"lock")])
+    revisions = []
     run(store, next(own))
     pull = Pull(0, b"lock", b"", (store.revision, LAST))
     for _ in range(changes):
@@ -122,7 +124,8 @@ def test_a_watch_below_the_compaction_gets_the_compact_revision() -> None:
 def test_a_put_and_a_deletion_in_one_revision_are_both_seen() -> None:
     """etcd lets a nested transaction delete a key that an earlier one has put."""
     store, _ = make()
-    put, delete = PutRequest(b"k", b"brief"), DeleteRangeRequest(b"a", b"z")
+    put = PutRequest(b"k", b"brief")
+    delete = DeleteRangeRequest(b"a", b"z")
     inner = (TxnRequest(success=(put,)), TxnRequest(success=(delete,)))
     run(store, TxnRequest(success=inner))
     pull = Pull(0, b"k", b"", (1, LAST), prev_kv=True)

@@ -104,7 +104,8 @@ def test_a_machine_counts_towards_its_prefix() -> None:
 @pytest.mark.thorough
 @pytest.mark.parametrize("copies", [False, True], ids=["plain puts", "copies"])
 def test_overwrites_cannot_push_out_the_recent_history(*, copies: bool) -> None:
-    log, revisions = SitesStore().change(), []
+    log = SitesStore().change()
+    revisions = []
     for _ in range(8):
         revisions.append(log.store.revision)
         for site in SITES:
@@ -145,7 +146,8 @@ def test_with_a_retention_a_site_that_writes_too_much_stops_only_itself() -> Non
 
 @pytest.mark.thorough
 def test_a_transaction_that_could_never_run_fails() -> None:
-    log, large = SitesStore(), puts(b"a", 10, MIB)
+    log = SitesStore()
+    large = puts(b"a", 10, MIB)
     for put in large:
         log.run("paris", put)
     log.change((Prefix("", 11 * MIB, SITES),))
@@ -154,7 +156,8 @@ def test_a_transaction_that_could_never_run_fails() -> None:
 
 
 def random_operations(random: Random) -> list[Any]:
-    stem, lease = random.choice([b"aa", b"ab", b"b", b"c"]), random.randrange(1, 3)
+    stem = random.choice([b"aa", b"ab", b"b", b"c"])
+    lease = random.randrange(1, 3)
     some = [
         op.PutRequest(
             b"%s%d" % (stem, n), bytes(random.randrange(300)), random.choice([0, 0, lease])
@@ -179,7 +182,8 @@ def test_the_sizes_equal_a_recount_after_anything(seed: int) -> None:
     limits = KeyLimits(
         usage_slice_bytes=2000, at_once_keys_max=2, slice_keys_max=1, pending_keys_max=30
     )
-    random, log = Random(seed), SitesStore(StoreLimits(keys=limits))
+    random = Random(seed)
+    log = SitesStore(StoreLimits(keys=limits))
     log.store.on_error(
         lambda error: None if error is log.records.error else pytest.fail(repr(error))
     )

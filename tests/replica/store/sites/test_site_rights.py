@@ -82,7 +82,8 @@ def test_a_lease_belongs_to_its_site(*, is_older: bool) -> None:
 
 
 def test_a_site_loses_its_lease_with_the_prefix() -> None:
-    log, key = SitesStore().change(), b"shared/contract"
+    log = SitesStore().change()
+    key = b"shared/contract"
     log.run("perth", op.LeaseGrantRequest(10**8, 7), op.PutRequest(key, lease=7))
     log.change((Prefix("shared/", MIB, ("paris",)), Prefix("perth/", MIB, ("perth",))))
     assert log.run("perth", op.LeaseKeepAliveRequest(7)) == DENIED
@@ -102,7 +103,8 @@ def test_others_can_end_the_leases_of_an_evicted_site_but_not_keep_them() -> Non
 
 
 def test_new_client_keys_give_a_site_no_more_leases() -> None:
-    log, grant = SitesStore(StoreLimits(keys=KeyLimits(leases=40))), op.LeaseGrantRequest(60)
+    log = SitesStore(StoreLimits(keys=KeyLimits(leases=40)))
+    grant = op.LeaseGrantRequest(60)
     for name in "perth.a", "perth.b":
         log.change(perth=[client(name)])
         assert "share of 10 leases" in log.run(name, *[grant] * 11).message

@@ -92,7 +92,8 @@ class Members:
         return record is not None and len(disks) >= quorum(len(record.members), record.trust)
 
     def tick(self) -> None:
-        pods, self._running = self._kube.all("pods"), {}
+        pods = self._kube.all("pods")
+        self._running = {}
         for name, pod in pods.items():
             if self._kube.runs(pod) and (claim := self._kube.claim_of(pod)):
                 if (uid := claim["metadata"]["uid"]) not in self.disks:
@@ -120,7 +121,8 @@ class Members:
         signed = slot_signing_bytes(scope, "slot-commit", before.epoch, 1, record.hash())
         votes = tuple(VoteSig(self.current.index(d), d.key.sign(signed)) for d in self.voters)
         self.chain.add(CertifiedRecord(record, 1, votes))
-        self._order, self.announced = None, set()
+        self._order = None
+        self.announced = set()
 
     # --- as a client -----------------------------------------------------------------------------
 
@@ -136,7 +138,8 @@ class Members:
     async def request(self, method: str, url: str, data: bytes, **_options: Any) -> Any:
         parts = urlsplit(url)
         pods = {pod["metadata"]["uid"]: pod for pod in self._kube.all("pods").values()}
-        pod, what = pods.get(parts.hostname), parts.path.rpartition("/")[2]
+        pod = pods.get(parts.hostname)
+        what = parts.path.rpartition("/")[2]
         if not pod or not self._kube.runs(pod):
             raise ConnectionRefusedError
         if (
@@ -210,11 +213,13 @@ class Members:
         assert self.chain.genesis == given.record, "a second genesis"
         assert bool(given.origin) == ("--restore" in pod["spec"]["containers"][0]["args"])
         if is_complete(disk.genesis):
-            self.genesis, disk.has_data = disk.genesis, True
+            self.genesis = disk.genesis
+            disk.has_data = True
         return disk.genesis
 
     def _status(self, chain: RecordChain, disk: Disk, nonce: bytes) -> Answer:
-        voters, index = self.voters, 1000 * disk.has_data
+        voters = self.voters
+        index = 1000 * disk.has_data
         status = StatusView(
             clock_ms=0,
             name=disk.name,

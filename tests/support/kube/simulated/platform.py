@@ -54,7 +54,8 @@ class DirectApi(KubeApi):
     """Calls the server without a socket."""
 
     def __init__(self, server: ApiServer) -> None:
-        self._server, self._manager = server, "dwcp-operator"
+        self._server = server
+        self._manager = "dwcp-operator"
 
     async def _ask(
         self, method: str, path: str, body: Any = None, content_type: str = "", **query: Any
@@ -216,7 +217,8 @@ class Kubernetes(ApiServer):
 
     def _schedule(self, pod: Object) -> str:
         """Give the Pod a node, and its claim a volume. Returns why that is not possible."""
-        spec, claim = pod["spec"], self.claim_of(pod)
+        spec = pod["spec"]
+        claim = self.claim_of(pod)
         tie = self.ties.get(claim["metadata"]["uid"], {}) if claim else {}
         if is_deleted(claim) if claim else spec["volumes"][0]["name"] == "data":
             return "persistentvolumeclaim not found"

@@ -51,7 +51,9 @@ class World:
     """One cluster and its operator. `zones` has a letter for each node, as in "aabc"."""
 
     def __init__(self, zones: str = "abcd", **spec: Any) -> None:
-        self.clock, self._patch, self._loop = Clock(), pytest.MonkeyPatch(), _FrozenLoop()
+        self.clock = Clock()
+        self._patch = pytest.MonkeyPatch()
+        self._loop = _FrozenLoop()
         self.kube = Kubernetes(self.clock)
         self.members = Members(self.kube)
         for name, module in list(sys.modules.items()):
@@ -100,7 +102,8 @@ class World:
 
     def edit(self, **patch: Any) -> bool:
         """Merge this into the spec. False if the rules of the CRD refuse it."""
-        spec, old = merged(self.raw["spec"], patch), self.spec.manifest()
+        spec = merged(self.raw["spec"], patch)
+        old = self.spec.manifest()
         try:
             new = ClusterSpec.model_validate(spec).manifest()
         except ValidationError:
@@ -169,7 +172,8 @@ class World:
             versions += [str(self.raw["metadata"].get(f)) for f in ("generation", "annotations")]
             self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
             if versions != self._versions:
-                self._versions, self._pause_s = versions, 1
+                self._versions = versions
+                self._pause_s = 1
                 self._operator.touch()
             self.clock.now_s += self._pause_s
             try:
@@ -184,7 +188,8 @@ class World:
 
     def settle(self, patience_s: int = PATIENCE_S) -> list[str]:
         """Run until the cluster is flawless, or for this long. Returns the flaws."""
-        until_s, flawless = self.clock.now_s + patience_s, 0
+        until_s = self.clock.now_s + patience_s
+        flawless = 0
         for _ in range(ROUNDS_MAX):
             self.run(1)
             flawless = 0 if any(self.flaws()) else flawless + 1
@@ -214,7 +219,9 @@ class World:
         if not (is_current and is_true(self.raw, "Ready") and self.members.chain):
             yield "not ready"
             return
-        spec, pods, record = self.spec, self.kube.all("pods"), self.members.chain.current
+        spec = self.spec
+        pods = self.kube.all("pods")
+        record = self.members.chain.current
         names = {disk.name for disk in self.members.voters}
         if names != pods.keys() or not len(names) == len(record.members) == spec.replicas:
             yield f"the voters are {sorted(names)}"
@@ -234,7 +241,8 @@ class World:
 
     def _leftovers(self, names: set[str]) -> Iterator[str]:
         assert self.members.chain is not None
-        claims, named = self.kube.all(CLAIMS), subject()
+        claims = self.kube.all(CLAIMS)
+        named = subject()
         others = claims.keys() - map(named.claim, names)
         if others != {*self.status.get("retainedVolumes", ())}:
             yield f"the status does not list the claims {sorted(others)}"
@@ -253,10 +261,12 @@ class World:
 
     def _crowding(self, used: list[str]) -> Iterator[str]:
         """No single move may make zones, or the nodes of a zone, more even."""
-        spec, nodes = self.spec, self.kube.all("nodes")
+        spec = self.spec
+        nodes = self.kube.all("nodes")
         zones = {name: node["metadata"]["labels"][ZONE] for name, node in nodes.items()}
         allowed = {one.node_selector[ZONE] for one in spec.placement.zones} or {*zones.values()}
-        on, within = Counter(used), Counter(zones[name] for name in used)
+        on = Counter(used)
+        within = Counter(zones[name] for name in used)
         limit = down_max(spec.replicas, spec.trust)
         for to, zone in zones.items():
             if zone not in allowed or not self.kube.is_up(to) or nodes[to]["spec"]:

@@ -193,7 +193,8 @@ def proven_answers() -> Target:
 
 def proves_no_more(changed: Committed, genuine: Committed) -> bool:
     """The same chain and certificate, with some of its votes in any order."""
-    one, other = changed.certificate, genuine.certificate
+    one = changed.certificate
+    other = genuine.certificate
     return (
         [header.hash() for header in changed.headers] == [h.hash() for h in genuine.headers]
         and (one.kind, one.header, one.state) == (other.kind, other.header, other.state)

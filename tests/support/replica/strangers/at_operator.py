@@ -49,7 +49,8 @@ def at_once(work: Coroutine[Any, Any, Any]) -> Any:
 def shown_to_the_operator() -> list[Target]:
     from base64 import b64encode
 
-    genesis, signer = MEMBERS.genesis, MEMBERS.signers[1]
+    genesis = MEMBERS.genesis
+    signer = MEMBERS.signers[1]
     scope = scope_of(genesis, genesis)
     certificate = genesis.members[1].certificate
     identity = msgspec.json.encode(Identity.signed("test-1", certificate, signer, TOKEN))

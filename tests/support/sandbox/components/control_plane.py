@@ -21,7 +21,8 @@ ORDER = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", 
 
 def etcd(layout: Layout) -> list[str]:
     """etcd with one member, reached only from inside the namespace."""
-    client, peer = "http://127.0.0.1:2379", "http://127.0.0.1:2380"
+    client = "http://127.0.0.1:2379"
+    peer = "http://127.0.0.1:2380"
     return [
         "etcd",
         f"--data-dir={layout.state / 'etcd'}",

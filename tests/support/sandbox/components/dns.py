@@ -19,7 +19,8 @@ LABELS = {"k8s-app": "kube-dns"}
 SELECTOR = ",".join(f"{label}={value}" for label, value in LABELS.items())
 PORT = 1053  # not 53: CoreDNS runs without any right
 READY_PORT = 8181
-A, AAAA = 1, 28
+A = 1
+AAAA = 28
 
 # There is no `forward`: a name outside the cluster gets its answer, "refused", at once.
 COREFILE = f""".:{PORT} {{

@@ -115,7 +115,8 @@ def _create_authority(pki: Path) -> None:
 
 
 def _issue(pki: Path, certificate: Certificate) -> None:
-    key, crt = pki / f"{certificate.file}.key", pki / f"{certificate.file}.crt"
+    key = pki / f"{certificate.file}.key"
+    crt = pki / f"{certificate.file}.crt"
     signer: list[str | Path] = ["-CA", pki / "ca.crt", "-CAkey", pki / "ca.key"]
     run([*SIGN, *signer, "-keyout", key, "-out", crt], stdin=certificate.openssl_config())
     user = {

@@ -58,7 +58,8 @@ def _delegate(directory: Path) -> None:
 def _fill_cpuset(directory: Path) -> None:
     """A new v1 cpuset is empty, and no process can join it before it has CPUs and memory."""
     for name in ("cpuset.cpus", "cpuset.mems"):
-        own, parent = directory / name, directory.parent / name
+        own = directory / name
+        parent = directory.parent / name
         if own.exists() and parent.exists() and not own.read_text().strip():
             own.write_text(parent.read_text())
 
