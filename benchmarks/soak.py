@@ -41,7 +41,8 @@ from dwcp_operator.admin.epochs import newest_chain
 from dwcp_operator.cluster.probe import Probe, post_to_all
 from dwcp_operator.local import control, ports
 from dwcp_operator.local.gateway import request_port
-from dwcp_operator.local.layout import Layout, open_layout, prepare
+from dwcp_operator.local.layout import Layout, open_layout
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.processes import find_members
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_runtime.event_loop import EventLoop

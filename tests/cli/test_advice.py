@@ -45,7 +45,7 @@ FOLLOWED = {
         "operator/local/recovery.py: down",
         "operator/local/control.py: up",
         "operator/local/gateway.py: up",
-        "operator/local/layout.py: down",
+        "operator/local/manifest_checks.py: down",
         "operator/local/changes.py: up",
     },
 }

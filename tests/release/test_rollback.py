@@ -14,7 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from dwcp_operator.local.layout import open_layout, prepare, preview, replace_manifest
+from dwcp_operator.local.apply import preview, replace_manifest
+from dwcp_operator.local.layout import open_layout
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.status_file import read_status
 from dwcp_operator.resource.access import ClientSpec
 from dwcp_operator.resource.cluster import APPLIED_ANNOTATION, DWCPCluster
@@ -29,7 +31,8 @@ from tools.commands import ROOT, run
 WRITE_DIRECTORY = """
 import sys
 from pathlib import Path
-from dwcp_operator.local.layout import prepare, read_cluster
+from dwcp_operator.local.layout import read_cluster
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.status_file import write_status
 from dwcp_operator.resource.cluster import ClusterStatus, MemberStatus
 from dwcp_operator.resource.manifest import load_manifest

@@ -13,7 +13,7 @@ from dwcp import Client, SyncClient
 from dwcp.driver import driver_of
 from dwcp.wire.accusation import Accusation
 from dwcp_operator.local import control
-from dwcp_operator.local.layout import prepare
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_torture.lies import bait_for
 from dwcp_torture.supervisor import let_lie, with_faults

@@ -39,7 +39,8 @@ from dwcp_cli.common.progress import byte_progress, progress_line
 from dwcp_runtime.addresses import split_address
 
 if TYPE_CHECKING:
-    from dwcp_operator.local.layout import Layout, SupervisorLock, Update
+    from dwcp_operator.local.apply import Update
+    from dwcp_operator.local.layout import Layout, SupervisorLock
     from dwcp_operator.resource.cluster import ClusterSpec, ClusterStatus, DWCPCluster
 
 DEFAULT_MANIFEST: Final = Path(__file__).with_name("quickstart.yaml")
@@ -234,8 +235,8 @@ def _run_in_foreground(layout: Layout, lock: SupervisorLock, timeout_s: float | 
 def _prepare(wanted: DWCPCluster | None, data_dir: Path) -> tuple[Layout, SupervisorLock]:
     """Create or open the cluster's directory, and lock it. Raises AlreadyRunningError."""
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
-    from dwcp_operator.local.layout import prepare
     from dwcp_operator.local.ports import NoFreePortsError
+    from dwcp_operator.local.prepare import prepare
 
     # Refuse `data_dir` if it was copied from a cluster that is running. We checked this when we
     # parsed --data, but that cluster may have started since then.
@@ -285,10 +286,11 @@ def _apply(
     file: Path, wanted: DWCPCluster, data_dir: Path, timeout_s: float | None, new_port: int | None
 ) -> None:
     """Apply the manifest to the running cluster. If `new_port` is set, move the gateway there."""
+    from dwcp_operator.local.apply import apply
     from dwcp_operator.local.control import wait_gateway, waits_for_sites
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.gateway import running_port
-    from dwcp_operator.local.layout import Layout, apply
+    from dwcp_operator.local.layout import Layout
     from dwcp_operator.local.up import check_gateway_port, wait_applied
 
     layout = Layout(data_dir.absolute())

@@ -39,14 +39,9 @@ from dwcp_operator.cluster.changes import (
     wait_until,
 )
 from dwcp_operator.local import control
+from dwcp_operator.local.apply import changing, replace_manifest
 from dwcp_operator.local.errors import RefusedChangeError, StartFailedError
-from dwcp_operator.local.layout import (
-    Layout,
-    changing,
-    open_layout,
-    read_supervisor,
-    replace_manifest,
-)
+from dwcp_operator.local.layout import Layout, open_layout, read_supervisor
 from dwcp_operator.local.processes import find_outdated, find_supervisor
 from dwcp_operator.local.status_file import read_status
 from dwcp_operator.resource.access import replacement_request, rotation_annotation

@@ -27,8 +27,9 @@ from typing import Final
 
 from dwcp_operator.local.control import check_machine
 from dwcp_operator.local.gateway import answers
-from dwcp_operator.local.layout import Layout, open_layout, prepare
+from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.local.optional_cel import check_cel
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.processes import REPLICA_MODULE, member_command
 from dwcp_operator.local.supervisor import Supervisor
 from dwcp_operator.resource import applicability

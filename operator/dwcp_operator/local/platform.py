@@ -38,17 +38,10 @@ from dwcp_operator.backups.cluster_version import cluster_version_of
 from dwcp_operator.cluster.keys import Keyring, site_public_key
 from dwcp_operator.errors import ActionError, UnreadableError
 from dwcp_operator.local import merge, ports
+from dwcp_operator.local.apply import changing, replace_manifest
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.gateway import GatewaySettings, gateway_settings
-from dwcp_operator.local.layout import (
-    ClusterFile,
-    Layout,
-    MemberPorts,
-    changing,
-    open_layout,
-    replace_manifest,
-    store_cluster,
-)
+from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, open_layout, store_cluster
 from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.processes import member_command
 from dwcp_operator.local.site_clients import with_listed_clients

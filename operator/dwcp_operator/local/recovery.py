@@ -45,11 +45,11 @@ from dwcp_operator.backups.volumes import ENTRY_S_MAX
 from dwcp_operator.cluster.changes import Emit
 from dwcp_operator.cluster.genesis import is_revoked
 from dwcp_operator.local import control, switch
+from dwcp_operator.local.apply import changing
 from dwcp_operator.local.errors import AlreadyRunningError, RefusedChangeError
 from dwcp_operator.local.layout import (
     Layout,
     SupervisorLock,
-    changing,
     open_layout,
     read_cluster,
     read_supervisor,

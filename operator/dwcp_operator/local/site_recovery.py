@@ -37,9 +37,11 @@ from dwcp_operator.backups.sites import check_took_part, common_start
 from dwcp_operator.backups.storage import DirectoryStorage
 from dwcp_operator.cluster.changes import Emit
 from dwcp_operator.local import control, merge, recovery
+from dwcp_operator.local.apply import as_applied, preview
 from dwcp_operator.local.errors import RefusedChangeError
-from dwcp_operator.local.layout import Layout, as_applied, open_layout, prepare, preview, public_key
+from dwcp_operator.local.layout import Layout, open_layout, public_key
 from dwcp_operator.local.optional_cel import check_cel
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.recovery import Request, Stop, Successor
 from dwcp_operator.local.site_clients import with_listed_clients
 from dwcp_operator.plan.settings import restore_problem

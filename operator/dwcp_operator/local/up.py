@@ -27,8 +27,10 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Policy
 from dwcp_operator.cluster.changes import Emit
 from dwcp_operator.local import changes, control, gateway, ports
+from dwcp_operator.local.apply import Update, preview
 from dwcp_operator.local.errors import RefusedChangeError
-from dwcp_operator.local.layout import Layout, Update, check_new, preview, public_key
+from dwcp_operator.local.layout import Layout, public_key
+from dwcp_operator.local.prepare import check_new
 from dwcp_operator.local.status_file import read_status
 from dwcp_operator.plan.differences import describe_allowance
 from dwcp_operator.resource.cluster import ClusterSpec, ClusterStatus, DWCPCluster

@@ -16,7 +16,7 @@ from click.testing import CliRunner, Result
 from dwcp.wire.constants import STATE_FORMAT
 from dwcp_cli.cluster.lifecycle import DEFAULT_MANIFEST, down, up
 from dwcp_cli.cluster.status import status
-from dwcp_operator.local.layout import prepare
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource.manifest import load_manifest
 
 HEAD = "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata:\n  name: demo\n"

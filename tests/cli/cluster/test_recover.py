@@ -26,7 +26,8 @@ from dwcp_operator.backups.storage import Bucket
 from dwcp_operator.local import recovery, switch
 from dwcp_operator.local.control import newest_record, read_only_platform
 from dwcp_operator.local.errors import LocalError, RefusedChangeError
-from dwcp_operator.local.layout import Layout, open_layout, prepare, read_cluster, read_supervisor
+from dwcp_operator.local.layout import Layout, open_layout, read_cluster, read_supervisor
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.processes import find_members, find_supervisor, member_command
 from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory
 from dwcp_operator.secret_store import new_key

@@ -29,8 +29,9 @@ from dwcp_operator.cluster.changes import ReplaceMembers
 from dwcp_operator.local import control
 from dwcp_operator.local.changes import save
 from dwcp_operator.local.errors import StartFailedError
-from dwcp_operator.local.layout import open_layout, prepare
+from dwcp_operator.local.layout import open_layout
 from dwcp_operator.local.ports import is_free
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.supervisor import Supervisor
 from dwcp_operator.resource.cluster import ClusterStatus
 from support.cli.local import MANIFEST, QUICKSTART, Local, left_running

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from dwcp_operator.local import control
-from dwcp_operator.local.layout import Layout, prepare
+from dwcp_operator.local.layout import Layout
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_torture.links import CUT, Links
 from dwcp_torture.processes import Processes

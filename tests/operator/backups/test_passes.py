@@ -19,7 +19,8 @@ from dwcp_operator.backups.local_restore import BACKUP_FILE, prepare_restore
 from dwcp_operator.backups.runs import TimeLimitError, time_limited
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.storage import DirectoryStorage
-from dwcp_operator.local.layout import prepare, public_key
+from dwcp_operator.local.layout import public_key
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.up import dry_run
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_operator.resource.sites import PolicyOrigin

@@ -6,21 +6,15 @@ import pytest
 
 from dwcp.wire.constants import STATE_FORMAT
 from dwcp_operator.cluster.changes import ChangeError, wait_until
+from dwcp_operator.local.apply import apply, preview, replace_manifest
 from dwcp_operator.local.changes import read
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
     NotADataDirectoryError,
     RefusedChangeError,
 )
-from dwcp_operator.local.layout import (
-    Layout,
-    SupervisorLock,
-    apply,
-    open_layout,
-    prepare,
-    preview,
-    replace_manifest,
-)
+from dwcp_operator.local.layout import Layout, SupervisorLock, open_layout
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import PAUSED_ANNOTATION, DWCPCluster
 from dwcp_operator.resource.manifest import load_manifest

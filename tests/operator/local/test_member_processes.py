@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from dwcp_operator.local import member_processes, ports
-from dwcp_operator.local.layout import ClusterFile, Layout, open_layout, prepare
+from dwcp_operator.local.layout import ClusterFile, Layout, open_layout
 from dwcp_operator.local.member_processes import MemberProcesses, Run
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.processes import member_command
 from dwcp_operator.resource.manifest import load_manifest
 from support.wait import until_sync

@@ -13,8 +13,9 @@ import pytest
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.local.gateway import answers
-from dwcp_operator.local.layout import Layout, prepare
+from dwcp_operator.local.layout import Layout
 from dwcp_operator.local.metrics_server import OFF, MetricsServer, check_address, request_address
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource.manifest import load_manifest
 from support.cli.local import QUICKSTART
 from support.replica.ports import free_port

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp_cli.group import dwcp
-from dwcp_operator.local.layout import prepare
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource.manifest import load_manifest
 from support.cli.local import QUICKSTART, local_cluster
 

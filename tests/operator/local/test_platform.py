@@ -16,9 +16,11 @@ from dwcp.wire.records import SignedGenesis, check_genesis, is_complete
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.errors import ActionError, StoreError, UnreadableError
-from dwcp_operator.local.layout import Layout, apply, open_layout, prepare
+from dwcp_operator.local.apply import apply
+from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.platform import FORMER_FILE, FORMER_KEPT, LocalPlatform
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.plan.observation import Desired, Observed, ObservedMembership, Volume
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import ClusterStatus

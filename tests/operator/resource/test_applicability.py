@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from pydantic import BaseModel
 
 from dwcp_cli.group import dwcp
-from dwcp_operator.local.layout import prepare
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource import cluster, recovery
 from dwcp_operator.resource.applicability import (
     ANNOTATIONS,

@@ -23,7 +23,8 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.storage import open_storage
 from dwcp_operator.local import control
 from dwcp_operator.local.errors import LocalError
-from dwcp_operator.local.layout import Layout, open_layout, prepare
+from dwcp_operator.local.layout import Layout, open_layout
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.resource.cluster import BackupSource, Bootstrap
 from dwcp_torture.documents import edit_counts, lost_edits
 from dwcp_torture.links import Links

@@ -25,7 +25,8 @@ from dwcp.wire.quorum import liars, quorum
 from dwcp_operator.cluster.changes import ReplaceMembers, SetMode
 from dwcp_operator.local import changes, control
 from dwcp_operator.local.errors import LocalError
-from dwcp_operator.local.layout import ClusterFile, Layout, open_layout, prepare
+from dwcp_operator.local.layout import ClusterFile, Layout, open_layout
+from dwcp_operator.local.prepare import prepare
 from dwcp_operator.local.processes import find_members
 from dwcp_operator.local.status_file import read_status
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster

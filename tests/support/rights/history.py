@@ -22,7 +22,8 @@ from dwcp.rights import DENIED
 from dwcp.wire import operations as wire
 from dwcp.wire.audit import ArchiveListRequest
 from dwcp.wire.records import EpochRecord
-from dwcp_operator.local.layout import Layout, apply, read_supervisor
+from dwcp_operator.local.apply import apply
+from dwcp_operator.local.layout import Layout, read_supervisor
 from dwcp_operator.local.processes import find_supervisor
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.manifest import load_manifest
