@@ -146,7 +146,7 @@ NOT_FOLLOWED = {
     "tests/gateway/auth/test_accounts.py": {"gateway/auth/account_store.py: gateway disable-auth"},
     "tests/kube/backups/test_recovery.py": {
         "operator/kube/recovery_request.py: kubectl recover",
-        "operator/kube/retained.py: kubectl recover",
+        "operator/kube/leftovers.py: kubectl recover",
     },
     "tests/operator/backups/test_local_restore.py": {"operator/backups/local_restore.py: up"},
     "tests/release/test_upgrade.py": {"operator/local/changes.py: restart"},

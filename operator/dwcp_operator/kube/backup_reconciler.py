@@ -47,10 +47,10 @@ from dwcp_operator.kube.credentials import as_secret
 from dwcp_operator.kube.job_progress import JobWatch
 from dwcp_operator.kube.member_state import container_exit, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
-from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, Object, Subject
+from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, Object, Subject, controller_of
 from dwcp_operator.kube.objects.storage import is_replaced
 from dwcp_operator.kube.platform import KubeSettings
-from dwcp_operator.kube.retained import check_format, controller_of
+from dwcp_operator.kube.retained import check_format
 from dwcp_operator.kube.snapshot import is_ours, subject_of
 from dwcp_operator.kube.succession import claims_of
 from dwcp_operator.kube.writer import TakenError, Writer

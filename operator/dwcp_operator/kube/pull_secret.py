@@ -15,9 +15,8 @@ from typing import Any
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import SECRET
 from dwcp_operator.kube.objects import secrets
-from dwcp_operator.kube.objects.names import Subject
+from dwcp_operator.kube.objects.names import Subject, controller_of
 from dwcp_operator.kube.objects.pod import PodSettings
-from dwcp_operator.kube.retained import controller_of
 from dwcp_operator.kube.snapshot import is_ours
 from dwcp_operator.kube.writer import TakenError, Writer
 

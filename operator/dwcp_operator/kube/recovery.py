@@ -21,6 +21,7 @@ import shlex
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import CONFIG_MAP, POD
 from dwcp_operator.kube.causes import fault_of, why_not_gone
+from dwcp_operator.kube.genesis_map import records_in
 from dwcp_operator.kube.member_state import (
     container_status,
     has_ended,
@@ -37,9 +38,9 @@ from dwcp_operator.kube.objects.names import (
     Object,
     Subject,
     genesis_map_name,
+    label,
 )
 from dwcp_operator.kube.objects.pod import PodSettings
-from dwcp_operator.kube.retained import label, records_in
 from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, RecoveryRequest

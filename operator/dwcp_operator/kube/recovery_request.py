@@ -33,7 +33,6 @@ from dwcp_operator.kube import (
     lost_secrets,
     recovery,
     restore,
-    retained,
     room,
     site_recovery,
     succession,
@@ -42,10 +41,11 @@ from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import BACKUP, CONFIG_MAP, POD, POLICY, SECRET, SERVICE, ApiError
 from dwcp_operator.kube.causes import fault_of
 from dwcp_operator.kube.events import Events
+from dwcp_operator.kube.genesis_map import records_in, verified_history
 from dwcp_operator.kube.job_progress import progress_of
 from dwcp_operator.kube.member_state import is_terminating
 from dwcp_operator.kube.objects import storage
-from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject
+from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject, label
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.pull_secret import PullSecret
 from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
@@ -149,7 +149,7 @@ class RecoveryRound:
         return kept if kept and is_ours(old, kept) else None
 
     async def _history(self) -> VerifiedHistory | None:
-        return retained.verified_history(await self._old_map())
+        return verified_history(await self._old_map())
 
     def _require_unpaused(self) -> None:
         if self._subject.cluster.paused:
@@ -235,7 +235,7 @@ class RecoveryRound:
     async def _records(self) -> list[EpochRecord]:
         """The old cluster's records. Empty for a site that has never had a cluster."""
         old = self.snapshot.cluster_with_data
-        records = retained.records_in(await self._old_map())
+        records = records_in(await self._old_map())
         may_be_new = old.cluster.spec.site is not None and self._status.genesis_hash is None
         if records is None and not may_be_new:
             problem = f"the ConfigMap {old.genesis_map} is missing or unreadable"
@@ -365,7 +365,7 @@ class RecoveryRound:
         names = {*subject.everyone, *subject.successor().members}
         pods = {name: await self.writer.api.get(POD, subject.namespace, name) for name in names}
         for listed in await self.writer.api.list(POD, subject.namespace, subject.selector):
-            if retained.label(listed, MEMBER_LABEL):
+            if label(listed, MEMBER_LABEL):
                 pods[listed["metadata"]["name"]] = listed
         existing = {name: pod for name, pod in pods.items() if pod is not None}
         for name, pod in existing.items():

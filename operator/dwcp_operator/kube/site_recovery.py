@@ -16,8 +16,9 @@ from collections.abc import Sequence
 from dwcp.wire.records import decode_genesis
 from dwcp_operator.backups.first_revision import lowest_revision
 from dwcp_operator.errors import RefusedError
-from dwcp_operator.kube import credentials, retained
+from dwcp_operator.kube import credentials
 from dwcp_operator.kube.api import CONFIG_MAP, KubeApi
+from dwcp_operator.kube.genesis_map import records_in
 from dwcp_operator.kube.objects import genesis, secrets
 from dwcp_operator.kube.objects.names import Subject
 from dwcp_operator.kube.snapshot import KubeSnapshot
@@ -51,7 +52,7 @@ async def checked_source(
 
 async def _first_revision_of(api: KubeApi, old: Subject) -> int:
     kept = await api.get(CONFIG_MAP, old.namespace, old.genesis_map)
-    if kept is None or retained.records_in(kept) is None:
+    if kept is None or records_in(kept) is None:
         return 0
     origin = decode_genesis(secrets.data_of(kept)[genesis.RECORD]).origin
     return 0 if origin is None else origin.revision

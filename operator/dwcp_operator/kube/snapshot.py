@@ -40,12 +40,21 @@ from dwcp_operator.kube.api import (
     Kind,
     KubeApi,
 )
+from dwcp_operator.kube.leftovers import (
+    is_leftover,
+    mark_refilled,
+    restore_concerns,
+    runs_on_a_copy,
+)
 from dwcp_operator.kube.objects.names import (
     CLUSTER_ID_LABEL,
     CLUSTER_LABEL,
     DEFAULT_DOMAIN,
     Object,
     Subject,
+    controller_of,
+    is_left,
+    label,
 )
 from dwcp_operator.kube.objects.storage import is_original, is_stamped
 from dwcp_operator.plan.observation import Cause
@@ -224,9 +233,9 @@ async def read(
     subject = subject_of(raw)
     lists = await asyncio.gather(*(api.list(kind, namespace, subject.selector) for kind in _LISTED))
     objects = [resource for listed in lists for resource in listed]
-    retained.mark_refilled(objects)
+    mark_refilled(objects)
     earlier = list(before.objects.values()) if before else []
-    if subject.uid not in map(retained.controller_of, earlier):
+    if subject.uid not in map(controller_of, earlier):
         earlier = []
     subject = await _identified(api, raw, subject, objects, before if earlier else None)
     by_name = [*_wanted_by_name(subject), *extra_objects(subject, only_asked=not extras)]
@@ -248,19 +257,15 @@ async def read(
     by_key = {_key(resource): resource for resource in objects} | ours
     taken = frozenset(by_key.keys() - ours.keys())
     secrets = {secret["metadata"]["name"]: secret for secret in given if secret is not None}
-    leftovers = tuple(
-        resource for resource in by_key.values() if retained.is_leftover(subject, resource)
-    )
+    leftovers = tuple(resource for resource in by_key.values() if is_leftover(subject, resource))
     claims = [
-        resource
-        for resource in objects
-        if resource["kind"] == CLAIM.kind and retained.is_left(resource)
+        resource for resource in objects if resource["kind"] == CLAIM.kind and is_left(resource)
     ]
     old = subject.former()
     sources = frozenset(retained.member_claims(old, claims) if subject.recovered_from else ())
     if subject.source is not None:
         sources &= frozenset(subject.source.members)
-    concerns = tuple(retained.concerns(raw, subject, claims, leftovers))
+    concerns = tuple(restore_concerns(raw, subject, claims, leftovers))
     # We don't need managedFields any more, and they take much of an object's memory.
     for resource in ours.values():
         resource["metadata"].pop("managedFields", None)
@@ -277,7 +282,9 @@ async def _identified(
     if retained.accepted_source(raw) is not None:
         return subject  # a recovery changes the labels one by one, so only the status is reliable
     if before is not None:
-        return retained.bound(subject, before.subject.cluster_id, before.subject.recovered_from)
+        return retained.with_decision(
+            subject, before.subject.cluster_id, before.subject.recovered_from
+        )
     return await retained.identify(api, raw, subject, objects)
 
 
@@ -393,9 +400,9 @@ def is_ours(
         # The claim is a restored copy, which may lack the member's latest consensus votes. A member
         # that ran on it could vote twice.
         return False
-    if (controller := retained.controller_of(resource)) is not None:
+    if (controller := controller_of(resource)) is not None:
         return controller == subject.uid
-    if resource["kind"] == POD.kind and retained.runs_on_a_copy(subject, resource, others):
+    if resource["kind"] == POD.kind and runs_on_a_copy(subject, resource, others):
         return False  # the Pod or its claim was restored from a backup
     is_named = resource["metadata"]["name"] in map(subject.claim, subject.everyone)
     if resource["kind"] == CLAIM.kind and is_named and is_stamped(resource):
@@ -403,8 +410,8 @@ def is_ours(
         # part of the cluster's id. So the claim is ours, even without labels.
         return True
     # A deleted cluster may have had the same name, so compare the cluster id too.
-    name = retained.label(resource, CLUSTER_LABEL)
-    cluster_id = retained.label(resource, CLUSTER_ID_LABEL)
+    name = label(resource, CLUSTER_LABEL)
+    cluster_id = label(resource, CLUSTER_ID_LABEL)
     is_labelled = name in (subject.name, None) and cluster_id == subject.cluster_id
     return is_labelled or resource["metadata"]["uid"] in known
 

@@ -28,8 +28,16 @@ from dwcp_operator.kube.api import (
     KubeApi,
 )
 from dwcp_operator.kube.credentials import as_secret
+from dwcp_operator.kube.genesis_map import records_in
 from dwcp_operator.kube.objects import secrets, storage
-from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, RECOVERED_LABEL, Object, Subject
+from dwcp_operator.kube.objects.names import (
+    CLUSTER_ID_LABEL,
+    RECOVERED_LABEL,
+    Object,
+    Subject,
+    controller_of,
+    label,
+)
 from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.recovery import RecoverySource
@@ -48,7 +56,7 @@ def unfinished(raw: Object) -> RecoverySource | None:
 async def claims_of(api: KubeApi, old: Subject) -> dict[str, Object]:
     """The cluster's claims by member, including copies and those of former members."""
     listed = await api.list(CLAIM, old.namespace, old.selector)
-    own = [claim for claim in listed if retained.controller_of(claim) in (None, old.uid)]
+    own = [claim for claim in listed if controller_of(claim) in (None, old.uid)]
     return retained.member_claims(old, own)
 
 
@@ -77,7 +85,7 @@ async def _retire(writer: Writer, old: Subject) -> None:
     keys = (old.admin_secret, old.site_secret, *client_keys)
     for kind, name in ((CONFIG_MAP, old.genesis_map), *((SECRET, key) for key in keys)):
         kept = await _own(writer.api, old, kind, name)
-        if kept is not None and retained.controller_of(kept) is not None:
+        if kept is not None and controller_of(kept) is not None:
             await writer.merge(kept, {"metadata": {"ownerReferences": _other_owners(old, kept)}})
     for name in (old.restore_secret, *map(old.token_secret, sorted({*old.everyone, *claims}))):
         if obsolete := await _own(writer.api, old, SECRET, name):
@@ -108,7 +116,7 @@ async def _keys(
     """Yield each key that the successor needs, with the old Secret if that is still good."""
     old = snapshot.subject
     has_genesis = "genesisHash" in snapshot.raw["status"]
-    records = retained.records_in(await _own(api, old, CONFIG_MAP, old.genesis_map))
+    records = records_in(await _own(api, old, CONFIG_MAP, old.genesis_map))
     if old.cluster.spec.site is not None:
         site_secret = await _secret(api, old, SITE)
         site_secret.key()  # fail if it is lost, because the policy accepts no other key
@@ -171,7 +179,7 @@ async def _relabel(writer: Writer, old: Subject) -> None:
         staying += await writer.api.list(kind, old.namespace, old.selector)
     labels = {CLUSTER_ID_LABEL: new.cluster_id, RECOVERED_LABEL: old.cluster_id}
     for resource in filter(None, staying):
-        is_done = retained.label(resource, CLUSTER_ID_LABEL) == new.cluster_id
+        is_done = label(resource, CLUSTER_ID_LABEL) == new.cluster_id
         if is_done or not is_ours(old, resource):
             continue
         patch: Object = {"metadata": {"uid": resource["metadata"]["uid"], "labels": labels}}

@@ -392,3 +392,20 @@ def manifest(api_version: str, kind: str, metadata: Object, **fields: object) ->
 def genesis_map_name(cluster: str, cluster_id: str) -> str:
     """The name of the genesis ConfigMap. Unlike `Subject.genesis_map`, this needs no valid spec."""
     return f"{cluster}-{cluster_id[:8]}-genesis"
+
+
+def label(resource: Mapping[str, Any], name: str) -> str | None:
+    """The value of a label."""
+    value: str | None = (resource["metadata"].get("labels") or {}).get(name)
+    return value
+
+
+def controller_of(resource: Mapping[str, Any]) -> str | None:
+    """The UID of the object's controller."""
+    owners = resource["metadata"].get("ownerReferences") or ()
+    return next((owner["uid"] for owner in owners if owner.get("controller")), None)
+
+
+def is_left(resource: Mapping[str, Any]) -> bool:
+    """True if the object was left behind: it has no controller, and is not being deleted."""
+    return controller_of(resource) is None and "deletionTimestamp" not in resource["metadata"]

@@ -15,8 +15,8 @@ from pydantic import ValidationError
 from dwcp.wire.quorum import down_max
 from dwcp_operator.cluster import clients
 from dwcp_operator.cluster.reconciler import Reconciler
+from dwcp_operator.kube.genesis_map import records_in
 from dwcp_operator.kube.process.elector import LeaseLostError
-from dwcp_operator.kube.retained import records_in
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.status.failures import JUMP_S
