@@ -25,8 +25,8 @@ from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.secret_store import SecretStore
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventKind, EventReason
+from dwcp_operator.status.situation import Situation
 from dwcp_runtime.expiry import Validity
 from dwcp_runtime.progress import Progress
 

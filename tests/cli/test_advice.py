@@ -127,7 +127,7 @@ NOT_FOLLOWED = {
         "operator/local/platform.py: recover",
         "operator/local/recovery.py: recover",
         "operator/local/switch.py: down",
-        "operator/status/conditions.py: recover",
+        "operator/status/degraded.py: recover",
     },
     "tests/cli/cluster/test_recover_sites.py": {"cli/cluster/recover.py: recover"},
     "tests/cli/data/test_doc.py": {

@@ -32,7 +32,7 @@ from dwcp_operator.resource.cluster import (
     RESTART_ANNOTATION,
     ROTATE_KEYS_ANNOTATION,
 )
-from dwcp_operator.status.conditions import Reason
+from dwcp_operator.status.verdict import Reason
 from dwcp_runtime.progress import STALL_S, Deadline, ignore_progress
 
 Tree = dict[str, Any]

@@ -38,9 +38,9 @@ from dwcp_operator.plan.desired_state import Rollout, RollReason, roll_reason
 from dwcp_operator.plan.placement import place
 from dwcp_operator.plan.steps import PlanStep
 from dwcp_operator.platform import Platform
-from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.phrases import activities
+from dwcp_operator.status.situation import Situation
 from dwcp_runtime.wire import admin_orders as changes
 
 FAILURES: Final = (ActionError, MemberError, OSError)

@@ -15,11 +15,9 @@ from dwcp_operator.platform import Platform
 from dwcp_operator.status.cluster_status import (
     is_available,
 )
-from dwcp_operator.status.conditions import (
-    Situation,
-    spread_level,
-)
+from dwcp_operator.status.conditions import spread_level
 from dwcp_operator.status.events import votes_needed
+from dwcp_operator.status.situation import Situation
 from dwcp_runtime.expiry import Validity
 
 

@@ -70,19 +70,15 @@ from dwcp_operator.status.cluster_status import (
     upgrade_status,
 )
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.conditions import (
-    STARTING,
-    WORKING,
-    Reason,
-    Situation,
-    condition,
-    situation,
-)
+from dwcp_operator.status.conditions import condition
 from dwcp_operator.status.events import EventReason, Transition, Warnings, transitions
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
 from dwcp_operator.status.phrases import grouped
 from dwcp_operator.status.readiness import Readiness, held_conditions
 from dwcp_operator.status.sites import policy_status, site_concerns, with_sites
+from dwcp_operator.status.situation import Situation, situation
+from dwcp_operator.status.summary import STARTING, WORKING
+from dwcp_operator.status.verdict import Reason
 from dwcp_runtime.waiting import wait_at_most
 
 RESYNC_S: Final = 10.0

@@ -65,9 +65,9 @@ from dwcp_operator.plan.site import ListContent, Standing, own_changes
 from dwcp_operator.plan.steps import WaitFor, WaitReason
 from dwcp_operator.platform import Platform
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.conditions import Reason
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.sites import pending_text
+from dwcp_operator.status.verdict import Reason
 from dwcp_runtime.progress import STALL_S
 from dwcp_runtime.wire.notices import Notice, sign_notice
 from dwcp_runtime.wire.site_rules import approvals_missing, order_problem

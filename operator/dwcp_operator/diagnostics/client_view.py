@@ -50,13 +50,10 @@ from dwcp_operator.plan.observation import (
     RequestResult,
 )
 from dwcp_operator.status.cluster_status import cluster_status
-from dwcp_operator.status.conditions import (
-    ABOUT_MISSING_MEMBERS,
-    Reason,
-    Situation,
-    situation,
-)
 from dwcp_operator.status.sites import site_status
+from dwcp_operator.status.situation import Situation, situation
+from dwcp_operator.status.summary import ABOUT_MISSING_MEMBERS
+from dwcp_operator.status.verdict import Reason
 
 CHECK_EVERY_S: Final = 10.0
 """How long we reuse the result of a successful test request.

@@ -66,7 +66,7 @@ from dwcp_operator.resource.backups import (
     DWCPBackup,
 )
 from dwcp_operator.resource.secret_ids import ADMIN, SITE
-from dwcp_operator.status.conditions import Verdict
+from dwcp_operator.status.verdict import Verdict
 from dwcp_runtime.wire.backup import Permit
 
 POLL_S: Final = 1.0

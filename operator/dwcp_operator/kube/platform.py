@@ -96,9 +96,9 @@ from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.resource.secret_ids import SecretId
 from dwcp_operator.secret_store import Secret
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_operator.status.readiness import unusable
+from dwcp_operator.status.situation import Situation
 
 EPOCHS_BYTES_MAX: Final = 950_000
 """The size limit for the epoch records. They must fit into a Secret, which holds one megabyte."""

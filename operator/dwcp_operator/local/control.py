@@ -71,8 +71,8 @@ from dwcp_operator.plan.observation import CauseReason
 from dwcp_operator.plan.steps import WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
-from dwcp_operator.status.conditions import Reason
 from dwcp_operator.status.readiness import inconsistency_in, unusable
+from dwcp_operator.status.verdict import Reason
 from dwcp_runtime.files import PUBLIC, replace_file
 from dwcp_runtime.gitignore import ignore_key_file
 from dwcp_runtime.json_log import readable

@@ -73,8 +73,8 @@ from dwcp_operator.resource.secret_ids import NEXT_ADMIN_FILE, SITE, SecretId
 from dwcp_operator.resource.sites import inside_url, slot_ports, slot_urls
 from dwcp_operator.secret_store import MISSING, Secret
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventKind, EventReason
+from dwcp_operator.status.situation import Situation
 from dwcp_runtime.addresses import split_address
 from dwcp_runtime.files import PUBLIC, make_directory, replace_file, sync_directory, write_once
 from dwcp_runtime.large_files import remove_tree_gradually

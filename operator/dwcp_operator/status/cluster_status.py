@@ -24,9 +24,12 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.resource.pods import MachineSpec
 from dwcp_operator.resource.store import DiskStatus, LimitStatus, StoreStatus
-from dwcp_operator.status.conditions import Reason, Situation, conditions, summary, with_history
+from dwcp_operator.status.conditions import conditions
 from dwcp_operator.status.limits import agreed_uses
 from dwcp_operator.status.phrases import mode_reason
+from dwcp_operator.status.situation import Situation, with_history
+from dwcp_operator.status.summary import summary
+from dwcp_operator.status.verdict import Reason
 from dwcp_runtime.wire.log import WALL_MS_MAX
 
 SELECTOR_LABEL = "dwcp.dev/cluster"

@@ -14,8 +14,8 @@ from enum import StrEnum
 from typing import Final, Literal
 
 from dwcp_operator.resource.cluster import ClusterStatus, StatusCondition
-from dwcp_operator.status.conditions import PLANNED, Reason
 from dwcp_operator.status.phrases import listed
+from dwcp_operator.status.verdict import PLANNED, Reason
 
 EventKind = Literal["Normal", "Warning"]
 

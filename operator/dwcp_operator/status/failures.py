@@ -23,7 +23,7 @@ from dwcp_operator.plan.observation import Observed
 from dwcp_operator.plan.shared_causes import has_shared_cause
 from dwcp_operator.resource.cluster import ClusterStatus, MemberStatus
 from dwcp_operator.status.cluster_status import has_quorum
-from dwcp_operator.status.conditions import Situation
+from dwcp_operator.status.situation import Situation
 
 GRACE_S: Final = 60.0
 """The grace period after the quorum appears or disappears.

@@ -13,8 +13,9 @@ from typing import Final
 
 from dwcp_operator.plan.steps import WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, ConditionType, StatusCondition
-from dwcp_operator.status.conditions import Reason, Status, Verdict, condition
+from dwcp_operator.status.conditions import condition
 from dwcp_operator.status.events import EventReason
+from dwcp_operator.status.verdict import Reason, Status, Verdict
 from dwcp_runtime.progress import charged_s
 
 HOLD_S: Final = 10.0

@@ -29,8 +29,10 @@ from dwcp_operator.resource.sites import (
     policy_line,
 )
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.conditions import Reason, Situation, Verdict, condition
+from dwcp_operator.status.conditions import condition
 from dwcp_operator.status.phrases import listed
+from dwcp_operator.status.situation import Situation
+from dwcp_operator.status.verdict import Reason, Verdict
 from dwcp_runtime.wire.site_rules import approvals_missing, dominance, veto
 
 

@@ -24,7 +24,7 @@ from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.platform import EPOCHS_BYTES_MAX, EPOCHS_WARNING_BYTES, KubePlatform
 from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.resource.access import rotation_annotation
-from dwcp_operator.status.conditions import situation
+from dwcp_operator.status.situation import situation
 from support.client_specs import with_all_rights
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import platform_of, published

@@ -26,7 +26,7 @@ from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_operator.resource.secret_ids import ADMIN
-from dwcp_operator.status.conditions import situation
+from dwcp_operator.status.situation import situation
 from support.kube.genesis_setup import IDENTITIES, SIGNERS, signed_by_all
 
 TEXT = (

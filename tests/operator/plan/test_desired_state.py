@@ -13,7 +13,7 @@ from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.steps import PlanStep, ReportRollFailed
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster, UpgradeStatus
 from dwcp_operator.status.cluster_status import upgrade_status
-from dwcp_operator.status.conditions import situation
+from dwcp_operator.status.situation import situation
 from support.kube.reports import healthy_report
 from support.kube.subjects import resource
 

@@ -20,9 +20,9 @@ from dwcp_operator.plan.observation import (
 )
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.status.cluster_status import cluster_status
-from dwcp_operator.status.conditions import situation
 from dwcp_operator.status.events import transitions
 from dwcp_operator.status.readiness import Readiness
+from dwcp_operator.status.situation import situation
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{number}" for number in range(4))

@@ -19,8 +19,10 @@ from dwcp_operator.plan.observation import (
     RequestResult,
     Volume,
 )
-from dwcp_operator.status.conditions import conditions, situation, summary
+from dwcp_operator.status.conditions import conditions
 from dwcp_operator.status.failures import failing_since
+from dwcp_operator.status.situation import situation
+from dwcp_operator.status.summary import summary
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{number}" for number in range(4))

@@ -44,9 +44,12 @@ from dwcp_operator.plan.steps import (
 )
 from dwcp_operator.resource.cluster import ClusterStatus, ConditionType, StatusCondition
 from dwcp_operator.status.cluster_status import cluster_status
-from dwcp_operator.status.conditions import Reason, conditions, situation, spread_level, summary
+from dwcp_operator.status.conditions import conditions, spread_level
 from dwcp_operator.status.impairments import ImpairmentReason
 from dwcp_operator.status.limits import LimitReason
+from dwcp_operator.status.situation import situation
+from dwcp_operator.status.summary import summary
+from dwcp_operator.status.verdict import Reason
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))

@@ -15,8 +15,8 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.resource.cluster import ClusterStatus, MemberStatus, StatusCondition
-from dwcp_operator.status.conditions import Situation, situation
 from dwcp_operator.status.failures import GRACE_S, FailureClock, failing_since, with_failing
+from dwcp_operator.status.situation import Situation, situation
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))

@@ -22,9 +22,9 @@ from dwcp_operator.plan.roll import roll
 from dwcp_operator.plan.steps import WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, StatusCondition
 from dwcp_operator.status.cluster_status import cluster_status
-from dwcp_operator.status.conditions import Situation, situation
 from dwcp_operator.status.events import PATIENCE_S, Warnings
 from dwcp_operator.status.failures import failing_since
+from dwcp_operator.status.situation import Situation, situation
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{number}" for number in range(4))

@@ -26,10 +26,10 @@ from dwcp_operator.plan.observation import (
 from dwcp_operator.plan.steps import PlanStep, ReportRollFailed, RollMember, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.cluster_status import cluster_status
-from dwcp_operator.status.conditions import situation
 from dwcp_operator.status.events import Warnings, transitions, votes_needed
 from dwcp_operator.status.phrases import grouped
 from dwcp_operator.status.readiness import Readiness
+from dwcp_operator.status.situation import situation
 from support.kube.reports import healthy_report
 from support.sandbox.host import packages
 from tools import crds
