@@ -2,6 +2,8 @@
 
 Both are the same program, installed under two names. kubectl runs it as `kubectl-dwcp`. The
 commands of `dwcp` are listed in group.py, and those of the plugin in plugin/group.py.
+
+docs/glossary.md defines the terms that this package uses.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@
 
 This module exports the public names, but imports each name only when it is first used. Programs
 that need only a part of this package, such as the `dwcp` command, therefore start faster.
+
+docs/glossary.md defines the terms that this package uses.
 """
 
 from importlib import import_module as _import_module

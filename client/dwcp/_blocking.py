@@ -4,10 +4,10 @@ sync.py builds `SyncClient` from this module. The asynchronous objects live on a
 background thread. A *twin* is a blocking proxy for such an object. The twin runs every method call
 and every attribute read on that loop, and waits for the result.
 
-The client also holds shared documents (CRDTs). While one thread edits a document, a lock keeps
-other threads away from all documents. The lock is reentrant, because a signal handler may interrupt
-the edit and use a document too. A forked child creates its own lock, because the inherited lock may
-be held by a thread that exists only in the parent.
+The client also holds shared documents. While one thread edits a document, a lock keeps other
+threads away from all documents. The lock is reentrant, because a signal handler may interrupt the
+edit and use a document too. A forked child creates its own lock, because the inherited lock may be
+held by a thread that exists only in the parent.
 
 The classes of `queue` and `threading` are looked up at each use, because gevent may replace them
 after the import.

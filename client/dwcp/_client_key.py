@@ -1,8 +1,8 @@
 """Tracks whether a client's private key is still valid, and picks up a new key after a rotation.
 
-The cluster lists each client's name and public key in signed *epoch records*, which form a chain.
-Whenever a new record arrives, the client looks itself up in that record. After a rotation, the
-client reads its new private key from a *source*, which is usually a file. The key has three states:
+The epoch records list each client's name and public key. Whenever a new record arrives, the client
+looks itself up in that record. After a rotation, the client reads its new private key from a
+*source*, which is usually a file. The key has three states:
 
     current   The newest record lists the key.
     rotated   The record lists a new key for this client. The client waits until the source has
@@ -183,8 +183,8 @@ def _successor(chain: RecordChain, key: bytes) -> ClientIdentity | None:
 def _why_gone(chain: RecordChain, key: bytes) -> str | None:
     """Explain why the newest record lacks this key. Returns None if the reason is a rotation."""
     if (listed := _last_listed(chain, key)) is None:
-        # No record has ever listed this key. If several organizations (*sites*) share the cluster,
-        # the key may have been issued by a site that is not part of the cluster.
+        # No record has ever listed this key. If several sites share the cluster, the key may have
+        # been issued by a site that is not part of the cluster.
         site = "its site was evicted or has not joined, " if chain.current.has_sites else ""
         return (
             f"{site}it belongs to another cluster, or epochs.msgpack in its directory is outdated. "

@@ -1,8 +1,7 @@
 """`Client`, the asyncio client through which applications use a DWCP cluster.
 
 Up to f of the cluster's members may lie, so the client accepts an answer only if f+1 members have
-signed it. The client learns the members' public keys from *epoch records*, which are signed lists
-of the members and clients. The first record is called the *genesis*.
+signed it. The client learns the members' public keys from the cluster's epoch records.
 
 This module has the methods for creating a client, and for watches, locks, mirrors and documents.
 Simple methods such as `get` and `put` are inherited from _client/calls.py. All methods use a

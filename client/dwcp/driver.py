@@ -3,13 +3,12 @@
 `SessionCore` decides what to send and which answers to accept, but does no I/O. `Driver` does that
 I/O. A call takes this path:
 
-    submit       queues the operations in the core, which returns a ticket (a number for the call)
-    _step        asks the core for signed requests (envelopes), and sends them to the members
+    submit       queues the operations in the core, which returns a ticket
+    _step        asks the core for envelopes, and sends them to the members
     _on_message  passes each member's reply to the core
     _step        delivers the outcome to the caller when enough replies agree
 
-An *epoch record* is a signed list of the cluster's members and clients. Up to f of those members
-may lie. When a new record arrives, the driver connects to the listed members, and checks that the
+When a new epoch record arrives, the driver connects to the listed members, and checks that the
 client's signing key is still valid. A connected member is *usable* only after a quorum has
 confirmed that the client has the newest record.
 

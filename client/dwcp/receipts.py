@@ -1,14 +1,13 @@
-"""Verifies a *receipt*, which proves to a third party that the cluster executed a write.
+"""Verifies a receipt, which proves to a third party that the cluster executed a write.
 
-A receipt holds a client's signed request and the signed replies of f+1 members, where f is the
-number of members that may lie. It also holds *epoch records*, which list the members for each
-period (epoch) of the cluster's life. The first record is the *genesis*. Verification works offline,
-and uses the same code that checks live replies.
+A receipt holds a client's signed request and the signed replies of f+1 members. It also holds the
+epoch records that list those members. Verification works offline, and uses the same code that
+checks live replies.
 
 Nothing in a receipt shows when it was signed. An attacker who steals the signing keys of f+1 former
 members can therefore forge a receipt for a past epoch. To see whether the signers are still
 members, the user needs a recent record from a trusted source (trusted_history.py). That source is
-either the cluster's directory or an *anchor*, which is a signed export of the records.
+either the cluster's directory or an anchor.
 """
 
 from __future__ import annotations

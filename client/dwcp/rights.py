@@ -1,8 +1,8 @@
 """Describes a client's access rights in words, for error messages and for the command line.
 
 When a client lacks a right, the members answer only "permission denied", like etcd. This module
-works out which rights the operation needs, and adds advice. If several organizations (*sites*)
-share the cluster, their common *policy* also limits the rights.
+works out which rights the operation needs, and adds advice. If several sites share the cluster,
+their common policy also limits the rights.
 """
 
 from __future__ import annotations

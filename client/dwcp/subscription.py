@@ -2,7 +2,7 @@
 
     members ──pages──> WatchCore ──verified events──> Streams ──> Subscription ──> consumer
 
-The client sends each member a request for events, called a *pull*. The member answers with a signed
+The client sends each member a request for events, called a pull. The member answers with a signed
 *page* of events. Some members may lie, so `WatchCore` compares the pages of several members.
 `Streams` then distributes the verified events to the watches. These two classes do no I/O.
 `Subscriptions` connects them to the network and to timers.

@@ -1,11 +1,10 @@
 """Loads trusted information about a cluster, for checking backups and receipts offline.
 
-A cluster lists its members in a chain of signed *epoch records*. The first record is the *genesis*.
 The user can supply up to three trusted sources:
 
 - The hash of the genesis.
-- The cluster's directory, which contains the records.
-- An *anchor*, which is a copy of the records signed with the admin key.
+- The cluster's directory, which contains the epoch records.
+- An anchor.
 
 This module verifies these sources, and combines them into a `TrustedHistory`.
 """

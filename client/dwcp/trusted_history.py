@@ -1,16 +1,13 @@
 """Decides whether a signed file, such as a backup, really comes from the user's cluster.
 
-A cluster's history is a chain of *epoch records*. A record is a signed list of the cluster's
-members during one period (epoch). The first record is the *genesis*. An *anchor* is a signed export
-of the records. In each epoch, up to f members may lie.
-
 The file to check can be a backup, the receipt of a write, an audit archive or an anchor. Each such
-file carries a chain of records.
+file carries a chain of epoch records.
 
 A signature does not show when it was made. An attacker may find the signing keys of former members,
 for example on old disk snapshots. With those keys, the attacker can forge a file that is consistent
-with the records inside it. To detect this, the user needs *trusted* records from another source: a
-directory with the cluster's files, an anchor, or the running cluster. There are three verdicts:
+with the epoch records inside it. To detect this, the user needs *trusted* records from another
+source: a directory with the cluster's files, an anchor, or the running cluster. There are three
+verdicts:
 
     - Refuted: The file contradicts a trusted record. The `check_` methods raise RefutedError in
       this case. Check each part of a file before you act on that part.

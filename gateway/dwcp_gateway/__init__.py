@@ -21,4 +21,6 @@ a sidecar.
 | `watch_quota` | limits the memory of watches |
 | `proto`, `json_mapping` | etcd's messages, and their JSON |
 | `migrate` | moves keys and clients from etcd to DWCP |
+
+docs/glossary.md defines the terms that this package uses.
 """

@@ -1,6 +1,6 @@
 """Connects the handlers of etcd's methods to the cluster.
 
-The gateway serves etcd's API to its *callers*. To reach the cluster it uses DWCP's Python *client*,
+The gateway serves etcd's API to its *callers*. To reach the cluster it uses DWCP's Python client,
 which has an identity and rights of its own. Many callers share one client.
 
 Each handler gets a `Backend`, which checks the caller's rights, sends operations through the
@@ -46,8 +46,8 @@ PROGRESS_NOTIFY_MS: Final = 600_000
 TERMS_PER_EPOCH: Final = 1_000_000
 """The reported term is `epoch * TERMS_PER_EPOCH`, plus DWCP's own term.
 
-An epoch is one configuration of the cluster. DWCP's own term is reset in each epoch. The reported
-term must keep growing, because programs such as Patroni reject a term that decreases.
+DWCP's own term is reset in each epoch. The reported term must keep growing, because programs such
+as Patroni reject a term that decreases.
 """
 
 _Response = TypeVar("_Response")

@@ -1,11 +1,10 @@
 """Authenticates a caller, and chooses the backend that sends its requests to the cluster.
 
 A *caller* is a program or person that uses the gateway's etcd API. The replicas do not know about
-callers. They know only *clients*, each with its own signing key and rights. A `Backend` sends
-requests under the identity of one client.
+callers. They know only clients. A `Backend` sends requests under the identity of one client.
 
-Usually all callers act as the gateway's own client. But a gateway can have a *user file*, which
-lists its users and assigns a client to each user.
+Usually all callers act as the gateway's own client. But a gateway can have a user file, which
+assigns a client to each user.
 """
 
 from __future__ import annotations
@@ -139,8 +138,8 @@ async def open_backends(
     own = Backend(client, timeout_ms)
     if limits is not None:
         own.limits = limits
-    # If several organizations (sites) share the cluster, client names have the form NAME.SITE. Drop
-    # the suffix, because a user file always uses the plain NAME.
+    # If several sites share the cluster, client names have the form NAME.SITE. Drop the suffix,
+    # because a user file always uses the plain NAME.
     own_name, _, _ = own.driver.key.name.partition(".")
     by_client = {own_name: own}
     key_files = []

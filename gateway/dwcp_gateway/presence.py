@@ -2,7 +2,7 @@
 
 The gateway introduces itself to each member of the cluster, and says which *group* it belongs to.
 Gateways are in the same group if they authenticate callers in the same way. Each member then sends
-the gateway a *notice* once a second. The notice says whether the member has a leader, and lists the
+the gateway a notice once a second. The notice says whether the member has a leader, and lists the
 gateways of the group that are connected to the member. Notices need no signatures, because the
 connections are authenticated.
 

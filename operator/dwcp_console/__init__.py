@@ -1,7 +1,7 @@
 """The web console, which shows a cluster in the browser.
 
-The console is served under /console by a gateway, the server that offers the etcd API. On
-Kubernetes, the console can also run on its own.
+The console is served under /console by a gateway. On Kubernetes, the console can also run on its
+own.
 
     overview.py   turns the members' reports into the overview that the page draws
     timeline.py   lists recent events, such as leader changes
@@ -20,4 +20,6 @@ Kubernetes, the console can also run on its own.
     standalone.py the console without a gateway, on Kubernetes
 
 `static` holds the page itself: `make console` builds it from operator/console/src.
+
+docs/glossary.md defines the terms that this package uses.
 """

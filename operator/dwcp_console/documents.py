@@ -1,9 +1,8 @@
 """Lets several browser windows of the web console edit a document together.
 
-A document is a CRDT: its copies (replicas) merge concurrent edits. This server reaches the cluster
-through `Client` objects, and several users may share a client. Each client keeps one replica of the
-document in memory, and syncs it with the cluster. All windows that use the same client share that
-replica.
+This server reaches the cluster through `Client` objects, and several users may share a client. Each
+client keeps one replica of the document in memory, and syncs it with the cluster. All windows that
+use the same client share that replica.
 
 The browser has no CRDT. To edit a text, the browser sends a position, together with the document
 version that it is showing. In the CRDT, each character is an *element* with its own number. We

@@ -43,11 +43,11 @@ Status = Callable[[], Awaitable[Mapping[str, Any]]]
 
 
 class Epochs(Protocol):
-    """A cluster's verified *records*. Each holds the configuration for one period (*epoch*)."""
+    """A cluster's verified epoch records."""
 
     @property
     def genesis(self) -> EpochRecord:
-        """The first record."""
+        """The cluster's genesis."""
 
     @property
     def record(self) -> EpochRecord:

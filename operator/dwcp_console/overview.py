@@ -3,8 +3,6 @@
 Up to f members may lie. So a member's claims about itself appear only in that member's row, and
 long texts are truncated. A value about the whole cluster is shown only if f+1 members agree on it.
 At least one of those members is honest.
-
-An epoch is one configuration of the cluster. Its `EpochRecord` lists the members.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Connects the web console to its host, which is the server that the console runs in.
 
 The host authenticates users, and gives them access to the cluster. `ConsoleHost` is the interface.
-`GatewayHost` implements it for a gateway, the server that offers the etcd API. The implementation
-for Kubernetes is in dwcp_operator.
+`GatewayHost` implements it for a gateway. The implementation for Kubernetes is in dwcp_operator.
 """
 
 from __future__ import annotations

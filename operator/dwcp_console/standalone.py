@@ -1,6 +1,6 @@
 """Runs the web console as a server of its own. `dwcp console` uses this on Kubernetes.
 
-Outside Kubernetes, the console runs inside a gateway (the server that offers the etcd API).
+Outside Kubernetes, the console runs inside a gateway.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Builds the web console's list of a cluster's recent events. It does no I/O.
 
-An *epoch* is one configuration of the cluster, and has a signed record. Events about epochs come
-from these records, so even a very short epoch is not missed.
+Events about epochs come from the epoch records, so even a very short epoch is not missed.
 
 Each poll of the members produces an `Overview`. Events about leaders, consensus modes and members
 come from comparing each overview with the previous one.

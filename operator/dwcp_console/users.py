@@ -1,9 +1,8 @@
 """Gives the web console the access rights of the signed-in user and of all other users.
 
-A *client* is an identity with a signing key. The cluster itself enforces a client's rights. *Users*
-and *roles* belong to the etcd API. Their rights are enforced by the gateway, which serves that API
-and connects to the cluster as a client. A gateway can also read its users from a *user file*, which
-maps each user to a client.
+The cluster itself enforces a client's rights. *Users* and *roles* belong to the etcd API. Their
+rights are enforced by the gateway, which serves that API and connects to the cluster as a client. A
+gateway can also read its users from a user file, which maps each user to a client.
 
 The console hides actions that the user may not take. Only administrators see the names, public keys
 and rights of others, and nobody sees a password's hash.

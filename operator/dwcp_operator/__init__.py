@@ -5,4 +5,6 @@ The package `resource` defines the custom resource DWCPCluster. `plan` decides w
 (`kube`) or with local processes (`local`).
 
 `admin`, `backups` and `diagnostics` implement the `dwcp` commands for administrators.
+
+docs/glossary.md defines the terms that this package uses.
 """

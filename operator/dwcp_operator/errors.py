@@ -8,8 +8,7 @@ class ActionError(Exception):
 class StoreError(ActionError):
     """A signing key or the genesis is unusable, and the user must restore it.
 
-    It may be missing or damaged, or belong to another cluster. The genesis is the cluster's first
-    signed list of members.
+    It may be missing or damaged, or belong to another cluster.
     """
 
 

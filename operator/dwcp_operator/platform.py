@@ -4,12 +4,9 @@ The package `kube` implements it with Pods, volumes and Secrets. The package `lo
 with processes and files. Any action may raise ActionError. The loop then reports the error, and
 tries again later.
 
-A *replica* is a server process with its volume. An *epoch record* is a signed list of the cluster's
-members and settings. Each change adds a new record, and the first record is the *genesis*. A
-replica is a *member* if the newest record lists it. To *publish* the records means to give clients
-a copy.
+To *publish* the epoch records means to give clients a copy.
 
-A cluster can span several sites. Each site has its own operator, which runs some of the members.
+In a cluster with sites, a platform runs only its own site's members.
 """
 
 from collections.abc import Awaitable, Iterator, Mapping, Sequence

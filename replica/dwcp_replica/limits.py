@@ -1,11 +1,10 @@
 """The limits and intervals of one replica process, in one place.
 
-Some limits are shared by all connections that have the same *owner*:
+Some limits are shared by all connections that have the same owner:
 
 - Normally the owner is the client, identified by its public key. The `client_` limits apply. They
   are generous, because many programs often connect with the same key.
-- If several independent parties (*sites*) run the cluster, the owner is the client's site. The
-  `site_` limits apply.
+- If several sites run the cluster, the owner is the client's site. The `site_` limits apply.
 """
 
 from dataclasses import dataclass
@@ -43,10 +42,7 @@ class NodeLimits:
 
     # Watches and reads
     progress_s: float = 5.0
-    """How long a *pull* waits for events before it gets an empty answer.
-
-    A pull is a client's request for the next events of a watch.
-    """
+    """How long a pull waits for events before it gets an empty answer."""
     pulls_max: int = 16_384
     page_bytes_max: int = 1024 * 1024
     page_events_max: int = 10_000

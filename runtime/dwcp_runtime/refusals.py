@@ -1,12 +1,11 @@
 """Counts how often a server refuses a request or a connection because a limit was reached.
 
-Each refusal is counted in a metric, by limit and by owner. The *owner* is the party that has
-reached the limit, such as a client. Refusals that continue for a while are called *lasting*, and
-appear in the cluster's status.
+Each refusal is counted in a metric, by limit and by owner. Refusals that continue for a while are
+called *lasting*, and appear in the cluster's status.
 
-Both cluster members and gateways (the servers for etcd's API) use this module. Only members
-contribute to the status, so a gateway reports its refusals to the members in a *note*. The members
-can then detect lasting refusals even if these are spread over several gateways.
+Both cluster members and gateways use this module. Only members contribute to the status, so a
+gateway reports its refusals to the members in a *note*. The members can then detect lasting
+refusals even if these are spread over several gateways.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Reads a running cluster's audit trail, which shows who changed what.
 
-The trail arrives in pages of *records*. A record holds one request and all the changes that it
+The trail arrives in pages of trail records. A record holds one request and all the changes that it
 made. This module flattens records into *rows*, with one change per row. The client needs the
 `audit` permission.
 """

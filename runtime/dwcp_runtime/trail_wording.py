@@ -1,6 +1,6 @@
 """Turns the codes in the audit trail into text for people.
 
-The audit trail records who changed what. Its rows store short codes instead of sentences.
+The trail's rows store short codes instead of sentences.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def detail_text(detail: str, value: int | str) -> str:
 
 
 def owner_text(owner: bytes) -> str:
-    """The name of a lease's owner, which is a client or a site (an organization)."""
+    """The name of a lease's owner, which is a client or a site."""
     name = owner.removeprefix(SITE_OWNER).decode(errors="backslashreplace")
     return f"the site {name}" if owner.startswith(SITE_OWNER) else name
 

@@ -1,8 +1,6 @@
 """`dwcp admin`: manages members, clients and signing keys, and verifies their history.
 
-An epoch is a period in which the cluster's configuration is fixed. Each epoch has a record, which
-lists the members and the clients. The first record is called the genesis. The members of each epoch
-sign the next record, so the records form a chain.
+The members of each epoch sign the next epoch record, so the records form a chain.
 
 An attacker who steals the keys of former members could forge such a chain. To identify the real
 chain, the admin can sign the hash of a recent record. That signed hash is called an anchor.
@@ -65,9 +63,9 @@ def anchor(data_dir: Path) -> None:
     """Print the signed hash of the current epoch record, as a trust anchor for clients."""
     genesis = load_genesis(data_dir).record
     chain = asyncio.run(newest_chain(genesis, data_dir, warn))
-    # If several organizations (sites) share the cluster, there is no admin key. An anchor signed by
-    # a site would prove nothing. Clients learn the sites' keys from the chain itself, so a forged
-    # chain could simply list the attacker's key as a site's key.
+    # If several sites share the cluster, there is no admin key. An anchor signed by a site would
+    # prove nothing. Clients learn the sites' keys from the chain itself, so a forged chain could
+    # simply list the attacker's key as a site's key.
     if chain.current.has_sites:
         fail(
             EXIT_REFUSED,

@@ -1,9 +1,9 @@
 """`dwcp archive`: keeps the audit trail for longer than the cluster does.
 
-The audit trail is a list of rows that say who changed which key. The cluster keeps only the newest
-rows. An archive preserves the rows as files in a directory or a bucket. The members store a summary
-of each archive, so they can later confirm ("vouch") that the files are genuine. If the cluster
-drops rows before they are archived, the archive has a gap.
+The cluster keeps only the newest rows of the trail. An archive preserves the rows as files in a
+directory or a bucket. The members store a summary of each archive, so they can later confirm
+("vouch") that the files are genuine. If the cluster drops rows before they are archived, the
+archive has a gap.
 
 The implementation is in dwcp_operator/audit.
 """

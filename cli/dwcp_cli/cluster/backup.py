@@ -4,9 +4,9 @@ A chain is a full backup plus the incremental backups that build on it. A volume
 directory.
 
 Before a backup is used, its signatures are checked against something that the user trusts, such as
-the hash of the cluster's first configuration (the genesis). A backup that is certainly genuine gets
-the verdict `proven`. If former members could have forged the backup with their old keys, the
-verdict is `unproven`. See common/trust.py.
+the hash of the cluster's genesis. A backup that is certainly genuine gets the verdict `proven`. If
+former members could have forged the backup with their old keys, the verdict is `unproven`. See
+common/trust.py.
 
 The implementation is in dwcp_operator/backups. The hidden options are for the Kubernetes operator,
 which runs these commands in Pods.

@@ -1,9 +1,8 @@
 """`dwcp admin client`: manages the clients of a local cluster, with their signing keys and rights.
 
-A client has a name, a signing key, and the rights to read and write certain prefixes in the store.
-The clients are listed in the cluster's signed configuration, which is called the epoch record.
-Every change needs a new record, and so starts a new epoch. The commands edit the stored manifest,
-and then wait until the members have agreed on the new record.
+The clients are listed in the epoch record. Every change needs a new record, and so starts a new
+epoch. The commands edit the stored manifest, and then wait until the members have agreed on the new
+record.
 """
 
 from __future__ import annotations
@@ -98,8 +97,8 @@ def add(
     record = _change(data_dir, lambda layout: AddClient(layout, name, wanted), timeout_s)
     with local_cluster(data_dir) as layout:
         key = own_clients(layout, record)[name]
-    # If several organizations share the cluster, their agreed policy may grant fewer rights than
-    # the user asked for. So print the actual rights.
+    # If several sites share the cluster, their agreed policy may grant fewer rights than the user
+    # asked for. So print the actual rights.
     say(f"{name} may {rights_text(rights_in(record)[key])}. To change that, edit spec.clients.")
     say(completed(f"To get its files, run `dwcp admin client export {name} {name}-client`"))
 

@@ -1,12 +1,10 @@
 """`dwcp up` and `dwcp down`: start, change and stop a cluster on this machine.
 
-A process called the supervisor runs the cluster's members. It also runs a gateway, which serves
-etcd's API. `up` starts the supervisor. If the supervisor is already running, `up` gives it the new
-manifest. The logic is in dwcp_operator/local/up.py. This module reads the options and prints the
-results.
+The supervisor runs the cluster's members. It also runs a gateway, which serves etcd's API. `up`
+starts the supervisor. If the supervisor is already running, `up` gives it the new manifest. The
+logic is in dwcp_operator/local/up.py. This module reads the options and prints the results.
 
-Several organizations can share one cluster. Each organization runs a part, called a site. All sites
-sign a common policy, which lists the sites.
+Several sites can share one cluster. All sites sign a common policy, which lists the sites.
 
 Functions import the operator's code only when they need it, because it is slow to load.
 """

@@ -2,8 +2,7 @@
 
 These commands change a cluster on this machine. Each command edits the stored manifest, and waits
 until the cluster's supervisor process has carried out the change. A change of members or signing
-keys starts a new epoch, which is a period with a fixed configuration. The epoch record is that
-configuration, signed by the members.
+keys starts a new epoch.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 In this module, `tree` is the status as nested dicts and lists, exactly as `-o json` prints it. The
 status has the same form on Kubernetes, so `kubectl dwcp status` uses this module too.
 
-Several organizations can share a cluster. Each organization runs a part, called a site. The status
-then also lists the sites.
+Several sites can share a cluster. The status then also lists the sites.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Stops commands from using a copy of a cluster's directory while the original cluster runs.
 
 A copy has the same ports and signing keys as the original. So a write meant for the copy would
-change the original's data. The copy's supervisor, the process that manages its members, would even
-give orders to the original's members.
+change the original's data. The copy's supervisor would even give orders to the original's members.
 
 Nearly every command runs this check. It therefore reads the files itself, instead of importing the
 operator's code, which is slow to load.

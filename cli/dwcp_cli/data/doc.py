@@ -1,8 +1,7 @@
 """`dwcp doc`: reads and edits shared documents.
 
-A document is a JSON-like tree that several clients can edit at once, even offline. Their edits
-merge automatically (the document is a CRDT). If two clients set the same field concurrently, the
-field has a conflict. A conflict is resolved by a user, or by a configured rule called a strategy.
+If two clients set the same field concurrently, the field has a conflict. A conflict is resolved by
+a user, or by a configured rule called a strategy.
 
 A new edit is "local": it exists only in this client's copy. It becomes "safe" when enough members
 have stored it. A document's `heads` are its newest edits, so a document without heads has never

@@ -1,8 +1,7 @@
 """`dwcp put`, `get`, `del` and `compact`: read and write keys, as etcdctl does.
 
 The module also has helpers for the other data commands. `with_client` connects to the cluster, runs
-one operation, and turns errors into exit codes. `write` can also save a receipt, which is a file
-signed by the members. With a receipt, the user can prove the write to a third party.
+one operation, and turns errors into exit codes. `write` can also save a receipt.
 
 The exit codes tell a script whether it is safe to repeat a request. Code 4 means that nothing was
 sent. Code 5 means that the request may have been executed.
@@ -57,7 +56,7 @@ class Remote(Protocol):
     """A cluster that is not on this machine."""
 
     def client_files(self) -> ClientFiles:
-        """Read a client's signing key and the cluster's signed configuration. Raises BadCluster."""
+        """Read a client's signing key and the cluster's epoch records. Raises BadCluster."""
 
     def run(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Like asyncio.run, on a loop that can reach the members."""

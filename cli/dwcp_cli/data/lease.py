@@ -1,8 +1,6 @@
 """`dwcp lease`: creates, renews, lists and revokes leases.
 
-A lease is a timer to which keys can be attached. If nobody renews the lease within its time to live
-(TTL), the cluster deletes those keys. The output has the same wording as etcdctl's output, so
-scripts work with both tools.
+The output has the same wording as etcdctl's output, so scripts work with both tools.
 """
 
 from __future__ import annotations

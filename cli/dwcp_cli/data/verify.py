@@ -1,8 +1,7 @@
 """`dwcp verify`: checks the receipt of a write, and prints what it proves.
 
-A receipt is a file that contains a request, its result, and the members' signatures. With a
-receipt, a client can prove a write to somebody who has no access to the cluster. common/trust.py
-explains the options that select the trusted cluster.
+With a receipt, a client can prove a write to somebody who has no access to the cluster.
+common/trust.py explains the options that select the trusted cluster.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """`dwcp bench`: measures a cluster's throughput and latency.
 
 This module has the options and prints the results. dwcp_runtime/workload.py generates the load.
-The client normally batches ("folds") several operations into one signed request, called an
-envelope.
+The client normally batches ("folds") several operations into one envelope.
 """
 
 from __future__ import annotations

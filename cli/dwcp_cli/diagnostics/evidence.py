@@ -2,8 +2,7 @@
 
 Members sign their messages, so a lie can be proven. For example, two contradictory messages with
 the same signer prove that the signer is faulty. Anyone who knows the members' public keys can check
-such a proof. The keys are listed in the epoch records, which are the cluster's signed
-configurations. The first record is called the genesis.
+such a proof. The keys are listed in the epoch records.
 """
 
 from __future__ import annotations

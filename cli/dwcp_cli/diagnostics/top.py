@@ -94,7 +94,7 @@ class TopSource(Protocol):
         """The current status."""
 
     def genesis(self) -> EpochRecord | None:
-        """The cluster's first configuration, for verifying answers. None if it cannot be read."""
+        """The cluster's genesis, for verifying answers. None if it cannot be read."""
 
     def reachable(self, endpoint: str) -> str:
         """The URL at which this machine reaches a member's endpoint."""
@@ -139,7 +139,7 @@ class LocalSource:
         return self._status
 
     def genesis(self) -> EpochRecord | None:
-        """Read the cluster's first configuration from the directory."""
+        """Read the cluster's genesis from the directory."""
         with suppress(AdminError):
             return load_genesis(self._data).record
         return None
@@ -149,7 +149,7 @@ class LocalSource:
         return endpoint
 
     def new_events(self) -> list[str]:
-        """Read the new log lines of the supervisor, the process that manages the members."""
+        """Read the new log lines of the supervisor."""
         with (self._data / "supervisor.log").open("rb") as file:
             file.seek(self._read_bytes)
             new = file.read()

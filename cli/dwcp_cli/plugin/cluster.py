@@ -166,7 +166,7 @@ class KubeCluster:
     # --- the members ---------------------------------------------------------------------------
 
     def client_files(self) -> ClientFiles:
-        """Read a client's key and the cluster's signed configuration from a Secret.
+        """Read a client's key and the cluster's epoch records from a Secret.
 
         Raises KubeError or BadCluster.
         """

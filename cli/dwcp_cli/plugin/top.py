@@ -2,7 +2,7 @@
 
 diagnostics/top.py draws the view, and this module supplies the data. The status and the events come
 from the Kubernetes API. For the write rate and latency, we ask the members through forwarded ports.
-To verify their answers, we need the cluster's first signed configuration, called the genesis.
+To verify their answers, we need the cluster's genesis.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Tracks a client's open session and its sequence numbers.
 
-An *envelope* is a signed request. It carries a session number and a sequence number. Replicas use
-these numbers to recognize a repeated envelope, so that they execute it only once. An envelope also
-carries `acked`, the sequence number up to which the client knows all outcomes. The replicas may
-forget their replies up to that number. Outcomes can arrive in any order:
+Each envelope carries a session number and a sequence number. Replicas use these numbers to
+recognize a repeated envelope, so that they execute it only once. An envelope also carries `acked`,
+the sequence number up to which the client knows all outcomes. The replicas may forget their replies
+up to that number. Outcomes can arrive in any order:
 
     sent 1 to 5, outcomes of 1, 2 and 4 known   -->  acked = 2
     the outcome of 3 arrives                    -->  acked = 4

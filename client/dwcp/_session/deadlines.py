@@ -1,7 +1,7 @@
 """The timeouts of a client's waiting calls.
 
-The client's `Driver` registers each call here under a number, called the call's *ticket*. All calls
-share one timer, because creating a timer for each call would be slow.
+The client's `Driver` registers each call here under its ticket. All calls share one timer, because
+creating a timer for each call would be slow.
 """
 
 from __future__ import annotations

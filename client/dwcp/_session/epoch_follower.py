@@ -1,7 +1,6 @@
 """Keeps a client's epoch records up to date by asking the members for new ones.
 
-An *epoch record* is a signed list of the cluster's members and clients. Each change to that list
-starts a new epoch. A client needs the newest record to know which members to believe.
+A client needs the newest epoch record to know which members to believe.
 
 The client asks the members in parallel, and takes the first valid record. It repeats the requests
 in *rounds* until it is up to date. A round does not wait for answers, so a silent member causes no

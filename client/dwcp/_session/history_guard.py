@@ -2,8 +2,7 @@
 
 Restored members agree with each other, and their signatures are valid. Only a client that has seen
 the lost writes can notice the loss. The client therefore remembers the highest *position* that it
-has verified. A position consists of the epoch (the version of the membership), the log index and
-the store's revision.
+has verified. A position consists of the epoch, the log index and the store's revision.
 
 Each request is tagged with the client's position at the time of signing. The log up to that
 position was committed before the request existed. The answer must therefore obey these rules:

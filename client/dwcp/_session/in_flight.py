@@ -1,7 +1,6 @@
 """Tracks a request that the client has sent, and divides the answer among the callers.
 
-A signed request is called an *envelope*. It carries the operations of several calls. Each call's
-operations form a *group*, which is identified by a number called its *ticket*. `SessionCore`
+An envelope carries the operations of several calls, each with its own ticket. `SessionCore`
 (session.py) keeps an `InFlight` for each envelope until the outcome is known, and then reports one
 outcome per ticket.
 """
@@ -99,10 +98,10 @@ class InFlight(Struct):
     was_busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
     records: dict[int, CertifiedRecord] = field(default_factory=dict)
-    """The lists of members from earlier epochs (configurations), keyed by epoch number.
+    """The lists of members from earlier epochs, keyed by epoch number.
 
-    They are kept only if the caller wants a *receipt*, a file that proves the write with the
-    members' signed replies. The receipt needs these lists to show that the signers were members.
+    They are kept only if the caller wants a receipt. The receipt needs these lists to show that the
+    signers were members.
     """
     large_reply: LargeReply | None = None
 

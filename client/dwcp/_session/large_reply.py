@@ -1,7 +1,7 @@
 """Rebuilds the members' replies to a request whose results are large.
 
-To save traffic, only one member sends large results in full. That member is the *source*. Each
-other member sends a `ReplyHash`, which is a signed reply with a hash in place of the results.
+To save traffic, only one member sends large results in full. That member is the source. Each other
+member sends a `ReplyHash`, which is a signed reply with a hash in place of the results.
 
 The signature of a reply always covers the hash, and not the results themselves. The client can
 therefore insert the source's results into a `ReplyHash`, and get an ordinary signed reply. This

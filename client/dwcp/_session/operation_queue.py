@@ -1,10 +1,9 @@
 """Queues a client's calls until they are sent, and combines them into requests.
 
-The operations of one call form a `Group`, which is identified by a number called its *ticket*.
-`fold` selects the groups for the next signed request (an *envelope*). The *send window* limits how
-many bytes may be in flight.
+The operations of one call form a `Group`, which is identified by its ticket. `fold` selects the
+groups for the next envelope. The *send window* limits how many bytes may be in flight.
 
-A gateway is a client that serves many users. There, the user who made a call is the call's *owner*.
+A gateway serves many users through one client. There, the user who made a call is the call's owner.
 Each owner has its own waiting *line*, and the lines take turns. *Vital* calls, such as lease
 renewals, wait in separate lines, so that a backlog cannot make a lease expire.
 
@@ -176,7 +175,7 @@ class Group(Struct):
     0 means that the group cannot wait.
     """
     wants_receipt: bool = False
-    """True if the caller wants a receipt, which is a signed proof of the write.
+    """True if the caller wants a receipt.
 
     A receipt reveals the whole envelope, so such a group gets an envelope of its own.
     """

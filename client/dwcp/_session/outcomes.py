@@ -1,8 +1,8 @@
 """The ways in which a client's call can end.
 
-`SessionCore` gives each call a number, called a *ticket*, and later reports one outcome for that
-ticket. `Driver` turns the outcome into a result or an exception. The outcome says whether the
-operations were executed. The caller needs to know this before it can safely retry.
+`SessionCore` reports one outcome for each call's ticket. `Driver` turns the outcome into a result
+or an exception. The outcome says whether the operations were executed. The caller needs to know
+this before it can safely retry.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Tracks a query that the client has sent, and collects the members' replies.
 
-A *query* is a signed request that contains only reads, and bypasses the log. The client asks one
-member, the *source*, for the full results. The other members may send only a signed hash of the
-results. Some members may lie, so each valid reply is just a *vote*. reads.py accepts an answer when
-enough votes agree.
+The client asks one member, the source, for the full results. The other members may send only a
+signed hash of the results. Some members may lie, so each valid reply is just a *vote*. reads.py
+accepts an answer when enough votes agree.
 
 There are three kinds of query: "fast" (linearizable), "serializable" (possibly stale), and "page"
 (a part of a range at a fixed revision).
@@ -82,10 +81,7 @@ class PendingQuery(Struct, kw_only=True):
     busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
     outdated: dict[int, int] = field(default_factory=dict)
-    """Maps a member to the epoch of its reply, if that epoch is older than `seen.epoch`.
-
-    An epoch is a version of the cluster's membership.
-    """
+    """Maps a member to the epoch of its reply, if that epoch is older than `seen.epoch`."""
     rounds: int = 1
     accepted: tuple[QueryReply, ...] = ()
     index: int = 0

@@ -1,9 +1,7 @@
 """Performs a client's reads by asking the members directly, which is cheaper than using the log.
 
-The reads of one call form a *group*, which is identified by a number called its *ticket*. Several
-groups are combined (*folded*) into one signed request, a *query*. Up to f members may lie, so the
-client compares the replies of several members. The current members are listed in a signed *record*.
-Each new record starts a new *epoch*.
+The reads of several calls are folded into one query. Up to f members may lie, so the client
+compares the replies of several members.
 
     add ──> waiting ──fold──> asked ──enough equal replies──> Answered
                                  └──no agreement, or timeout──> through the log
@@ -19,9 +17,8 @@ an honest member, so one honest voter is among the quorum that replied. An hones
 every entry that it has voted to commit before it replies. So the voter's reply reflects the write.
 The result is at least as new, so it reflects the write too.
 
-A cluster with *Crash trust* assumes that no member lies, so one reply is enough. The leader answers
-after a quorum has confirmed its leadership (the read index; Ongaro 2014, section 6.4). The other
-members answer with `BusyReply`.
+Under Crash trust, one reply is enough. The leader answers after a quorum has confirmed its
+leadership (the read index; Ongaro 2014, section 6.4). The other members answer with `BusyReply`.
 
 *A serializable read* needs only f+1 equal replies. Its result is genuine, but may be stale.
 
@@ -34,7 +31,7 @@ replies, but the members' current revisions may differ. Lagging members cause tw
   change to the client's rights. So callers make a small linearizable read before they ask for
   pages. That read reports such errors.
 
-To save traffic, only one member, the *source*, sends large results in full (sources.py). The others
+To save traffic, only one member, the source, sends large results in full (sources.py). The others
 send a hash. The client *accepts* a hash when enough replies agree on it. If the source's results
 have the accepted hash, the client uses them. Otherwise, for example after a concurrent write, the
 client fetches the results again, at the revision of the accepted replies.

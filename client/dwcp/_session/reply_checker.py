@@ -8,14 +8,12 @@ are ignored.
 Up to d members (`refusals_max`) may be faulty or cut off. They could refuse a request that the rest
 of the cluster executes. The client therefore believes a refusal only if d+1 members send it.
 
-Each version of the cluster's membership is an *epoch*, and is described by a signed *record*.
-
-Only the newest verified record determines who may sign, and how many signatures are needed. Each
-message also names an epoch, but that epoch is used only to verify the message's signature.
+Only the newest verified epoch record determines who may sign, and how many signatures are needed.
+Each message also names an epoch, but that epoch is used only to verify the message's signature.
 Otherwise an attacker could name an old epoch that had fewer members, or whose signing keys have
 since been stolen.
 
-A client's signed request is called an *envelope*. A member answers with one of three messages:
+A member answers an envelope with one of three messages:
 
     - `Reply` is a *vote* for an answer. Two replies agree if they have the same log index, revision
       and results. The epoch is not compared, because the log continues across epochs. The view is
@@ -29,8 +27,8 @@ A client's signed request is called an *envelope*. A member answers with one of 
     This includes replies that arrive after the answer was accepted. See `contradict`.
     Only some lies can be proven to others (docs/design/answers.md).
 
-A cluster with *Crash trust* assumes that no member lies, so one reply is enough. That reply must
-come with a certificate (`Committed`), which proves that a majority has stored the log entry.
+Under Crash trust, one reply is enough. That reply must come with a certificate (`Committed`), which
+proves that a majority has stored the log entry.
 
 If an envelope is sent twice, even an honest member may answer differently the second time. It may
 have discarded the results by then, or the client's session may have ended. Each member may

@@ -1,12 +1,11 @@
 """Turns a client's operations into signed requests, and the replies into verified answers.
 
 Each call gets a number, its *ticket*, under which the outcome is reported. The call's operations
-form a *group*. Several groups are combined (*folded*) into one signed request, an *envelope*.
+form a *group*. Several groups are combined (*folded*) into one envelope.
 
 Up to f members may lie, so an answer needs f+1 matching replies. Up to d members may reject a
 request that the rest of the cluster still executes. So the client gives up only after d+1
-rejections (d is `ReplyChecker.refusals_max`). The current members are listed in a signed *record*,
-and each new record starts a new *epoch*.
+rejections (d is `ReplyChecker.refusals_max`).
 
     submit ──> waiting ──fold──> in flight ──f+1 matching──> Answered
                   │                  ├──d+1 rejected, never executed──> Declined
@@ -27,10 +26,10 @@ collected, so that they can share the next envelope and its signature (request_p
 send_window.py limits how much is in flight. The envelopes of a session may be executed in any
 order. If the order of two operations matters, the caller must wait for the first to finish.
 
-At first, an envelope is sent only to the primary (the leader). Every replica still sends its reply
-directly to the client. After a timeout or a refusal, the envelope is sent to all members, so that
-the backups can notice if the primary ignores it. A few envelopes go to all members from the start,
-so that the backups can also notice a slow primary (request_sampler.py).
+At first, an envelope is sent only to the primary. Every replica still sends its reply directly to
+the client. After a timeout or a refusal, the envelope is sent to all members, so that the backups
+can notice if the primary ignores it. A few envelopes go to all members from the start, so that the
+backups can also notice a slow primary (request_sampler.py).
 
 The client finds the primary from the views that the members report. It uses the (f+1)-th highest
 view, because at least one honest member has reached that view.
@@ -64,9 +63,9 @@ with the new key could execute them twice.
 An answer may prove that the cluster has lost writes (history_guard.py). `poll` then withholds that
 answer and all further output, and all calls end with an error.
 
-This module does no I/O. Its caller, the *shell*, does the I/O and supplies time and randomness. The
-shell is either `Driver` or the simulator. After any input, the shell calls `open` if
-`wants_session` returns True. It then calls `poll`.
+This module does no I/O. Its shell supplies time and randomness. The shell is either `Driver` or the
+simulator. After any input, the shell calls `open` if `wants_session` returns True. It then calls
+`poll`.
 
 Most reads bypass the log, and are handled by `Reads` (reads.py). If `Reads` cannot get an answer,
 it hands the read back to this module, which sends the read in an envelope.
@@ -215,8 +214,8 @@ class SessionCore:
         """
         before = self.checker.epoch
         for pending in self._in_flight.values():
-            # A receipt (a signed proof of a write) may need old records. Copy them now, because
-            # `checker.learn` can discard them.
+            # A receipt may need old records. Copy them now, because `checker.learn` can discard
+            # them.
             if pending.session and pending.groups[0].wants_receipt:
                 pending.records |= {
                     known.record.epoch: known for known in self.checker.records.certified

@@ -11,7 +11,7 @@ At least one of these f+1 members is honest, so their claim is true. If another 
 contradicting claim, that member has lied and is not asked again. After a member reconnects, the
 client asks it for the events after the watch's current position.
 
-*Large events.* To save traffic, only one member, the *source*, is asked for the whole events
+*Large events.* To save traffic, only one member, the source, is asked for the whole events
 (sources.py). The other members replace long keys and values with hashes. If f+1 members agree on
 the hashes before the whole events have arrived, the client waits with a timeout. This wait is
 called a *download*. Each time the timeout expires, one more member is asked for the whole events.
@@ -27,10 +27,10 @@ client removes all previous values of that revision. An honest report then has e
 values or none, and neither form counts as a lie. The 2f+1 honest members are split between only two
 forms, so at least f+1 of them report the same form.
 
-*Membership changes.* An *epoch* is a period with fixed members, who are listed in a signed record.
-The history continues across epochs. So when a new epoch begins, only the claims of removed members
-are dropped. All open pulls are sent again, because their answers may have been discarded: the
-client cannot verify an answer from the new epoch until it has that epoch's record.
+*Membership changes.* The history continues across epochs. So when a new epoch begins, only the
+claims of removed members are dropped. All open pulls are sent again, because their answers may have
+been discarded: the client cannot verify an answer from the new epoch until it has that epoch's
+record.
 
 *Compaction.* Suppose that the history is compacted past a watch's position. A member continues the
 watch if it remembers that the compacted revisions changed no watched key. Otherwise it reports the

@@ -1,11 +1,10 @@
 """Decides which authors may write which documents. `Document` checks this for every signed edit.
 
-An author is a client, identified by its public key. Its rights come from the *epoch records*, on
-which all replicas agree. A record lists the cluster's members, clients and rights for one period,
-called an *epoch*.
+An author is a client, identified by its public key. Its rights come from the epoch records, on
+which all replicas agree.
 
-Several organizations (*sites*) can run a cluster together. The record then also says which site
-owns each public key. It contains the sites' common *policy*, which limits what each site may write.
+In a cluster with sites, the record also says which site owns each public key. It contains the
+sites' common policy, which limits what each site may write.
 """
 
 from __future__ import annotations

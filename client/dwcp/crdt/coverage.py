@@ -1,8 +1,8 @@
-"""Tells whether the snapshot of a document already contains a given edit.
+"""Tells whether the image of a document already contains a given operation.
 
-A signed edit is called an *operation*, and a snapshot is called an *image*. An image replaces old
-operations. If an old operation arrives again, it must not be applied twice. A list of all old
-hashes would grow forever, so the image keeps a version vector instead (Parker et al. 1983).
+An image replaces old operations. If an old operation arrives again, it must not be applied twice. A
+list of all old hashes would grow forever, so the image keeps a version vector instead (Parker et
+al. 1983).
 
 A *session* is one run of an author's program. Each operation in a session builds on the previous
 one, and has a higher timestamp, or *stamp*. The triple (author, session, stamp) is the operation's

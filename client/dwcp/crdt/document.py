@@ -1,24 +1,20 @@
 """One replica of a document: it receives operations and computes the document's state.
 
-An *operation* is a signed edit. It contains the hashes of the operations that it builds on, which
-are its *predecessors*. In this module, an operation's `name` is its hash, and its `number` is its
-position in the local graph. Each operation also states an *epoch*: the version of the cluster's
-configuration that gives its author the right to write.
+In this module, an operation's `name` is its hash, and its `number` is its position in the local
+graph. Each operation states the epoch in which its author has the right to write.
 
 Replicas that received the same operations have the same state. `receive` accepts operations from
 anybody, in any order and any number of times. Whether an operation is valid depends only on its
 bytes and its predecessors, so all honest replicas refuse the same operations. `edit` creates new
 operations. This module reads no system clock and uses no random numbers.
 
-Compaction replaces old operations with a snapshot, called the *image*. The newest of the replaced
-operations form the *frontier*. All other operations are merged on top of the image, even if they
-were made on a much older version. Some validity checks compare an operation with its predecessors.
-If compaction has deleted a predecessor, we skip the checks that need it. Compaction therefore never
-makes an operation invalid.
+Compaction replaces the operations up to the frontier with an image. All other operations are merged
+on top of the image, even if they were made on a much older version. Some validity checks compare an
+operation with its predecessors. If compaction has deleted a predecessor, we skip the checks that
+need it. Compaction therefore never makes an operation invalid.
 
-An operation identifies each predecessor in two ways: by hash and by *dot*. A dot consists of the
-author, the session (one run of the author's program) and a timestamp. An image drops the hashes of
-most operations that it replaces, but still recognizes their dots. We say that the image *covers*
+An operation identifies each predecessor in two ways: by hash and by dot. An image drops the hashes
+of most operations that it replaces, but still recognizes their dots. We say that the image *covers*
 those dots (coverage.py).
 
 Dots are less reliable than hashes, because a lying author can give two operations the same dot. So

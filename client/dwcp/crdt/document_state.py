@@ -1,12 +1,11 @@
 """The content of a document: a tree of objects. This module checks edits and applies them.
 
-Authors group their edits into signed *operations*. Each replica numbers the operations locally, so
-an operation may have different numbers on different replicas.
+Each replica numbers the operations locally, so an operation may have different numbers on different
+replicas.
 
 The caller passes in the edits of one operation at a time, together with the list `names`.
 `names[0]` is the number of the current operation. The other entries are the numbers of its
-predecessors: the operations that it builds on. An edit points to an operation with a *reference*,
-which is an index into `names`.
+predecessors. An edit points to an operation with a *reference*, which is an index into `names`.
 
 `check` depends only on the edits and on these predecessors, so every replica reaches the same
 result. After a successful `check`, `apply` cannot fail.

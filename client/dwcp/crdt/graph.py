@@ -1,4 +1,4 @@
-"""The history of a document, as a graph of *operations* (signed edits).
+"""The history of a document, as a graph of operations.
 
 A replica uses the graph to put concurrent edits in order, and to find the edits that a peer lacks.
 
@@ -12,14 +12,13 @@ local. Where replicas must agree, they use `order` and `rank`, which are the sam
 Each operation also has two counters. `counter` counts the operations of its author. `lamport` is a
 Lamport clock: it is higher than the `lamport` of every predecessor.
 
-Compaction replaces old operations with an *image*, a snapshot of the document. If new edits can
-still refer to an old operation, the image keeps that operation's author and counters as a *row* in
-a table. All other old operations are FORGOTTEN. In the graph, the rows get the lowest numbers, and
-`Graph.floor` is the first number after them. Rows have no predecessors, so searches stop there.
+Compaction replaces old operations with an image. If new edits can still refer to an old operation,
+the image keeps that operation's author and counters as a *row* in a table. All other old operations
+are FORGOTTEN. In the graph, the rows get the lowest numbers, and `Graph.floor` is the first number
+after them. Rows have no predecessors, so searches stop there.
 
 Most rows omit the operation's hash, because a hash is much larger than a typical edit (one
-keystroke). A row without a hash is found by its *dot*. A dot is a short id that consists of the
-author, the *session* (one run of the author's program) and the *stamp* (a timestamp).
+keystroke). A row without a hash is found by its dot.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ Rank = tuple[bytes, int, bytes, bytes]
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """An operation's author, counters, dot and epoch (version of the cluster's configuration)."""
+    """An operation's author, counters, dot and epoch."""
 
     author: bytes
     counter: int

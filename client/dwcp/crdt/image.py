@@ -1,4 +1,4 @@
-"""Encodes and decodes *images*: snapshots that replace a document's old operations (signed edits).
+"""Encodes and decodes *images*: snapshots that replace a document's old operations.
 
 A new image is built from the previous image and the operations that came after it. We call the
 operations in the previous image *old*, and the later ones *recent*. For recent operations, the new
@@ -274,9 +274,9 @@ class _Pruner:
     def _group(self, number: int) -> bytes | int:
         """Return the ID of the group that an operation belongs to.
 
-        Old operations are grouped by session, which is one run of an author's program. The newest
-        operation can stand for its whole group, because anyone who has seen that operation has also
-        seen the earlier ones. Each recent operation is a group of its own.
+        Old operations are grouped by session. The newest operation can stand for its whole group,
+        because anyone who has seen that operation has also seen the earlier ones. Each recent
+        operation is a group of its own.
         """
         is_old = number < self._graph.floor
         return self._coverage.group(self._graph.dot(number)) if is_old else number

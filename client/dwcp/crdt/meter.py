@@ -1,4 +1,4 @@
-"""Limits the work of merging one operation (a signed edit) into a document.
+"""Limits the work of merging one operation into a document.
 
 Every replica merges every operation. Without a limit, one hostile author could keep them all busy.
 

@@ -1,8 +1,8 @@
 """The data types of documents: registers, counters, sets, maps and sequences.
 
-These types are CRDTs: an object's value depends only on which *operations* (signed edits) have
-arrived, not on their order. An object stores each operation's change separately, as that
-operation's *contribution*. Operations are identified by numbers that are local to this replica.
+These types are CRDTs: an object's value depends only on which operations have arrived, not on their
+order. An object stores each operation's change separately, as that operation's *contribution*.
+Operations are identified by numbers that are local to this replica.
 
 All replicas drop a contribution in the same three cases:
 

@@ -1,9 +1,9 @@
-"""Holds a document's operations (signed edits) that have arrived too early to be validated.
+"""Holds a document's operations that have arrived too early to be validated.
 
 An operation waits here for one of two things:
 
-- A *predecessor*: an earlier operation that it builds on.
-- Its *epoch*: the version of the cluster's configuration that says whether its author may write.
+- A predecessor.
+- The record of its epoch, which says whether its author may write.
 
 The space is divided into limited *shares*. An operation that waits for a predecessor uses its
 author's share, so that one author cannot crowd out the others. All operations that wait for an

@@ -1,7 +1,7 @@
-"""Gives new signatures to a client's unconfirmed *operations* (edits of a document).
+"""Gives new signatures to a client's unconfirmed operations on a document.
 
-A signature is valid only for one cluster, and for one *incarnation* of the document. The cluster
-assigns the incarnation number when it creates the document. A client must sign again in two cases:
+A signature is valid only for one cluster, and for one incarnation of the document. A client must
+sign again in two cases:
 
 - The client edited the document before it knew the incarnation.
 - The cluster was restored from a backup, which gives it a new identity.
@@ -9,8 +9,7 @@ assigns the incarnation number when it creates the document. A client must sign 
 Members reject the old signatures, so they cannot apply both the old and the new copy of an edit.
 
 The meaning of the edits stays the same. But signing again can change an operation's hash and its
-*dot*, an id made of author, session and timestamp. Each operation refers to its predecessors by
-hash and dot, so these references are updated too.
+dot. Each operation refers to its predecessors by hash and dot, so these references are updated too.
 """
 
 from __future__ import annotations
@@ -38,8 +37,7 @@ def resign(
 ) -> list[Operation]:
     """Sign the operations again and apply them in order. Returns the ones that were applied.
 
-    `epoch` is the version of the cluster's configuration to sign for. If it is None, each operation
-    keeps its own epoch.
+    `epoch` is the epoch to sign for. If it is None, each operation keeps its own epoch.
 
     `session` identifies the current run of the program. An operation from this run gets a higher
     timestamp if it could otherwise be mistaken for a duplicate, as when our clock is behind.

@@ -7,8 +7,8 @@ The elements form a tree: each is a left or right child of another element. An i
 gives the sequence (section 3). Suppose that X is inserted between the neighbours L and R. If L has
 no right child, X becomes a right child of L. Otherwise X becomes a left child of R. (R may be a
 deleted element.) Concurrent edits can give a parent several children on the same side. These
-*siblings* are sorted by *rank*. The rank comes from the *operation* (signed edit) that inserted the
-element, and is the same on all replicas.
+*siblings* are sorted by *rank*. The rank comes from the operation that inserted the element, and is
+the same on all replicas.
 
 Each replica assigns numbers to the elements in their order of arrival. Usually element e+1 is the
 right child of e, so only the exceptions are stored (`_parents`). A *span* is a run of neighbours
@@ -23,8 +23,8 @@ the next element whose `rights` is not higher than the sibling's. In the same wa
 the left turns, and is used to find the start of a subtree. The class `Spans` does both searches in
 logarithmic time.
 
-An *image* is a snapshot of the sequence. To save space, it should leave out deleted elements. But a
-deleted element may be the parent of a visible element. So the image rearranges the tree:
+To save space, an image should leave out deleted elements. But a deleted element may be the parent
+of a visible element. So the image rearranges the tree:
 
 - *Old* elements were already in the previous image. They are linked into one chain, in reading
   order: each element becomes a right child of the element before it. We call the elements of

@@ -1,7 +1,7 @@
 """Holds all shared documents of one client or member in memory, by name.
 
-The store routes each operation (a signed edit) to the right document. It limits the number of
-documents, and lets only authorized authors create them.
+The store routes each operation to the right document. It limits the number of documents, and lets
+only authorized authors create them.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ class DocumentStore:
         """Store a document that `find` has returned. Returns True if it is in the store afterwards.
 
         A new document is stored only if there is room, and if it has an operation from an author
-        who is known to be authorized. Each operation names an *epoch*, a version of the cluster's
-        configuration. Until we receive that version, we cannot check the author's rights.
+        who is known to be authorized. Each operation names an epoch. Until we receive that epoch's
+        record, we cannot check the author's rights.
         """
         if document.name in self._documents:
             return True

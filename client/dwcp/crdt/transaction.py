@@ -1,4 +1,4 @@
-"""Collects the edits of a `with doc.edit()` block into one *operation*, which the author signs.
+"""Collects the edits of a `with doc.edit()` block into one operation, which the author signs.
 
 Each edit is applied to the local document immediately. The user addresses the elements of a text or
 list by position, but concurrent edits can shift positions. So the new operation does not rely on
@@ -481,13 +481,13 @@ class Transaction:
 
         Other replicas may have compacted their history, and then cannot work out what the author
         has seen. So the new operation lists the earlier operations that changed the key. It is
-        enough to list the newest one from each *session* (one run of an author's program).
+        enough to list the newest one from each session.
         """
         objects, _ = self._at(keys)
         numbers = {number for layer in objects for number in layer.contributors()} - {self._number}
         # "Newest" means the highest timestamp, because other replicas compare timestamps when they
         # apply the removal. Sorting by arrival would be wrong: a lying author can give a later
-        # operation a lower timestamp. So sort by *dot*, an operation's session and timestamp.
+        # operation a lower timestamp. So sort by dot.
         dots = sorted((self._graph.dot(number), number) for number in numbers)
         newest_by_session = {session_of(dot): number for dot, number in dots}
         for number in newest_by_session.values():

@@ -1,8 +1,7 @@
-"""Downloads the snapshot of a document from the cluster's members.
+"""Downloads the image of a document from the cluster's members.
 
-The snapshot is called an *image*. A client or a member needs the image if it lacks old edits that
-the cluster has already deleted. The members have agreed on the image's digest, so we can verify a
-copy from any source.
+A client or a member needs the image if it lacks old edits that the cluster has already deleted. The
+members have agreed on the image's digest, so we can verify a copy from any source.
 
 We ask all sources for the first part in parallel, so that an unresponsive source causes no delay.
 The fastest source gets the *turn*: it sends the remaining parts while the other downloads wait.

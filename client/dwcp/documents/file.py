@@ -8,8 +8,7 @@ synchronization fetches its content again. A lock file allows only one process a
 two processes would replace each other's rows. The tables are:
 
 - `operations`: the signed edits of all documents.
-- `documents`: each document's image and incarnation. The *image* is a snapshot that replaces old
-  operations. The *incarnation* is a number that changes if the document is deleted and recreated.
+- `documents`: each document's image and incarnation.
 - `ages`: the arrival times of operations. A member uses them to decide when to compact.
 - `waiting`: a client's *outbox*. It lists the operations that the cluster has not confirmed yet.
 - `clusters`: which cluster the documents came from. The row with `name = ''` holds the current

@@ -1,7 +1,6 @@
 """Turns the conflict rules in the cluster's settings into strategy objects.
 
-If several authors write the same field of a document concurrently, a *strategy* chooses the value
-to show. Each *rule* assigns a strategy to a set of documents and paths.
+Each *rule* assigns a conflict strategy to a set of documents and paths.
 
 A custom strategy runs the user's Python function (a *resolver*) or CEL expression. The function may
 be missing on this machine, or the expression may be invalid. The strategy then fails on every

@@ -9,11 +9,11 @@ class Owner(NamedTuple):
     """A party that gets its own turn in queues, and its own rate limit.
 
     Creating more sessions or clients must not give anybody a larger share. So all sessions of a
-    client have the same owner. If several organizations (*sites*) share a cluster, all clients of
-    a site have the same owner too.
+    client have the same owner. If several sites share a cluster, all clients of a site have the
+    same owner too.
 
-    A gateway (a proxy for etcd's API) counts as one client, and divides its share among its users.
-    An unauthenticated caller is identified by its address.
+    A gateway counts as one client, and divides its share among its users. An unauthenticated caller
+    is identified by its address.
     """
 
     kind: Literal["site", "client", "user", "member", "address"]

@@ -3,7 +3,7 @@
 The replica first sends a greeting, which contains a nonce and the replica's public key. The client
 logs in by signing both. After that, the client sends signed requests and receives replies, as
 binary MessagePack frames. Large replies arrive in parts, and the client confirms each part with an
-empty frame (a *receipt*).
+empty frame (a receipt).
 
 This module decodes the replies, but does not verify them. After an invalid frame, it closes the
 connection and counts the fault in `faults`.

@@ -1,7 +1,6 @@
 """The client for all HTTP requests to cluster members (docs/design/limits.md, Asking members).
 
-It fetches a member's status, the member's proofs that others have lied, and the *epoch records*.
-An epoch record is a signed list of the cluster's members. The first record is called the *genesis*.
+It fetches a member's status, the member's proofs that others have lied, and the epoch records.
 
 A member may be malicious, and so may its name server and its TLS endpoint. The worst that they can
 do is make one request fail. Callers then get a MemberError, and never any other exception.

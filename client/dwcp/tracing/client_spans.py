@@ -1,8 +1,7 @@
 """Records an OpenTelemetry span for each call of a client.
 
-The client gives each call a number, its *ticket*. Calls are sent to the cluster's members in signed
-requests, known as *envelopes*. An envelope has no field for a trace context. So the client first
-sends a separate `TraceNote`, which lets the members add their own spans to the call's trace.
+An envelope has no field for a trace context. So the client first sends a separate `TraceNote`,
+which lets the members add their own spans to the call's trace.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ ATTEMPTS: Final = 1
 OK: Final = "ok"
 """The outcome of a TrailChange that took effect."""
 SITE_OWNER: Final = b"site:"
-"""`TrailChange.owner` starts with this prefix if the lease belongs to a site (an organization).
+"""`TrailChange.owner` starts with this prefix if the lease belongs to a site.
 
 Client names cannot contain a colon, so a client is never mistaken for a site.
 """

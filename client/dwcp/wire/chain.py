@@ -5,8 +5,7 @@ Clients use headers to verify replies, and never need the bodies. A vote identif
 hash. The hash covers all earlier entries too, so a vote for one entry is a vote for the whole log
 up to that entry.
 
-A *certificate* is a set of votes from a quorum. An *epoch* is a part of the log with fixed members.
-Within an epoch, each leader has a *term*, which PBFT calls a view.
+A *certificate* is a set of votes from a quorum.
 """
 
 from __future__ import annotations

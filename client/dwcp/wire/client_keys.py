@@ -1,8 +1,7 @@
 """Finds the earlier public keys of a client whose key has been rotated.
 
 A client's old signatures were made with its earlier keys, so those keys are needed to recognize
-what the client wrote. They are found in the *epoch records*. Each record is one version of the
-cluster's configuration, and lists the name and public key of every client.
+what the client wrote. They are found in the epoch records.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ def keys_of_client(records: Sequence[EpochRecord], key: bytes) -> set[bytes]:
     name = None
     for record in reversed(records):
         # Prefer a match by key, because a name can change too. All clients are renamed when several
-        # organizations begin to share a cluster.
+        # sites begin to share a cluster.
         matches = [client for client in record.clients if client.key == key]
         matches += [client for client in record.clients if client.name == name]
         if not matches:

@@ -1,11 +1,10 @@
 """A reply with proof that the request's log entry is committed (epochs.md, Clients).
 
-This reply is used under *Crash trust*, where members may fail but do not lie. A client then needs
-only one reply, with a *certificate*: votes which show that a majority holds the entry. Any replica
-that has executed the entry can send this reply.
+This reply is used under Crash trust. A client then needs only one reply, with a certificate: votes
+which show that a majority holds the entry. Any replica that has executed the entry can send this
+reply.
 
-The client checks the proof against an epoch's record. An *epoch* is a part of the log with fixed
-members. Its *record* lists those members and the log index at which the epoch starts.
+The client checks the proof against an epoch's record.
 """
 
 from __future__ import annotations

@@ -9,16 +9,7 @@ Numbers that may differ between members, such as timeouts and cache sizes, are d
 are used. The width and the bounds of a message's field are defined in the field's type.
 
 A constant whose name ends in PART is a divisor: 8 means one eighth. Most headings name the module
-that uses the constants and explains them in detail. These terms appear throughout:
-
-- An *entry* is an entry of the consensus log. It is *final* when it can no longer be replaced.
-- An *envelope* is a client's signed request, with one or more operations.
-- A *record* is one key-value pair in a member's database.
-- An *epoch record* is something else: one version of the cluster's configuration.
-- A *site* is one of several organizations that run a cluster together under an agreed *policy*.
-- The *history* holds the old versions of keys. It has one *event* for each change to a key.
-- The *meter* counts an operation's work in *units*. Reading one small key costs one unit.
-- A *slice* is a limited portion of a long job, such as deleting old history.
+that uses the constants and explains them in detail.
 """
 
 from typing import Final
@@ -115,10 +106,10 @@ TERM_JUMP_MAX: Final = 2**20
 Otherwise a liar could jump to the highest possible term and leave no numbers for later elections.
 """
 SLOT_VIEWS_MAX: Final = 10_000
-"""A separate PBFT instance, the *slot*, decides the next epoch record.
+"""Limits the views of the slot, which decides the next epoch record.
 
-In the slot, a member ignores a proposal that is more than this many views ahead of its own view.
-No honest member gets that far ahead.
+A member ignores a proposal that is more than this many views ahead of its own view. No honest
+member gets that far ahead.
 """
 
 # --- Epoch records and sites (site_rules.py) ------------------------------------------------------
@@ -293,8 +284,8 @@ TOMBSTONES_MAX: Final = 256
 LATER_EVENTS_MAX: Final = 8192
 """Limits for reading an old revision, which must find the keys that were deleted since then.
 
-The read first scans the markers that deleted keys leave behind (*tombstones*). If there are more
-than TOMBSTONES_MAX, it searches the events after that revision instead, up to LATER_EVENTS_MAX.
+The read first scans the markers that deleted keys leave behind (tombstones). If there are more than
+TOMBSTONES_MAX, it searches the events after that revision instead, up to LATER_EVENTS_MAX.
 """
 BROWSE_BYTES_MAX: Final = 16 * 1024**2
 """An answer is cut short after this many bytes of values have been read."""
@@ -593,7 +584,7 @@ MERGE_BYTES_PER_STEP: Final = 16
 
 FRONTIER_HEADS_MAX: Final = 64
 IMAGE_BYTES_MAX: Final = 268_435_456
-"""The maximum size of an *image* (a snapshot of a document), compressed or not: 256 MiB."""
+"""The maximum size of a document's image, compressed or not: 256 MiB."""
 COMPRESSION_RATIO_MAX: Final = 16
 """Limits decompression bombs: an image must be decompressed before its digest can be checked."""
 AUTHOR_SESSIONS_MAX: Final = 1024

@@ -5,8 +5,7 @@ executing an envelope, a replica answers with a `Reply`. If a replica does not a
 it answers with `BusyReply` or `Rejected`.
 
 A client numbers its envelopes within a *session*, so that a repeated envelope is executed only
-once. An *epoch* is a part of the log with fixed members. The `member` field of a reply is the
-sender's position in the epoch's list of members.
+once. The `member` field of a reply is the sender's position in the epoch's list of members.
 """
 
 from __future__ import annotations
@@ -63,8 +62,7 @@ class EnvelopeBody(Struct, frozen=True, array_like=True):
     later than the deletion, the envelope was created too late to be executed. The client can then
     safely retry the operations in a new session.
 
-    A gateway is a client that acts for many users. It lists the user of each operation in `users`.
-    This field is only for the audit trail.
+    A gateway lists the user of each operation in `users`. This field is only for the audit trail.
     """
 
     session: Count

@@ -1,9 +1,7 @@
 """The chain of epoch records, which proves who the members are without trusting any replica.
 
-An *epoch* is a part of the log with fixed members and settings. The epoch's *record* lists
-both. The first record is the *genesis*. When an epoch ends, its members agree on the next
-record in a single instance of PBFT, called the *slot*. A quorum signs that record, so anyone who
-trusts one record can verify all later ones (epochs.md, Changing members).
+When an epoch ends, its members agree on the next record in the slot. A quorum signs that record, so
+anyone who trusts one record can verify all later ones (epochs.md, Changing members).
 
 A chain may skip epochs. An epoch's *configuration* consists of its members, clients, settings,
 cluster version and admin key. Suppose that epochs 3 to 9 have the same configuration. Record 3 then
@@ -189,7 +187,7 @@ class AnchorFile(Anchor, frozen=True):
 
     `genesis_record` is the encoded genesis, and `genesis` is its hash in hex. `records` is the
     output of `records_file`, and ends with the anchored record. With these records, the anchor can
-    also confirm a receipt (a proof of a write) from an older epoch.
+    also confirm a receipt from an older epoch.
     """
 
     genesis: str
@@ -248,7 +246,7 @@ def read_records(file: bytes) -> tuple[CertifiedRecord, ...]:
 def first_page(certified: Sequence[CertifiedRecord]) -> tuple[CertifiedRecord, ...]:
     """Return as many leading records as fit into one answer, but at least one.
 
-    Records can be large because they list the clients' rights and the sites (organizations).
+    Records can be large because they list the clients' rights and the sites.
     """
     for count, size_bytes in enumerate(accumulate(map(variable_bytes, certified))):
         if size_bytes > PAGE_BYTES:

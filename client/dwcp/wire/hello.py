@@ -4,8 +4,7 @@ The replica sends a random nonce and its own public key. The client signs both. 
 therefore valid only for one connection to one replica.
 
 This module also has the small unsigned messages that are sent after the handshake. A *note* goes to
-the replica, and a *notice* comes from the replica. Some of these messages are only for *gateways*,
-the clients that serve etcd's API.
+the replica, and a *notice* comes from the replica. Some of these messages are only for gateways.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ _Url = Annotated[str, Meta(max_length=300)]
 class ServerHello(Struct, frozen=True, omit_defaults=True):
     """A replica's first frame: a random nonce, its public key, and the newest epoch that it knows.
 
-    An epoch is one version of the cluster's configuration. If `traces` is true, the replica accepts
-    `TraceNote`. `stamp_ms` is a recent reading of the clock that the members share. A client needs
-    this reading for the request that opens its session.
+    If `traces` is true, the replica accepts `TraceNote`. `stamp_ms` is a recent reading of the
+    clock that the members share. A client needs this reading for the request that opens its
+    session.
     """
 
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]

@@ -1,9 +1,8 @@
 """The operations that can be sent to the store, and their results.
 
-Clients send operations in an *envelope*, a signed request (envelope.py), and get one result for
-each operation. The requests come first in this module, then the results. If etcd v3 has the same
-operation, the field names are taken from etcd's rpc.proto. As in etcd, the *revision* is a counter
-that increases with each change to the store.
+Clients send operations in an envelope (envelope.py), and get one result for each operation. The
+requests come first in this module, then the results. If etcd v3 has the same operation, the field
+names are taken from etcd's rpc.proto.
 """
 
 from __future__ import annotations
@@ -281,7 +280,7 @@ class DefragmentRequest(Struct, frozen=True, array_like=True, tag="defragment"):
 
 
 class DocumentRequest(Struct, frozen=True, array_like=True, tag="document"):
-    """Send edits of a document (a CRDT) to every member through the log.
+    """Send edits of a document to every member through the log.
 
     `operations` are the encoded edits (see wire/documents). The store checks only that the sender
     wrote these edits. The edits are fully validated later, when each member applies them to its

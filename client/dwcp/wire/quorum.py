@@ -46,8 +46,8 @@ def faults(n: int) -> int:
     See Castro and Liskov 1999, §2. n may be 0 while the members are not known yet.
     """
     # For n = 3, the formula gives 0, but we return 1. This size is not in SIZES["Byzantine"]. It
-    # occurs when four organizations run one member each, and one organization is evicted. One of
-    # the three remaining members may still lie.
+    # occurs when four sites run one member each, and one site is evicted. One of the three
+    # remaining members may still lie.
     return 1 if n == 3 else max(0, n - 1) // 3
 
 

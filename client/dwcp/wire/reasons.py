@@ -9,15 +9,9 @@ or the order of its values needs a new cluster version (docs/design/versions.md)
 
 Words used in the messages:
 
-- An *envelope* is a signed request with one or more operations.
-- A client numbers its envelopes within a *session*. An envelope's number is its *sequence*. In the
-  field `acked`, the client acknowledges the answers that it has received.
+- An envelope's number is its *sequence*. In the field `acked`, the client acknowledges the answers
+  that it has received.
 - *Session 0* means "no session yet". A client uses it only to send the operation OpenSession.
-- A *site* is one of several organizations that share a cluster. Their common *policy* sets quotas,
-  and says how long old versions of keys are kept. Each site gets a share of the space for this
-  *history*.
-- A *machine* is a user's custom state machine, which executes *commands*.
-- A *frontier* is a version of a shared document. Its *heads* are the hashes of its newest edits.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """The format of a receipt: a file that proves offline that the cluster has executed a write.
 
-A receipt contains the client's signed request (the *envelope*), the results, and the members'
-signatures on those results. It also contains a chain of *epoch records*, which prove who the
-members were. Each record lists the members for one period (*epoch*). The first record is the
-*genesis*.
+A receipt contains the client's envelope, the results, and the members' signatures on those results.
+It also contains a chain of epoch records, which prove who the members were.
 
 docs/reference/receipts.md describes the format. People keep receipts for years, so changing any
 struct that a receipt contains requires a new format version. Every field is protected by a hash or

@@ -3,7 +3,7 @@
 An *epoch* is a part of the log in which the members, the protocol and the settings stay the same.
 The epoch's record lists the public keys of all members and clients, so it is needed to verify any
 signature. A request to change the configuration must be signed with the *admin key*. If several
-organizations (*sites*) run the cluster, an agreed *policy* takes the place of that key (sites.py).
+sites run the cluster, an agreed policy takes the place of that key (sites.py).
 
 The *genesis* is the record of epoch 0. The admin and all members sign it when the cluster is
 created, and it never changes (epochs.md, Bootstrapping).

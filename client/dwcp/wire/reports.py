@@ -4,8 +4,8 @@ Members report facts that only they can observe, such as their network, their di
 a lease. Every replica sees the same reports at the same point of the log, and draws the same
 conclusions.
 
-A member sends each report in a separate signed request, called an *envelope*. The envelope is
-treated like a client's request, so a leader cannot ignore it for long.
+A member sends each report in a separate envelope. The envelope is treated like a client's request,
+so a leader cannot ignore it for long.
 
 Clients never send reports. The reports are still defined in the client package, because they are
 part of the `Operation` type that envelopes contain.

@@ -4,7 +4,7 @@ A replica signs the list of the replies' digests. Each reply includes that list.
 therefore verify one reply, or use it as evidence, without seeing the other replies. To get such
 replies, a client sets `shared` in its `ClaimSession` message.
 
-If a reply has a *basis* (claims.py), the basis is its salt, and the list also has the digest of its
+If a reply has a basis (claims.py), the basis is its salt, and the list also has the digest of its
 claim. To a client of 0.2.0, that digest looks like somebody else's reply.
 """
 

@@ -3,9 +3,6 @@
 Signed bytes always start with the protocol version, the kind of message, the hash of the cluster's
 genesis, and the hash of the epoch record. A signature is therefore valid only for one kind of
 message in one cluster and one epoch.
-
-The *genesis* is the record that founded the cluster. An *epoch* is a part of the log with fixed
-members. The *epoch record* lists those members.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ administrator. Their *policy* names the sites, the quotas and the settings. A ch
 needs the approval of enough sites: their members together must form a quorum. Each site signs a
 list of its own members and clients.
 
-The policy and the lists are stored in each *epoch record*, the cluster's configuration for one part
-of the log. The first such record is the *genesis*.
+The policy and the lists are stored in each epoch record.
 """
 
 from __future__ import annotations

@@ -1,12 +1,7 @@
 """The JSON documents that a replica serves: its status, and proofs of faults.
 
 The Kubernetes operator and the command line read these structs. Most fields have defaults, because
-a new replica has little to report until it receives the *genesis*, the record that founds its
-cluster.
-
-An *epoch* is a part of the log with fixed members, and a *view* is one leader's term within an
-epoch. An entry is *final* once it can never be replaced. A *learner* is a replica that copies data
-but does not vote yet.
+a new replica has little to report until it receives the genesis.
 """
 
 from __future__ import annotations
@@ -141,8 +136,6 @@ class LeaderChange(Struct, frozen=True, rename="camel"):
 
 class ModesView(Struct, frozen=True, rename="camel"):
     """The mode that the members decided on, and the measurements behind the decision.
-
-    The *mode* (Datacenter, Hybrid or Internet) determines which consensus protocol runs.
 
     - `fixed`: the user has chosen the mode, so the measurements don't change it
     - `network`: the median of the members' reports

@@ -1,17 +1,15 @@
 """A gateway's copy of the accounts: the cluster's users and roles.
 
-The gateway checks every caller against this copy. It talks to the cluster through a DWCP *client*,
-which has its own signing key and rights. The gateway gets the copy in one of three ways:
+The gateway checks every caller against this copy. The gateway gets the copy in one of three ways:
 
 - Usually it polls the cluster once a second. The accounts are stored outside the key space, so they
   cannot be watched. If the cluster does not answer, the copy expires. The gateway then refuses
   callers until it has read the accounts again.
-- Several independent hosts, called *sites*, can run a cluster together. Such a cluster has no
-  administrator, so nobody can change its accounts. The copy is then *final*: it never expires, and
-  the gateway stops polling.
-- A gateway can have a *user file*, which lists its users. The copy then comes only from that file,
-  and the accounts in the cluster are ignored. The gateway also *seeds* the cluster, which means
-  that it stores the file's users there. The gateway works even if seeding fails.
+- A cluster with sites has no administrator, so nobody can change its accounts. The copy is then
+  *final*: it never expires, and the gateway stops polling.
+- A gateway can have a user file. The copy then comes only from that file, and the accounts in the
+  cluster are ignored. The gateway also *seeds* the cluster, which means that it stores the file's
+  users there. The gateway works even if seeding fails.
 """
 
 from __future__ import annotations

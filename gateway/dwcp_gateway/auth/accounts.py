@@ -3,8 +3,8 @@
 The accounts are stored as one value in the cluster, so that all gateways agree on them. A gateway
 updates that value with compare-and-swap. Names, rules and errors are the same as in etcd.
 
-Users can also come from a gateway's *user file*. Such a user has no roles. Instead, the file maps
-the user to a *client*: an identity whose rights are enforced by the cluster's replicas.
+Users can also come from a gateway's user file. Such a user has no roles. Instead, the file maps the
+user to a client, whose rights are enforced by the cluster's replicas.
 """
 
 from __future__ import annotations

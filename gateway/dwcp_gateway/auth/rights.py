@@ -8,8 +8,8 @@ There are two checks:
   event. It uses the caller's current rights, so a revocation also affects open streams. If no rule
   covers a type of operation, only the root user may send it.
 
-The gateway sends operations through a DWCP *client*, which has rights of its own in the cluster.
-The replicas check the client's rights separately.
+The gateway sends operations through a DWCP client, which has rights of its own in the cluster. The
+replicas check the client's rights separately.
 
 As in etcd, a running watch continues after its token has expired. But a stream with an expired
 token cannot create watches or renew leases.
@@ -188,8 +188,8 @@ class AccountRights(Rights):
     """The rights of a caller on a server that has users and roles.
 
     `client` sends the caller's operations. There are two kinds of users. An ordinary user has
-    roles, as in etcd. A user from the gateway's *user file* has no roles. That file assigns a
-    client (`client_name`) to the user, and the user gets that client's rights.
+    roles, as in etcd. A user from the gateway's user file has no roles. That file assigns a client
+    (`client_name`) to the user, and the user gets that client's rights.
 
     As in etcd, leases have no owner. To use a lease, a user needs write access to all keys that are
     attached to the lease.

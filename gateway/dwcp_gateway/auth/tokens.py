@@ -5,8 +5,8 @@ becomes invalid when the signing key or the user's password changes. It also exp
 seconds without use. Each gateway tracks that use on its own, as etcd's members do. So a token can
 expire on one gateway while it is still in use on another.
 
-Expiry is measured in *agreed time*, a clock that the cluster's members maintain together. Wall
-clocks are unsuitable, because they can jump and can differ between gateways.
+Expiry is measured in agreed time. Wall clocks are unsuitable, because they can jump and can differ
+between gateways.
 """
 
 from __future__ import annotations

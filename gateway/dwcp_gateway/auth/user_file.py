@@ -1,6 +1,6 @@
 """Reads the user file (`dwcp gateway --users`), which lists who may use the gateway.
 
-The cluster's replicas do not know about users. They know only *clients*, each with its own signing
+The cluster's replicas do not know about users. They know only clients, each with its own signing
 key and rights. The file assigns a client to each user, and the user gets that client's rights.
 
 A line has the form NAME:CLIENT:PASSWORD_HASH. These examples show how each user logs in:

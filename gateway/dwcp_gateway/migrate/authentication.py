@@ -1,8 +1,8 @@
 """Keeps a migration between etcd and DWCP from exposing keys that were protected by a login.
 
-A migration copies keys from the store in use (the *leader*) to the other store (the *follower*). It
-cannot copy users, because neither store reveals its passwords. So if the leader requires a login,
-the migration checks that an administrator has set up authentication in the follower too.
+A migration copies keys from the leading store to the follower. It cannot copy users, because
+neither store reveals its passwords. So if the leader requires a login, the migration checks that an
+administrator has set up authentication in the follower too.
 """
 
 from __future__ import annotations

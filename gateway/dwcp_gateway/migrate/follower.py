@@ -1,7 +1,7 @@
 """Keeps a live copy of a store during a migration between etcd and DWCP.
 
-The store in use is the *leader*, and the store that holds the copy is the *follower*. This module
-first copies all keys at one revision. Then it watches the leader, and applies each change in order.
+This module first copies all keys of the leading store to the follower, at one revision. Then it
+watches the leader, and applies each change in order.
 
 The *position* is the last revision of the leader that has been copied completely. After a crash,
 copying continues from there. The position is stored in the follower, under the key `POSITION`, in

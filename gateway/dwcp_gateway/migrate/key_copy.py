@@ -1,8 +1,7 @@
 """Copies all keys from one store to another, for a migration between etcd and DWCP.
 
-The source is called the *leader*, and the target is called the *follower*. After a copy, `digest`
-hashes each store to show whether the two are equal. The keys with the prefix `OWN_KEYS` hold the
-migration's own state, and are neither copied nor hashed.
+After a copy, `digest` hashes each store to show whether the two are equal. The keys with the prefix
+`OWN_KEYS` hold the migration's own state, and are neither copied nor hashed.
 
 Only differences are written, so an interrupted copy catches up quickly after a restart.
 """

@@ -1,8 +1,7 @@
 """Copies leases during a migration between etcd and DWCP.
 
-Here, *leader* means the store that clients use, and *follower* means the other store. Each lease in
-the leader gets a copy with the same id in the follower. Leases cannot be watched, so this module
-polls them.
+Each lease in the leading store gets a copy with the same id in the follower. Leases cannot be
+watched, so this module polls them.
 
 A copy must never expire before its original, because the follower would delete keys that still
 exist in the leader. So this module renews each copy as needed, until the original has ended.

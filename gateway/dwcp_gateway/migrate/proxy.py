@@ -1,7 +1,6 @@
 """The proxy of `dwcp migrate`, which moves running clients from etcd to DWCP.
 
-The proxy serves etcd's API in front of both stores. The stores have two *roles*: the *leader*
-executes all writes, and the *follower* gets a copy of each write through a watch.
+The proxy serves etcd's API in front of both stores.
 
     etcd leads  -- cut_over -->  DWCP leads  -- finish -->  etcd is no longer updated
                 <-- roll_back --

@@ -1,7 +1,6 @@
 """Sends a share of the reads to DWCP during a migration, while etcd still executes all writes.
 
-This lets an administrator try DWCP with real traffic before switching to it. At this stage etcd is
-called the *leader*, and DWCP is the *follower*, which holds a copy of the keys.
+This lets an administrator try DWCP with real traffic before switching to it.
 
 DWCP numbers its revisions differently, but clients need etcd's revisions for their transactions. So
 each of these reads takes the keys and revisions from etcd, and only the values from DWCP. If DWCP

@@ -1,9 +1,8 @@
 """Translates revisions after a migration has switched clients between etcd and DWCP.
 
-The store that serves the clients is called the *leader*. Each store numbers its revisions
-independently, but clients must never see the revision decrease. Also, a revision from the old
-leader must never be mistaken for a revision of the new leader. So two numbers are recorded at the
-switch:
+Each store numbers its revisions independently, but clients must never see the revision decrease.
+Also, a revision from the store that led before must never be mistaken for a revision of the new
+leader. So two numbers are recorded at the switch:
 
 - `offset` is the last revision that clients saw before the switch. We add `offset` to each revision
   that the new leader reports.

@@ -1,8 +1,7 @@
 """Records the roles of the two stores during a migration from etcd to DWCP.
 
-The *leader* executes all writes, and the *follower* holds a copy. The roles are stored in etcd,
-under the key `LEADER`, because switching back to etcd must work even if DWCP has failed. If the key
-is missing, the roles have never changed, so etcd is the leader.
+The roles are stored in etcd, under the key `LEADER`, because switching back to etcd must work even
+if DWCP has failed. If the key is missing, the roles have never changed, so etcd is the leader.
 """
 
 from __future__ import annotations

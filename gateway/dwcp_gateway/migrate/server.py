@@ -1,7 +1,6 @@
 """Runs the proxy of `dwcp migrate`, which moves running clients from etcd to DWCP.
 
-The proxy sends writes to one store, the *leader*, and copies them to the other store. A *cut-over*
-makes DWCP the leader, and a *roll-back* makes etcd the leader again.
+The proxy sends writes to the leading store, and copies them to the other store.
 
 The proxy has two ports. The first serves etcd's API to clients, and reuses the gRPC and JSON
 servers of DWCP's gateway. The second is the control port for the `dwcp migrate` commands:

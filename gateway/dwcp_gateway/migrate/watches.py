@@ -1,10 +1,8 @@
 """Keeps clients' watches running when a migration's proxy switches between etcd and DWCP.
 
-During a migration, etcd and DWCP run side by side. One of these two stores executes the writes, and
-is called the *leader* here. The proxy relays each watch stream to the leader. When the stores swap
-roles, the old leader first delivers all events up to the swap. Then the proxy creates each watch
-again in the new leader. Usually clients notice only a jump in the revisions. There are two
-exceptions:
+The proxy relays each watch stream to the leading store. When the stores swap roles, the old leader
+first delivers all events up to the swap. Then the proxy creates each watch again in the new leader.
+Usually clients notice only a jump in the revisions. There are two exceptions:
 
 - If the old leader fails to deliver all events, the watches end with etcd's "compacted" error.
 - A client that has logged in must reconnect, because its token is valid only in the old leader.

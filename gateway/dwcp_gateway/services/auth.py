@@ -1,10 +1,10 @@
 """The gateway's handlers for etcd's Auth service.
 
-They read and change the *accounts*: the users, the roles, and the flag that enables authentication.
-The accounts are stored in the cluster, so all gateways share them.
+They read and change the users, the roles, and the flag that enables authentication. The accounts
+are stored in the cluster, so all gateways share them.
 
-Users can also be defined in a gateway's *user file*. Such a user has no roles. Instead, the user
-acts as a *client* of the cluster, and the cluster's replicas enforce that client's rights.
+Users can also be defined in a gateway's user file. Such a user has no roles. Instead, the user acts
+as a client of the cluster, and the cluster's replicas enforce that client's rights.
 """
 
 from __future__ import annotations

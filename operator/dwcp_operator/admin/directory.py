@@ -1,9 +1,4 @@
-"""Reads the files in a cluster's data directory that the `dwcp` commands need.
-
-The *genesis* is the first signed record of the cluster's members. Each change of the configuration
-adds an *epoch record*. A record is verified against the earlier records, so together they form a
-*chain*. The *admin key* is the private key with which the administrator signs changes.
-"""
+"""Reads the files in a cluster's data directory that the `dwcp` commands need."""
 
 from __future__ import annotations
 

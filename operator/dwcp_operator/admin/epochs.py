@@ -1,8 +1,7 @@
 """Fetches and verifies a cluster's epoch records, so that a command knows the current members.
 
-An *epoch* is a period with fixed members, settings and protocol. Each epoch is described by a
-signed record. The first record is the *genesis*. No replica is trusted: a later record is accepted
-only if a quorum of the previous members has signed it.
+No replica is trusted: a later record is accepted only if a quorum of the previous members has
+signed it.
 """
 
 from __future__ import annotations

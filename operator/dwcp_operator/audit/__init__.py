@@ -1,4 +1,4 @@
-"""Archives and searches the audit trail, which is a cluster's record of who changed which key.
+"""Archives and searches a cluster's audit trail.
 
 The commands `dwcp archive` and `dwcp audit` use this package. The messages that it exchanges with
 the cluster are defined in `dwcp.wire.audit`.

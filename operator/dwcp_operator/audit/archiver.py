@@ -1,12 +1,11 @@
 """Copies the new rows of a running cluster's audit trail into an archive (`dwcp archive create`).
 
-The audit trail is the record of who changed which key. The cluster's members keep it only for a
-limited time. They also remember the hashes of each archive, so that a reader can detect tampering.
-A run repeats these steps until it has all rows:
+The cluster's members keep the trail only for a limited time. They also remember the hashes of each
+archive, so that a reader can detect tampering. A run repeats these steps until it has all rows:
 
 1. *Prepare*: the members pack the next rows into a *part*, and we store it.
 2. *Commit*: the members update their hashes of the archive to include the part.
-3. We store the members' signed answer, the *receipt*. With the receipt, a reader can verify the
+3. We store the members' signed answer, the receipt. With the receipt, a reader can verify the
    archive even if the cluster is gone.
 """
 

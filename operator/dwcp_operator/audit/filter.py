@@ -1,7 +1,4 @@
-"""Selects the rows of the audit trail that `dwcp audit` shows: by key, author, revision or time.
-
-The audit trail is a cluster's record of who changed which key.
-"""
+"""Selects the rows of the audit trail that `dwcp audit` shows: by key, author, revision or time."""
 
 from __future__ import annotations
 

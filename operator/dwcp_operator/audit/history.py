@@ -1,12 +1,11 @@
 """Reads the rows of the audit trail for `dwcp audit`, and finds out who vouches for them.
 
-The audit trail is a cluster's record of who changed which key. Recent rows come from the members.
-Older rows are in an *archive*, whose files (*parts*) are checked against hashes. There are two
-sources for those hashes:
+Recent rows come from the members. Older rows are in an *archive*, whose files (*parts*) are checked
+against hashes. There are two sources for those hashes:
 
 - If the cluster is running, we ask its current members. An attacker then cannot forge the archive,
   even with the signing keys of former members. We also notice if the newest parts are missing.
-- Otherwise we read the archive's *receipt*. This is a statement that the members signed when the
+- Otherwise we read the archive's receipt. This is a statement that the members signed when the
   archive was last updated. `TrustedHistory` judges whether those signers can still be trusted.
 """
 

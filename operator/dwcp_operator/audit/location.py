@@ -1,13 +1,12 @@
 """Reads and writes the files of an audit archive, in a directory or a bucket.
 
-The audit trail is a cluster's record of who changed which key. An archive is a long-term copy of
-the trail, and has these files:
+An archive has these files:
 
     id.dwcpaudit                        the id under which the members know this archive
     parts/000/000001-HASH.dwcpaudit     a *part*: a batch of rows (1,000 parts per folder)
     receipt-GENESIS.dwcpaudit           the members' signed confirmation of the last update
 
-GENESIS is the hash of the cluster's first configuration, and identifies the cluster.
+GENESIS is the hash of the cluster's genesis, and identifies the cluster.
 
 The files are not trusted, so each part is checked against its hash. The parts form binary trees, in
 which a part contains the hashes of its two children. The caller supplies the hashes of the roots,

@@ -1,11 +1,11 @@
 """Builds the output of `dwcp audit`: who changed which key, and how the configuration changed.
 
-The output is a table. Its rows about keys come from the *audit trail*, the cluster's list of who
-changed which key. Old parts of the trail may have been lost.
+The output is a table. Its rows about keys come from the audit trail. Old rows of the trail may have
+been lost.
 
-Each change of the members, clients or settings begins an *epoch* with a new signed record. We build
-the rows about the configuration by comparing consecutive records. These records are never deleted,
-so no such change is missing.
+Each change of the members, clients or settings adds an epoch record. We build the rows about the
+configuration by comparing consecutive records. These records are never deleted, so no such change
+is missing.
 
 A record has no time or revision. We take both from the trail, which has a "switch" row for each
 change of epoch. If that row is lost, the time and revision are shown as unknown.
@@ -196,9 +196,9 @@ def _differences(old: EpochRecord, new: EpochRecord) -> dict[str, list[str]]:
     after = sites_of(new)
     policy = []
     if after and not (before and before.policy == after.policy):
-        # If several organizations (*sites*) run the cluster, the *policy* is their shared
-        # configuration. The policy includes the settings, but changed settings get their own row.
-        # So copy the new settings into `base`, to hide them from this comparison.
+        # Only a cluster with sites has a policy. The policy includes the settings, but changed
+        # settings get their own row. So copy the new settings into `base`, to hide them from this
+        # comparison.
         base = before.policy if before else replace(after.policy, sites=(), prefixes=())
         base = replace(base, encoded_settings=after.policy.encoded_settings)
         policy = [f"version {after.policy.version}", *differences(base, after.policy)]

@@ -1,8 +1,7 @@
 """Takes one backup: downloads it, verifies it, stores it, and only then deletes old backups.
 
 A *chain* is a full backup plus the incremental backups that build on it. To *test* a backup means
-to restore it into a temporary file. An *epoch* is a period with fixed members and settings, which
-are listed in the epoch's signed *record*. We try three methods, starting with the cheapest:
+to restore it into a temporary file. We try three methods, starting with the cheapest:
 
 1. Add an incremental backup without testing it (increment.py). Only the new data is checked. A
    small file called the *tip* says where the chain ends (chain_tip.py).
@@ -14,9 +13,9 @@ are listed in the epoch's signed *record*. We try three methods, starting with t
 Members may lie. If a download fails its checks, we download again from another member. Old backups
 are deleted only after a successful test, and only if the new backup continues them (retention.py).
 
-The key-value state comes from a single member. Shared *documents* come from all members, because
-document edits bypass the replicated log. Several organizations (*sites*) can share a cluster. A
-site downloads the data only from its own members.
+The key-value state comes from a single member. Shared documents come from all members, because
+document edits bypass the replicated log. In a cluster with sites, a site downloads the data only
+from its own members.
 """
 
 from __future__ import annotations
@@ -261,9 +260,8 @@ class Attempt:
         raise NotTakenError("no member sent the newest entries")
 
     def _confirmed(self, marks: ResultMarks, others: list[Member], after: int) -> ResultMarks:
-        """Return only the marks that are confirmed by enough other members.
+        """Return only the result marks that are confirmed by enough other members.
 
-        A cluster can run a custom state machine. A *mark* is a hash of that machine's results.
         Marks are not signed, so the member that sent them could have forged them. In a cluster with
         sites, no confirmation is needed: the marks come from one of our own site's members, which
         we trust.

@@ -1,8 +1,7 @@
 """The *tip*: a small file that says where the newest chain of backups ends.
 
-A *chain* is a full backup plus the incremental backups that build on it. With the tip, attempt.py
-can add a backup without reading the chain. At regular intervals, attempt.py still *tests* the whole
-chain with a trial restore.
+With the tip, attempt.py can add a backup without reading the chain. At regular intervals,
+attempt.py still *tests* the whole chain with a trial restore.
 
 The tip is only an optimization, and is not needed for a restore. If the tip is missing, damaged or
 out of date, the next backup tests the whole chain and writes a new tip.

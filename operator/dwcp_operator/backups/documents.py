@@ -3,13 +3,8 @@
 Edits of shared documents bypass the replicated log, so each member may have different edits. This
 module uses these terms:
 
-- An *operation* is an edit, signed by a client.
-- An *image* is a snapshot of a document. A compaction replaces old operations with an image.
 - A *holding* is one member's copy of a document: an image and all later operations.
-- A *frontier* describes a compaction that was agreed in the log. It contains the image's hash.
-- A *witness* is a member's signed statement of the document versions that it has.
-- An image is *attested* if more than f members have it, where f is the number that may lie.
-- A *part* is one section of a backup file.
+- An image is *attested* if more than f members have it.
 
 No member is trusted. The result is the union of all valid operations. So a lying member cannot hide
 an edit if another member has that edit too. It cannot invent edits either, because clients sign
@@ -167,9 +162,9 @@ def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[
 
     `replay` holds the content of the earlier backups. The new parts do not repeat that content.
 
-    `other_sites` has the files from other organizations that share the cluster. From those files we
-    take only the witnesses. If we also took their edits, the backup could exceed the storage quota,
-    and a restore would then fail.
+    `other_sites` has the files from other sites that share the cluster. From those files we take
+    only the witnesses. If we also took their edits, the backup could exceed the storage quota, and
+    a restore would then fail.
     """
     documents = replay.importer.documents
     store = union([(key, partial(read_holdings, file)) for key, file in files], replay)

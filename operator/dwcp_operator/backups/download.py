@@ -1,9 +1,8 @@
 """Downloads the data for a backup from the members, for attempt.py.
 
-Each request carries a *permit*, which is a short-lived authorization signed by the admin. If
-several organizations (*sites*) share the cluster, each site signs its own permits. Members are not
-trusted, so every download has a size limit and a time limit. replay.py verifies the downloaded
-data.
+Each request carries a permit, signed by the admin. If several sites share the cluster, each site
+signs its own permits. Members are not trusted, so every download has a size limit and a time limit.
+replay.py verifies the downloaded data.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Chooses the first revision of a restored cluster.
 
-The *revision* is the store's counter of writes. Clients remember revisions, so a restored cluster
-must never reuse a revision. The revisions just after the backup may already have been used: by the
-old cluster, or by an earlier restore of the same backup.
+Clients remember revisions, so a restored cluster must never reuse a revision. The revisions just
+after the backup may already have been used: by the old cluster, or by an earlier restore of the
+same backup.
 
 So we compute the first revision from the current time, at 50,000 revisions per second. No cluster
 writes nearly that fast, so the result is higher than any revision used so far.
@@ -58,8 +58,8 @@ def lowest_revision(old_first: int, named: int) -> int:
 def first_revision(last: int, proposed: int | None = None) -> int:
     """Choose an unused revision. `last` is the newest revision in the backup.
 
-    If `proposed` is given, it is used instead of this machine's clock. Several organizations that
-    restore one cluster together pass the same value, so that they all start at the same revision.
+    If `proposed` is given, it is used instead of this machine's clock. Several sites that restore
+    one cluster together pass the same value, so that they all start at the same revision.
     """
     if proposed is None:
         proposed = revision_at(time.time())

@@ -1,15 +1,13 @@
 """Builds an incremental backup from members' downloads, without reading the earlier backups.
 
-A *chain* is a full backup plus the incremental backups that build on it. The safest check for a new
-backup is a trial restore of its whole chain, but that is slow. This module checks only the new
-data. Up to f members may lie, and these rules prevent them from corrupting the backup:
+The safest check for a new backup is a trial restore of its whole chain, but that is slow. This
+module checks only the new data. Up to f members may lie, and these rules prevent them from
+corrupting the backup:
 
 - The new log entries must link by hash to the last stored entry. A quorum certificate must prove
-  that they are *final*, which means that they can never be undone.
-- Users can plug in their own state machine. A *mark* is a hash of that machine's results. Marks are
-  not signed, so the caller keeps a mark only if f+1 members have sent it.
-- An *image* is the compacted form of a shared document. Each member acts as a *witness*: it signs
-  a list of its document versions. A new image is accepted only if f+1 witnesses list it.
+  that they are final.
+- Result marks are not signed, so the caller keeps a mark only if f+1 members have sent it.
+- A document's new image is accepted only if f+1 witnesses list it.
 - Each edit of a document must be signed by a current client. We cannot check here whether the edit
   can be applied. A restore skips invalid edits (see `BackupWitnesses.is_unmerged`).
 
@@ -136,7 +134,7 @@ class NewDocuments:
     """Collects and checks the new document edits that the members have sent.
 
     `files` has the downloads from our own members. `other_sites` has the downloads from members
-    that other organizations run. Those members count as witnesses, but we don't use their edits.
+    that other sites run. Those members count as witnesses, but we don't use their edits.
     """
 
     def __init__(

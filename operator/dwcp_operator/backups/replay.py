@@ -1,9 +1,7 @@
 """Verifies backups with a trial restore, and can combine a chain of backups into one file.
 
-A *chain* is a full backup plus the incremental backups that build on it. Each file is a sequence of
-*parts*, such as state, log entries and shared documents. `Replay` is used whenever a backup is
-taken, verified or restored. It checks signatures against the *records*, which are the cluster's
-signed configurations. The first record is the *genesis*.
+`Replay` is used whenever a backup is taken, verified or restored. It checks signatures against the
+epoch records.
 
 To restore a point in time, we execute log entries and stop before the first entry with a later
 time. If there is no such entry, we fail, because the chain may end before the requested time.
@@ -14,8 +12,6 @@ contains the hash of the previous entry.
 
 Most document edits bypass the log and have no timestamp. So the documents come from the last backup
 before the requested time. An edit made after that backup is restored only if it is in the log.
-
-If several organizations share a cluster, each organization is called a *site*.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Rebuilds a cluster's spec from its backup, for a restore in which the user gives no manifest.
 
-The source is the backup's last *epoch record*, which lists the members, clients and settings.
+The source is the backup's last epoch record.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
     log_mib = math.ceil(settings.log_retention_bytes / MIB)
     volume_mib = max(_DEFAULT_VOLUME_MIB, VOLUME_PER_QUOTA * quota_mib) + log_mib
     fields: dict[str, Any] = {
-        # If several organizations (sites) shared the cluster, the record may list too few members
-        # for a valid spec. In that case, use the smallest allowed size.
+        # If several sites shared the cluster, the record may list too few members for a valid spec.
+        # In that case, use the smallest allowed size.
         "replicas": max(len(record.members), SIZES[record.trust][0]),
         "trust": record.trust,
         # Keep the order: by default, commands and the gateway sign with the first client's key.

@@ -1,7 +1,7 @@
 """Deletes old backups, but only behind a backup that is known to continue them.
 
 After a cluster's history went back, an old backup may be the only copy of acknowledged writes. A
-schedule must not push it out. A *chain* is a full backup plus its incremental backups.
+schedule must not push it out.
 
 1. Nothing is deleted while the operator reports that the history went back.
 2. A full backup is not stored if it contradicts the newest chain (continuity.py). So the newest

@@ -58,8 +58,8 @@ class Sources:
     - `trusted`: the cluster's known configurations, against which each source is checked
     - `key`: the encryption key of stored backups
     - `at`: the point in time to restore
-    - `revision`: the new cluster's first revision. It is given if several organizations restore a
-      shared cluster, because all of them must start at the same revision.
+    - `revision`: the new cluster's first revision. It is given if several sites restore a shared
+      cluster, because all of them must start at the same revision.
     - `tls`: a directory with the certificates for connecting to readers (pool/reader.py)
     - `accepts_unproven`: whether the user accepts data that was signed only by former members
     - `entry_s_max`: the time limit for executing one log entry of a volume

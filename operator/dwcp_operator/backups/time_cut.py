@@ -1,7 +1,7 @@
 """Decides which log entries belong in a point-in-time restore.
 
 Each log entry has two times. `wall_ms` is the leader's wall clock, which may have been wrong.
-`stamp_ms` is the *agreed time*, a clock that advances only while the cluster runs.
+`stamp_ms` is the agreed time, which advances only while the cluster runs.
 
 We call the requested time the *target*. Normally, the restore stops at the first entry whose wall
 clock is later than the target. But suppose that the wall clock jumps past the target while the

@@ -1,8 +1,7 @@
 """Verifies all backups in a directory or bucket, for `dwcp backup verify`.
 
-A *chain* is a full backup plus its incremental backups. Each chain is restored into a temporary
-file. The result also says when each chain was last written, so that a monitor can check for a
-recent backup.
+Each chain of backups is restored into a temporary file. The result also says when each chain was
+last written, so that a monitor can check for a recent backup.
 
 Backups carry signatures of the cluster's members. A genuine chain gets the verdict `proven`, and a
 damaged or forged chain gets `refuted`. If the signers have since left the cluster, the verdict is

@@ -1,9 +1,8 @@
 """Rotates the admin key, and reports when somebody else uses it (docs/how-to/members.md).
 
-The operator uses the admin key to sign *orders*. An order tells the cluster to change its members,
-clients or settings. Each executed order begins a new *epoch*, and the epoch's signed *record* shows
-the new configuration. If a record shows a change that the operator never asked for, the change is
-called *foreign*. A foreign change means that the key may have leaked.
+The operator signs its orders with the admin key. Each executed order adds an epoch record. If a
+record shows a change that the operator never asked for, the change is called *foreign*. A foreign
+change means that the key may have leaked.
 
 A rotation takes these steps:
 

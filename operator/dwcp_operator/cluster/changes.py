@@ -10,9 +10,6 @@ Two rules keep concurrent changes from undoing each other:
   this with a lock. On Kubernetes, the patch includes the `resourceVersion`.
 - A change is done only when the status shows its effect. It is not enough that the operator has
   finished its work, because another user may have overridden the change.
-
-Several organizations can share a cluster. Each runs one part of it, called a *site*. The cluster's
-*mode* selects the consensus protocol.
 """
 
 from __future__ import annotations
@@ -384,8 +381,8 @@ def backup_store(backup: Tree) -> Tree:
 def common_backup_store(cluster: str, in_namespace: Iterable[Tree]) -> Tree:
     """The storage and key that all DWCPBackups of this cluster use. Raises ChangeError."""
     backups = [backup for backup in in_namespace if backup["spec"]["cluster"] == cluster]
-    # Skip DWCPBackups that archive only the audit trail (who changed which key). Auditors can read
-    # the storage of these archives, and must not find a full backup of the data there.
+    # Skip DWCPBackups that archive only the audit trail. Auditors can read the storage of these
+    # archives, and must not find a full backup of the data there.
     backups = [backup for backup in backups if "auditClient" not in backup["spec"]]
     if not backups:
         advice = "name a PersistentVolumeClaim with --claim, or create a DWCPBackup for a bucket"

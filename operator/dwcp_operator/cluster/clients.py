@@ -1,9 +1,9 @@
 """Keeps the clients' signing keys, rights and connection files in line with the manifest.
 
 A change to the client list or the settings must take effect at the same log entry on all members.
-So the operator sends each change as an *order*, signed with the cluster's admin key. The order
-begins a new *epoch*, and the epoch's signed *record* lists the clients. The operator does not wait
-for any client, so a client cannot delay its own removal.
+So the operator sends each change as an order, signed with the cluster's admin key. The order begins
+a new epoch, whose record lists the clients. The operator does not wait for any client, so a client
+cannot delay its own removal.
 
 A revoked key is never used again. If a client is removed and later added again, it gets a new key.
 A client is added in these steps:

@@ -2,10 +2,6 @@
 
 A failed step does not stop the other steps. Its error is kept for the cluster's status. The next
 round of the reconcile loop observes the cluster again and makes a new plan.
-
-An *epoch* is a period with fixed members, who are listed in a signed *record*. The first record is
-the *genesis*, and all members sign it. An *order* tells the members to begin a new epoch. Orders
-are signed with the cluster's *admin key*. If several operators share a cluster, each is a *site*.
 """
 
 from __future__ import annotations

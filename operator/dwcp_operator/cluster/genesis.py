@@ -1,17 +1,12 @@
 """Keeps the operator's copy of a cluster's genesis, and of all later epoch records.
 
-The *genesis* is the first signed record of the cluster's members, clients and settings. Each change
-begins a new *epoch* with a new record. Clients verify all later records, starting from the genesis.
-The genesis goes through these stages:
+Clients verify all later records, starting from the genesis. The genesis goes through these stages:
 
     created --> stored --> signed by every member --> published to the clients
 
 A cluster must never have a second genesis. So the genesis is stored before any member receives it,
 and the storage refuses to overwrite it. The members' signatures are collected only in memory,
 because the operator can ask for them again.
-
-Normally, one operator manages the cluster and signs changes with the *admin key*. If several
-operators share the cluster, each is called a *site*.
 """
 
 from __future__ import annotations

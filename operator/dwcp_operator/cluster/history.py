@@ -2,9 +2,8 @@
 
 Entries are lost if the members' volumes are restored from old snapshots. plan/history.py detects
 such a loss by comparing the members' reports with a *position* that was verified earlier. The
-position consists of a log entry and an *epoch record*, which is a signed version of the cluster's
-configuration. This module stores the position outside the members' volumes, so that a restore
-cannot change it.
+position consists of a log entry and an epoch record. This module stores the position outside the
+members' volumes, so that a restore cannot change it.
 
 The stored position may lag behind the log. That causes no false alarm. At worst, a restarted
 operator fails to notice that the newest entries were lost. So normal progress is stored only

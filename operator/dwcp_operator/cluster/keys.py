@@ -4,14 +4,14 @@ They are stored in Kubernetes Secrets, or in files for a local cluster. There ar
 
 - The admin key signs changes to the cluster's configuration.
 - Each client has a key with which it signs its requests.
-- If several operators share a cluster, each operator runs one *site* and has a site key.
+- In a cluster with sites, each operator has a site key.
 - A token lets a new replica prove that it was started by the operator.
 
 A client's key is stored twice: once for the operator, and once as a *published* copy that the
 client reads.
 
-The public keys are listed in the *genesis*, the cluster's first signed configuration. So a lost key
-cannot simply be generated again: the cluster would not accept the new key.
+The public keys are listed in the genesis. So a lost key cannot simply be generated again: the
+cluster would not accept the new key.
 
 This module reads every key from storage and caches nothing, so an unsaved key is never used.
 `admin_key.py` and `clients.py` decide when a key is replaced.

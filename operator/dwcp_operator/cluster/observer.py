@@ -3,13 +3,8 @@
 The reconciler calls `Observer.observe` in each round, and gives the result to the planner. Any
 member may hang or lie. So signatures are checked, and a round waits only briefly for an answer.
 
-An *epoch* is a period with fixed members and settings. Its signed *record* lists the members'
-public keys. The first record is the *genesis*. If a member reports a later epoch than we know, the
-observer fetches and verifies the missing records.
-
-A *learner* is a new replica that copies the data before it may vote. A *site* is one of several
-operators that share a cluster. The *platform* runs the members: it is Kubernetes or the local
-machine.
+If a member reports a later epoch than we know, the observer fetches and verifies the missing epoch
+records.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Signs orders with the cluster's admin key, and sends them to the members.
 
-An *order* asks the cluster to change its configuration: the members, clients, settings or admin
-key. The members execute the order by starting a new *epoch*, a period with a fixed configuration.
 Orders expire, so that nobody can save an order and replay it much later.
 """
 

@@ -1,12 +1,10 @@
 """Polls the other sites of a shared cluster, to read their notices and check their ports.
 
-A *site* is one of several operators that share a cluster under an agreed *policy*. Operators never
-talk to each other directly. Instead, each operator describes its wishes in a signed *notice*, and
-its members serve that notice. `SiteAgent` (site.py) uses this module to read the other sites'
-notices in every round of the reconcile loop.
+The sites' operators never talk to each other directly. Instead, each operator describes its wishes
+in a signed notice, and its members serve that notice. `SiteAgent` (site.py) uses this module to
+read the other sites' notices in every round of the reconcile loop.
 
-A site that joins a cluster also uses this module to download the cluster's *records*. A record is
-one signed version of the configuration. The first record is the *genesis*.
+A site that joins a cluster also uses this module to download the cluster's epoch records.
 
 In each round, each of the other sites is in one of three states:
 

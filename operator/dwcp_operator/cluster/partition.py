@@ -1,8 +1,7 @@
 """Detects quickly that a network partition has cut this site off from a quorum.
 
-A *site* is one of several operators that share a cluster. Each runs only some of the members. Our
-operator polls the other sites' members. It keeps using each answer for several seconds, so that a
-few lost packets cause no alarm. In a partition, however, these old answers would make the cluster
+Our operator polls the other sites' members. It keeps using each answer for several seconds, so that
+a few lost packets cause no alarm. In a partition, however, these old answers would make the cluster
 look healthy.
 
 Our own members notice a partition sooner, because they stop getting heartbeats. They report how

@@ -1,7 +1,7 @@
 """Polls remote servers in the background, so that they cannot slow down the reconcile loop.
 
-When several organizations (*sites*) share a cluster, each operator must poll servers that it does
-not control. Those servers may be slow or hostile.
+In a cluster with sites, each operator must poll servers that it does not control. Those servers may
+be slow or hostile.
 
 In each round of the loop, the caller passes all its *questions*, which are async functions. `Polls`
 starts the questions that are due, waits briefly, and returns the latest answers. A slow question

@@ -1,8 +1,7 @@
 """Finds existing data that would become read-only under a new policy.
 
-When several organizations share a cluster, their *policy* says who may write under each key prefix.
-Nobody may write outside those prefixes. The operator uses this module to warn the user when an
-existing cluster gets its first policy.
+A policy says who may write under each key prefix. Nobody may write outside those prefixes. The
+operator uses this module to warn the user when an existing cluster gets its first policy.
 """
 
 from __future__ import annotations

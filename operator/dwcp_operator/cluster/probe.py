@@ -2,13 +2,12 @@
 
 A replica is authenticated in one of two ways:
 
-- A running member signs its status together with our fresh nonce. Its public key is in the *epoch
-  record*, the signed list of the current members. The first such record is the *genesis*.
+- A running member signs its status together with our fresh nonce. Its public key is in the epoch
+  record.
 - A new replica is not in any record yet. It sends its public key and proves that it has the private
   key. It also adds a MAC, computed with a one-time token that it got from the operator.
 
-A *site* is one of several operators that share a cluster. A *notice* is a site's signed message to
-the other sites. The site stores the notice on its own replicas, and the other sites read it there.
+A site stores its notice on its own replicas, and the other sites read it there.
 """
 
 from __future__ import annotations
@@ -160,7 +159,7 @@ def remote_probe(
 
 
 async def post_to_all(probes: Mapping[str, Probe | None], path: str, body: bytes) -> None:
-    """Send an *order* (a signed configuration change) to all members.
+    """Send an order to all members.
 
     Sending to one member is not enough, because that member may be down or ignore the order.
     `probes` has None for a member without an address. Raises MemberError if all members refuse.

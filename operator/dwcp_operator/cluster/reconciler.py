@@ -10,10 +10,6 @@ are two kinds of round:
   also every `RESYNC_S` seconds (`RESYNC_SETTLED_S` if the cluster is idle).
 - The rounds in between only poll the members. If such a round finds that an action is needed, it
   starts again as a full round.
-
-The *genesis* is the cluster's first signed record of its members, clients and settings. Each change
-begins a new *epoch* with a new record. Several organizations, called *sites*, can share a cluster.
-Each site runs its own operator. The rules that the sites have agreed on are the *policy*.
 """
 
 from __future__ import annotations

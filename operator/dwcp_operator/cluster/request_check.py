@@ -13,7 +13,7 @@ Requests can also succeed while the members' status reports show no quorum.
 Some members may be lying, or the operator may be unable to get their reports. `QuorumProof` detects
 this case.
 
-If several operators share a cluster, each is called a *site* and runs its own checks.
+In a cluster with sites, each site runs its own checks.
 """
 
 from __future__ import annotations

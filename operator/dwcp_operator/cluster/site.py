@@ -1,16 +1,14 @@
 """Lets one site create, join and change a cluster that it shares with other sites.
 
-A *site* has its own operator and its own signing key, and runs some of the members. The *policy*
-defines the sites and their rights (docs/design/sites.md). A site signs three kinds of message:
+A site signs three kinds of message (docs/design/sites.md):
 
 - An *approval* accepts a new policy.
 - A *list* contains the site's members and clients.
-- A *notice* tells the other sites which policy this site wants. It includes the approval and the
+- A notice tells the other sites which policy this site wants. It includes the approval and the
   list.
 
-An *order* is a bundle of lists and approvals that is sent to the members. The members execute it by
-writing a new *record* of the cluster's configuration. The first record is the *genesis*. Before a
-cluster has a policy, a single *admin key* authorizes all changes.
+Lists and approvals go to the members together, as an order. The members execute it by starting a
+new epoch. Before a cluster has a policy, a single admin key authorizes all changes.
 
 In each round, the reconciler first calls `observe`, which reads the other sites' notices and
 prepares this site's messages. Then it calls `act`, which publishes the notice and sends the orders.

@@ -7,9 +7,6 @@ same rules as the operator.
 A client knows less than the operator. It sees neither the processes nor the manifest, and cannot
 distinguish a stopped member from a broken link. The status therefore omits some fields, and shows
 some conditions as unknown.
-
-An *epoch record* is a signed list of the cluster's members and settings. Each change of
-configuration adds a record. The first record is called the *genesis*.
 """
 
 from __future__ import annotations

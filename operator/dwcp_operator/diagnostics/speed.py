@@ -46,9 +46,8 @@ async def ask_speed(
 
     `reachable` translates a member's endpoint into a URL that works from this machine.
 
-    `chain` holds the cluster's signed configurations, which are numbered by *epoch*. We verify the
-    answers with the public keys in `chain`. If `status` shows a newer epoch, we first update
-    `chain`.
+    We verify the answers with the public keys in `chain`. If `status` shows a newer epoch, we first
+    update `chain`.
     """
     leader = status["leader"]
     members = (member for member in status["members"] if member.get("endpoint"))

@@ -1,7 +1,7 @@
 """Reads the status of a local cluster, or of one on Kubernetes, as `dwcp status` prints it.
 
-A local cluster is run by a *supervisor*, the process that `dwcp up` starts. The supervisor saves
-the status to a file in the cluster's directory, and usually we just read that file.
+A local cluster's supervisor saves the status to a file in the cluster's directory, and usually we
+just read that file.
 
 We query the members instead if the file is stale, or if the user has only a client's files. The
 code for these queries is imported on demand, so that the command usually starts quickly.

@@ -1,18 +1,17 @@
 """Reconciles one DWCPBackup: starts a Pod for each attempt, and records the result.
 
-A *round* is one pass of the reconcile loop. It reads the resource and its Pods, and then acts:
+Each round reads the resource and its Pods, and then acts:
 
     no Pod, and a backup is due  -->  create a permit and a Pod
     the Pod runs                 -->  show its progress, and renew its permit when that is due
     the Pod has ended            -->  write its result into the status; delete the permit and Pod
 
-The Pod does not get the cluster's admin key. It gets a *permit*: a token that is signed with the
-admin key and allows backups for 15 minutes. We renew the permit while the Pod runs. An attempt can
-take hours, but a stolen permit is useful only for minutes.
+The Pod does not get the cluster's admin key. It gets a permit that allows backups for 15 minutes.
+We renew the permit while the Pod runs. An attempt can take hours, but a stolen permit is useful
+only for minutes.
 
-The Pod also gets the *genesis*, the cluster's signed initial configuration. The Pod needs the
-genesis to verify the data from the members. A later restore verifies the backup file again, and
-does not rely on the Pod's report.
+The Pod also gets the genesis, with which it verifies the data from the members. A later restore
+verifies the backup file again, and does not rely on the Pod's report.
 
 If `spec.auditClient` is set, an attempt archives the audit trail instead of taking a backup. The
 Pod then gets the signing key of that client. It gets no permit, so it cannot read stored values.

@@ -1,12 +1,11 @@
 """Reconciles a cluster's gateways: their certificates, Deployment, Service and disruption budget.
 
-A gateway serves the etcd API, and forwards each request to the members. It signs the request as a
-*client*, an identity that is listed in the cluster's spec. So the gateway's Pod mounts Secrets with
-the clients' private keys. The operator *publishes* (writes) these Secrets after the cluster has
-been bootstrapped. It creates no gateway before then.
+A gateway signs its requests as one of the clients in the cluster's spec. So the gateway's Pod
+mounts Secrets with the clients' private keys. The operator *publishes* (writes) these Secrets after
+the cluster has been bootstrapped. It creates no gateway before then.
 
-In this module, `asked` is the DWCPCluster's `spec.gateway`. A *round* is one pass of the reconcile
-loop, and `snapshot` holds the Kubernetes objects as the loop last read them.
+In this module, `asked` is the DWCPCluster's `spec.gateway`. `snapshot` holds the Kubernetes objects
+as the reconcile loop last read them.
 """
 
 from __future__ import annotations

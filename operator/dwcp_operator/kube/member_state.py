@@ -1,8 +1,7 @@
 """Reads a member's state from its Pod and its volume claim.
 
-The *planner* is the part of the operator that decides what to do next. It knows nothing about
-Kubernetes. `member_state` translates Kubernetes objects into the planner's terms, such as
-"running", "serving" and "volume absent".
+The planner knows nothing about Kubernetes. `member_state` translates Kubernetes objects into the
+planner's terms, such as "running", "serving" and "volume absent".
 
 A new replica's claim is marked as *blank* until the operator admits the replica to the cluster. A
 blank claim holds no data and no votes, so it is safe to delete. `is_discarded` decides when to

@@ -1,9 +1,8 @@
 """Runs a cluster on Kubernetes, by implementing `Platform` (dwcp_operator/platform.py).
 
-Each pass of the reconcile loop is called a *round*. The loop first calls `read`, which takes a
-snapshot of the cluster's objects. From that snapshot it decides what to do, and then calls methods
-such as `start_member`. `upkeep` yields routine actions that need no decision, such as repairing a
-Service.
+In each round, the reconcile loop first calls `read`, which takes a snapshot of the cluster's
+objects. From that snapshot it decides what to do, and then calls methods such as `start_member`.
+`upkeep` yields routine actions that need no decision, such as repairing a Service.
 
 The parts of a cluster map to Kubernetes objects as follows:
 
@@ -12,11 +11,8 @@ The parts of a cluster map to Kubernetes objects as follows:
     a new replica's one-time enrollment token    a Secret
     the epoch records                            a ConfigMap, and a copy in each client's Secret
 
-*Epoch records* are the signed history of the cluster's members and settings. The first record is
-the *genesis*. A cluster has *begun* when it has been bootstrapped with a genesis. To *publish* the
-records means to copy them into the clients' Secrets.
-
-A cluster can span several Kubernetes clusters. Each part is a *site*, with its own operator.
+A cluster has *begun* when it has been bootstrapped with a genesis. To *publish* the epoch records
+means to copy them into the clients' Secrets.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Starts the Pods that serve a new cluster's initial data.
 
-The new members download their data from the *restore Pod*. That Pod reads either a backup or the
-volumes of an earlier cluster. Starting from the old volumes is called a *recovery*.
+The new members download their data from the *restore Pod*. That Pod reads either a backup or, in a
+recovery, the volumes of an earlier cluster.
 
 The old volumes are usually in different zones, so no single Pod can mount them all. Each volume
 therefore gets a *reader*: a Pod that serves the volume's pieces (backups/pool/reader.py).

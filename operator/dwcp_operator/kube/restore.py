@@ -4,7 +4,7 @@ recovery.py starts that Pod. This module reconciles the server's Service and Net
 Secret with the TLS keys for the download.
 
 It also asks the server for the backup's *origin*, which identifies the data in the backup. The
-origin becomes part of the new cluster's initial configuration.
+origin becomes part of the new cluster's genesis.
 """
 
 from __future__ import annotations

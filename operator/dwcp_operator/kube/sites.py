@@ -1,11 +1,10 @@
 """Manages a site on Kubernetes: its signing key, and its members' public addresses.
 
-A cluster can span several *sites*, each with its own operator. The *policy* is a document that
-lists all sites and their public keys. Other sites reach our members through one Service at
-`spec.site.address`. Each member has two consecutive ports on that Service.
+Other sites reach our members through one Service at `spec.site.address`. Each member has two
+consecutive ports on that Service.
 
-A member's address comes from the newest epoch record, the cluster's signed list of members. A new
-replica is not in that list yet, so its address is read from its Pod.
+A member's address comes from the newest epoch record. A new replica is not in that record yet, so
+its address is read from its Pod.
 """
 
 from __future__ import annotations

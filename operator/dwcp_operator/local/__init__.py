@@ -1,7 +1,7 @@
 """Runs a cluster as processes on this machine, without Kubernetes. `dwcp up` uses this package.
 
-A process called the supervisor runs the same reconcile loop as the Kubernetes operator. Commands
-talk to it through files in the cluster's directory:
+The supervisor runs the same reconcile loop as the Kubernetes operator. Commands talk to it through
+files in the cluster's directory:
 
     command  --> manifest.yaml -->  supervisor  --> starts and stops the members and the gateway
     command  <--  status.json  <--  supervisor

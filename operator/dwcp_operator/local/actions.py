@@ -2,8 +2,7 @@
 
 The console lists the available actions, such as scaling. It shows a preview of the chosen action,
 and applies the action when the user confirms. Most actions just edit the stored manifest. The
-supervisor, the process that manages the cluster, then makes the change. Backups are the exception:
-this module takes them itself.
+supervisor then makes the change. Backups are the exception: this module takes them itself.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Saves a change in the manifest of a running local cluster, and waits for the supervisor.
 
-The supervisor is the process that makes the cluster match its manifest. A change has three methods:
+A change has three methods:
 
 - `check` raises an error if the change is not possible now.
 - `patch` returns the edit to the manifest.
@@ -8,7 +8,7 @@ The supervisor is the process that makes the cluster match its manifest. A chang
 
 cluster/changes.py defines the changes that also work on Kubernetes. This module adds the changes to
 clients and to the admin key, which need the key files in the cluster's directory. A signing key is
-"in force" if it is listed in the newest *epoch record*, the cluster's signed configuration.
+"in force" if it is listed in the newest epoch record.
 
 The functions here raise LocalError.
 """

@@ -1,11 +1,9 @@
 """Starts, stops and observes a local cluster, for `dwcp up`, `down` and `status`.
 
 These functions run in the user's command. The cluster itself is run by a supervisor, which starts
-the members and the gateway (the server for etcd's API), and writes status.json. A command finds
-those processes through the cluster's directory, and waits for them by polling.
+the members and the gateway, and writes status.json. A command finds those processes through the
+cluster's directory, and waits for them by polling.
 
-An *epoch record* is a signed configuration that lists the members and clients. The first record is
-the *genesis*. If several organizations share a cluster, each runs one part of it, called a *site*.
 The `HistoryWentBack` alarm means that the members have lost log entries.
 """
 

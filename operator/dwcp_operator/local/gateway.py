@@ -1,7 +1,7 @@
 """Keeps a local cluster's gateway running. The gateway serves etcd's API and the web console.
 
-The supervisor, which manages the cluster's processes, calls `LocalGateway.ensure_running` after
-each round of its loop. Each call does one thing, depending on the gateway's state:
+The supervisor calls `LocalGateway.ensure_running` after each round of its loop. Each call does one
+thing, depending on the gateway's state:
 
     no process                     take over an earlier supervisor's gateway, or start a new one
     the process has exited         record the exit; a later call restarts it after a backoff
@@ -10,8 +10,8 @@ each round of its loop. Each call does one thing, depending on the gateway's sta
 
 CLI commands choose the port with `request_port`, which writes it to a file for the supervisor.
 
-A *client* is an identity with a signing key and rights in the cluster. The gateway signs requests
-with one client's key, so everyone who uses the gateway gets that client's rights.
+The gateway signs requests with one client's key, so everyone who uses the gateway gets that
+client's rights.
 """
 
 from __future__ import annotations

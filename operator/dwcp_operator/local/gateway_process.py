@@ -1,4 +1,4 @@
-"""Runs a gateway, which serves etcd's API, together with the web console on the same port.
+"""Runs a gateway together with the web console on the same port.
 
 There are two entry points. The command `dwcp gateway` calls `run`. The supervisor, which manages a
 local cluster's processes, starts this module as a program.

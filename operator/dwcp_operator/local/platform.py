@@ -2,18 +2,17 @@
 
 The loop uses only the interface in dwcp_operator/platform.py, which also has an implementation for
 Kubernetes. Here, members are processes, volumes are directories, secrets are files, and the
-resource is manifest.yaml. CLI commands change that manifest. The process that runs the loop is
-called the supervisor. Only the supervisor updates cluster.json and status.json.
+resource is manifest.yaml. CLI commands change that manifest. The supervisor runs the loop. Only the
+supervisor updates cluster.json and status.json.
 
-An *epoch record* is the cluster's signed configuration, and the first record is the *genesis*. An
-*order* is a signed request for a new record. An unwanted replica goes through three stages:
+An unwanted replica goes through three stages:
 
     orphan     it is neither a member nor joining, but its process may still run
     stopped    it keeps its signing key and ports, in case an earlier order still makes it a member
     former     its key is erased, and its directory stays for a while, for debugging
 
-If several organizations share a cluster, each runs one part, called a site. A site has a fixed
-address and a few *slots*. A slot is a pair of ports for one member.
+In a cluster with sites, each site has a fixed address and a few *slots*. Here, a slot is a pair of
+ports for one member.
 """
 
 from __future__ import annotations
@@ -225,7 +224,7 @@ class LocalPlatform:
                     yield f"key of {name}", self._retire(name)
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
-        """Yield a warning if the gateway (the server for etcd's API) is down."""
+        """Yield a warning if the gateway is down."""
         del seen
         if self.gateway_problem:
             yield Concern(EventReason.GATEWAYS_NOT_READY, "Gateway down", self.gateway_problem)

@@ -1,8 +1,8 @@
 """Finds, starts and stops the processes of a local cluster, and reads and rotates their logs.
 
-A process called the supervisor starts the members and the gateway (the server for etcd's API).
-These processes can outlive the supervisor, so commands and later supervisors must be able to find
-them. A stored process id is not enough, because the system reuses ids.
+The supervisor starts the members and the gateway. These processes can outlive the supervisor, so
+commands and later supervisors must be able to find them. A stored process id is not enough, because
+the system reuses ids.
 
 A member is recognized by its command line, which contains the member's data directory (its volume).
 The supervisor and the gateway are recognized by their process id and start time. psutil checks the

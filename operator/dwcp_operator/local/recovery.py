@@ -2,8 +2,8 @@
 
 Without a quorum, the surviving members cannot safely replace the missing members. The missing
 members may have made decisions that the survivors never saw (epochs.md). So we give up the old
-cluster, and start a new one from the data that we can verify. The new cluster's *genesis*, its
-first signed configuration, says where the data came from, and what may have been lost.
+cluster, and start a new one from the data that we can verify. The new cluster's genesis says where
+the data came from, and what may have been lost.
 
     read      build one verified backup, and check that a cluster can start from it
     ask       show the loss to the user. Until here, nothing is changed or stopped
@@ -11,7 +11,7 @@ first signed configuration, says where the data came from, and what may have bee
     switch    replace the old cluster's files (switch.py)
     start     start a supervisor, or let the service manager start one
 
-If several organizations (*sites*) share the cluster, site_recovery.py does the reading.
+If several sites share the cluster, site_recovery.py does the reading.
 """
 
 from __future__ import annotations

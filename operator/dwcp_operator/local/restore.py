@@ -2,7 +2,7 @@
 
 The manifest's `spec.bootstrap` gives the path of the backup and a *genesis hash*. That hash
 identifies the old cluster, and the backup is verified against it. The result is an `Origin`, which
-describes the restored data and becomes part of the new cluster's first configuration.
+describes the restored data and becomes part of the new cluster's genesis.
 
 This module is slow to load, so it is imported on demand.
 """
@@ -33,8 +33,8 @@ def check_backup(
 ) -> Origin:
     """Verify the spec's backup, and write it to `copy`. Raises RefusedChangeError."""
     source = spec.restore
-    # If several organizations share the cluster, all must start from the same revision of the data.
-    # Their agreement, `spec.policy`, gives that revision.
+    # If several sites share the cluster, all must start from the same revision of the data. Their
+    # agreement, `spec.policy`, gives that revision.
     agreed = spec.policy.origin if spec.policy else None
     assert source is not None, "the cluster starts from a backup"
     assert source.file is not None, "a local cluster refuses all other sources"

@@ -1,8 +1,8 @@
 """Reads and writes a local cluster's status.json, which has the format of `dwcp status -o json`.
 
-The file is written by the supervisor, which is the process that manages the members. Commands and
-the web console read the file. A restarted supervisor reads it too, to continue where it left off.
-Losing the file in a power failure does little harm, so it is written without fsync.
+The supervisor writes the file. Commands and the web console read the file. A restarted supervisor
+reads it too, to continue where it left off. Losing the file in a power failure does little harm, so
+it is written without fsync.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The logic of `dwcp up`. The command itself only calls these functions and prints the results.
 
-A local cluster lives in a data directory, which contains its manifest. A process called the
-supervisor reads that manifest, and runs the members and the gateway (the server for etcd's API).
-`dwcp up` does one of three things:
+A local cluster lives in a data directory, which contains its manifest. The supervisor reads that
+manifest, and runs the members and the gateway. `dwcp up` does one of three things:
 
     with --dry-run        `dry_run` says what would change
     no supervisor runs    layout.prepare stores the manifest, and a new supervisor starts

@@ -1,8 +1,8 @@
 """The Prometheus alert rules. Each has a section in docs/how-to/alerts.md that says what to do.
 
 Metrics named `dwcp_operator_*` come from the operator, or on a host from the supervisor. All other
-metrics come from members and gateways. A cluster can span several *sites*. Each site scrapes only
-its own processes.
+metrics come from members and gateways. In a cluster with sites, each site scrapes only its own
+processes.
 """
 
 from __future__ import annotations

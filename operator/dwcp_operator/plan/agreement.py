@@ -3,10 +3,6 @@
 A signature shows who sent a report, but not that the report is true. Let f be the number of members
 that may lie or be down. If f+1 reports agree on a value, at least one of them is from an honest,
 working member. The operator relies only on such values when it plans changes and writes the status.
-
-An *epoch* is a period with fixed members. A *view* is the term of one leader, the *primary*. A log
-entry is *final* if it can never be undone. *Evidence* is a set of signed messages which prove that
-a member has lied.
 """
 
 from __future__ import annotations

@@ -1,14 +1,13 @@
 """Plans how members are added, removed or replaced without losing the quorum.
 
-An *epoch* is a period with fixed members, who are listed in its signed *record*
-(docs/how-to/members.md). This module chooses the members of the next epoch, after departures.py has
-decided who must leave. New members get names that have never been used. The names are saved in the
-status before any volume or process is created, so that an interrupted change continues with the
+This module chooses the members of the next epoch, after departures.py has decided who must leave
+(docs/how-to/members.md). New members get names that have never been used. The names are saved in
+the status before any volume or process is created, so that an interrupted change continues with the
 same names.
 
-A new replica is a *learner* until a record lists it. The operator *invites* the learner to copy the
-data. It also *announces* the learner to the members, so that they allow the copying. When all
-learners have caught up, the operator *orders* the members to begin the next epoch:
+A new replica starts as a learner. The operator *invites* the learner to copy the data. It also
+*announces* the learner to the members, so that they allow the copying. When all learners have
+caught up, the operator *orders* the members to begin the next epoch:
 
     volumes and processes --> invited --> announced --> caught up --> ordered
       --> listed in a record --> former members are stopped
@@ -17,7 +16,7 @@ A replacement adds one member and removes another in the same epoch, so that the
 for the member that is gone. The operator orders an epoch only if both the present members and the
 next members have a working quorum.
 
-If several operators share the cluster, each is called a *site* and changes only its own members.
+In a cluster with sites, each site changes only its own members.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Decides which signing key and which rights each client has in the next epoch.
 
-An *epoch* is a period with fixed members and clients. They are listed in the epoch's *record*. The
-operator calls `next_client` for each client when it prepares a new record.
+The operator calls `next_client` for each client when it prepares a new epoch record.
 
 Suppose that a client's key has leaked. A user edits the manifest to ask for a new key, and in the
 same edit gives the client more rights. The leaked key must never get those rights. So the client

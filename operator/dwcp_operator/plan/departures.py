@@ -201,9 +201,9 @@ def _outdated(
             if member.name in known.old_keys
         }
     is_time = not desired.rolling.opens_in_ms or bool(observed.joining)
-    # `has_policy` means that several organizations share the cluster. Each of them may replace
-    # only a limited number of members, and needs those replacements for repairs. So in a shared
-    # cluster, a crowded node is no reason to replace a member.
+    # `has_policy` means that several sites share the cluster. Each of them may replace only a
+    # limited number of members, and needs those replacements for repairs. So in a shared cluster, a
+    # crowded node is no reason to replace a member.
     if not reasons and is_time and not desired.has_policy:
         reasons = dict.fromkeys(crowded(desired, observed, members), DepartureReason.CROWDED)
     leader_last = sorted(reasons, key=lambda name: name == agreed.primary)

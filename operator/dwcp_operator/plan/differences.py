@@ -1,9 +1,6 @@
 """Describes changes of a cluster's settings and policy in words that users can read.
 
 The descriptions appear in the cluster's status and in audit reports.
-
-A *site* is one of several organizations that share a cluster. The *policy* is their agreement. It
-lists the sites, and says which sites may write under each key prefix.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ operator remembers a *position* in the history, and asks the members about it in
 position has two parts:
 
 - A log entry that a quorum has executed.
-- The newest *epoch record*. An epoch is a period with fixed members, and its signed record lists
-  those members.
+- The newest epoch record.
 
 Each of the following symptoms proves that history was lost. Up to f members may lie, but they are
 too few to fake any of these symptoms.

@@ -1,14 +1,11 @@
 """Evaluates the notices that sites exchange to create, join or reconfigure a shared cluster.
 
-A *site* is an operator that runs some of a cluster's members. The *policy* defines the sites and
-their rights. The *pending* policy is the new policy that our own site wants. Each site publishes a
-signed *notice*, which contains:
+The *pending* policy is the new policy that our own site wants. Each site publishes a signed notice,
+which contains:
 
 - the policy that the site wants
 - the site's signed *approval* of that policy
 - the site's signed *list* of its members and clients
-
-Each agreed configuration is stored in a signed *record*. The first record is the *genesis*.
 
 cluster/site.py fetches the notices and acts on the results. A site can sign any lie, so everything
 is checked here. A site's bad notice blocks only those changes that need the site's signature.
@@ -144,7 +141,7 @@ class Notices:
         return lists if len(lists) == len(notices) and not any(self.obstacles()) else None
 
     def proposal(self, version_min: int = 1) -> EpochRecord | None:
-        """The first record of a new cluster (its genesis), computed from the lists of all sites."""
+        """The genesis of a new cluster, computed from the lists of all sites."""
         policy = self.standing.pending
         lists = self.lists()
         if policy is None or lists is None or not is_founding(policy):

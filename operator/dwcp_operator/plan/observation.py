@@ -1,15 +1,7 @@
 """The planner's two inputs: the `Desired` and the `Observed` state of a cluster.
 
-Both inputs are plain data, so the same planner works on both *platforms*: Kubernetes and local
-processes. These terms appear below:
-
-- An *epoch* is a period with fixed members. A signed *record* lists those members, and the first
-  record is the *genesis*. A *view* is the term of one leader within an epoch.
-- A *revision* identifies one version of the members' Pod template.
-- Several organizations can share a cluster. Each is a *site*, and runs its own operator. The
-  *policy* is the agreement between the sites.
-- The *admin key* signs changes of members and settings in a cluster that has no policy.
-- The *mode* selects the consensus protocol.
+Both inputs are plain data, so the same planner works on both platforms: Kubernetes and local
+processes.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ calls, so the operator may be interrupted after any step. A new cluster starts l
 
 1. The operator creates its signing keys, the volumes and the processes.
 2. Each process creates its own signing key on its volume, and waits.
-3. The operator creates the *genesis*, a record that lists all members and their public keys. The
-   operator stores the genesis before sending it to any member.
+3. The operator creates the genesis from the members' public keys. The operator stores the genesis
+   before sending it to any member.
 4. Each member signs the genesis. Each member then gets the fully signed genesis and starts voting.
 
 Other modules plan the changes to a running cluster:
@@ -19,7 +19,7 @@ Other modules plan the changes to a running cluster:
 The planner never creates a second genesis, and never runs two processes of one member. It also
 never restarts a member on an empty volume, because the member would have forgotten its votes.
 
-If several operators share a cluster, each is called a *site* and plans only for its own members.
+In a cluster with sites, each site plans only for its own members.
 """
 
 from __future__ import annotations

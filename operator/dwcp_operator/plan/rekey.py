@@ -1,7 +1,7 @@
 """Plans the rotation of the members' signing keys: one member at a time, and the leader last.
 
-An *epoch* is a period with fixed members and keys, which are listed in the epoch's *record*. So
-each new key needs a new epoch (docs/how-to/members.md).
+The epoch record lists the members' keys. So each new key needs a new epoch
+(docs/how-to/members.md).
 
 The member creates its new key itself, and signs the change with both the old and the new key. The
 operator then tells the cluster to begin an epoch with the new key. No member restarts, and no data

@@ -2,7 +2,7 @@
 
 A voting member is stopped only if signed reports show that the other members have a quorum without
 it. Members that do not vote restart first: stopping them does no harm, and the new revision may
-repair them. The leader (or *primary*) restarts last, so that the leadership changes only once.
+repair them. The leader restarts last, so that the leadership changes only once.
 
 Only one member restarts at a time. Before the next member stops, the restarted member must vote
 again and catch up. It must also stay ready for a while, so that clients have time to find its new
@@ -11,13 +11,11 @@ address. If the member does not come back in time, no further members are restar
 The same rules apply to two other kinds of restart:
 
 - The user asks for a different leader, so the current leader is restarted. The request is valid for
-  only one term (or *view*). The restart ends that term, so the request is never carried out twice.
+  only one term. The restart ends that term, so the request is never carried out twice.
 - A member moves to a better node (placement.py). A move waits until all members have been healthy
   for a while.
 
-A *mute* member still runs, but reports that it has given up voting.
-
-If several operators (*sites*) share the cluster, they take turns to restart their members.
+If several sites share the cluster, they take turns to restart their members.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Decides which of the settings in the DWCPCluster resource can take effect now.
 
-All members must switch to new settings at the same log entry. So each change begins a new *epoch*,
-a period with fixed settings. The epoch's signed *record* contains those settings.
+All members must switch to new settings at the same log entry. So each change begins a new epoch,
+whose record contains the settings.
 
 Some changes have to wait. A larger quota waits until the volumes have grown. A new *machine* (the
-user's state machine) waits until all members have its code. If several organizations (*sites*)
-share the cluster, the settings come from their agreement, the *policy*.
+user's state machine) waits until all members have its code. If several sites share the cluster, the
+settings come from their policy.
 
 This module also checks that a backup can be restored into a cluster with these settings.
 """

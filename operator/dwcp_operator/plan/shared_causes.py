@@ -4,7 +4,7 @@ Normally, the operator replaces a member that has been failing for the time in `
 The new member is called the *successor*. The cause of a failure is *shared* if it would stop the
 successor too. departures.py then keeps the old member.
 
-There are three shared causes. Here f is the number of members that may lie.
+There are three shared causes:
 
 - DNS is broken. We assume this if the operator's own lookups fail, or if more than f members cannot
   resolve the name of a running member.

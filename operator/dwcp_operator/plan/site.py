@@ -1,9 +1,8 @@
 """Works out one site's role in its cluster: which members it runs, and which policy it asks for.
 
-A *site* is one of several operators that share a cluster. The *policy* is their agreement. It has
-one *line* for each site, with the site's name, public key and address. Each site signs a *list* of
-its own members and clients. The cluster stores the agreed policy and all lists in a signed
-*record*, and adds a new record for each change. The first record is the *genesis*.
+The policy has one *line* for each site, with the site's name, public key and address. Each site
+signs a *list* of its own members and clients. The epoch record holds the agreed policy and all
+lists.
 
 To change the policy, the user edits the site's manifest. The new policy is *pending* until enough
 sites agree to it.

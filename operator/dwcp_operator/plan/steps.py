@@ -3,10 +3,6 @@
 The planner compares a cluster's desired state with its observed state, and returns these steps as
 plain data. cluster/executor.py carries out the actions. Faults and waits appear in the cluster's
 status.
-
-An *epoch* is a period with fixed members. A signed *record* lists those members and their public
-keys. The first record is the *genesis*. An *order* tells the members to begin a new epoch. The
-operator signs each order with the cluster's *admin key*.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A client is an identity with a name and a signing key. Its rights say which parts of the store it
 may read or write. A gateway serves the etcd API. It signs its users' requests with a client's
 signing key, and forwards them to the cluster's members. The members enforce the rights, which they
-find in the epoch record: the cluster's signed configuration.
+find in the epoch record.
 
 Field docstrings become the descriptions in the CRD. The error messages here start with a verb,
 because the field's name is printed in front of them.

@@ -4,12 +4,8 @@ The custom resource definition (crds/) and its reference page (docs/reference/) 
 from these models; field docstrings are their descriptions. Field names are camelCase in a
 manifest and snake_case here. Unknown fields are refused.
 
-The operator applies a spec by having the members agree on an epoch record: a signed list of the
-members, clients and settings. Each change starts a new epoch. The first record is the genesis.
-
-The admin key is the private key with which the operator signs such changes. A cluster can also span
-several sites, each with its own operator. The sites then agree on a shared configuration, the
-policy, and there is no admin key.
+The operator applies a spec by having the members agree on a new epoch record. It signs such a
+change with the admin key. In a cluster with sites, the sites sign instead.
 """
 
 from __future__ import annotations

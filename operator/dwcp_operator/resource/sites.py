@@ -1,9 +1,8 @@
 """The fields of a DWCPCluster for a cluster of several sites (docs/how-to/sites.md).
 
-A site runs some of the members, with its own operator and signing key. Sites need not trust each
-other. Each site describes itself in spec.site. All sites apply the same spec.policy, which lists
-the sites and the shared settings. The policy also says which parts of the store each site may
-write. A site's entry in the policy fits on one line of YAML, and is called the site's *line*.
+Each site describes itself in spec.site. All sites apply the same spec.policy, which lists the sites
+and the shared settings. The policy also says which parts of the store each site may write. A site's
+entry in the policy fits on one line of YAML, and is called the site's *line*.
 
 Field docstrings become the descriptions in the CRD. Most error messages here start in mid-sentence
 ("is too long"), because the field's name is printed in front of them.

@@ -1,7 +1,6 @@
 """Models for the size of the key-value store, used in a DWCPCluster's spec and status.
 
-Old revisions of keys are the store's *history*. A compaction deletes history. The quota limits data
-and history together, and must fit on the members' volumes.
+The quota limits data and history together, and must fit on the members' volumes.
 
 Field docstrings become the descriptions in the CRD. Some error messages start with a dot, because
 "spec" is printed in front of them: ".quota" becomes "spec.quota".

@@ -3,7 +3,6 @@
 The messages say what the operator is doing, and what it is waiting for. They also explain the
 cluster's mode (Datacenter, Hybrid or Internet), which selects the consensus protocol.
 
-An epoch is one configuration of the cluster. The genesis is the signed record of the first epoch.
 In the tables, {0} stands for a list of names.
 """
 

@@ -1,9 +1,8 @@
-"""Computes the status fields for a cluster that spans several sites, each with its own operator.
+"""Computes the status fields for a cluster with sites.
 
-The policy is the shared configuration that lists the sites. A new version takes effect once enough
-sites approve it. Each site publishes a signed *notice*, which tells the other sites which policy it
-wants. The class `Notices` holds the notices that we have received. `Notices.standing` is the state
-of our own site.
+A new version of the policy takes effect once enough sites approve it. Each site publishes a signed
+notice, which tells the other sites which policy it wants. The class `Notices` holds the notices
+that we have received. `Notices.standing` is the state of our own site.
 
 Some texts here come from other sites, which may be hostile. The function `plain` makes those texts
 safe to display.

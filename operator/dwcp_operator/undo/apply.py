@@ -1,8 +1,5 @@
 """Carries out `dwcp undo`: compares a plan with the cluster, and writes the old values back.
 
-An undo reverts the writes that a user has made by mistake. The *plan* is a local file that lists
-each affected key with its old value (plan.py).
-
 By default, we skip keys that somebody has changed since the mistake. To find them, `compare` looks
 up each key's latest change in the store's history. The key's current state would not be enough.
 Suppose that the mistake deleted a key, and that somebody later created the key and deleted it

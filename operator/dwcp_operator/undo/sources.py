@@ -1,7 +1,7 @@
 """Finds the old values that `dwcp undo` needs to revert a user's mistaken writes.
 
 The class `Revisions` reads the running cluster's history, and the class `Backup` reads a backup.
-Both save the values in a local file, called the *plan*. `SavedValues` reads an earlier undo's plan.
+Both save the values in the plan (plan.py). `SavedValues` reads an earlier undo's plan.
 """
 
 from __future__ import annotations

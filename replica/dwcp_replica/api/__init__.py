@@ -1,8 +1,5 @@
 """The HTTP API on a replica's client port. All answers that clients rely on are signed.
 
-A *record* lists the cluster's members and settings for one period, called an *epoch*. The *genesis*
-is the first record. An *envelope* is a client's signed request.
-
 GET  /healthz                  200 as long as the event loop runs
 GET  /readyz                   200 if this replica can vote, otherwise 503 with the reason
 GET  /metrics                  metrics for Prometheus

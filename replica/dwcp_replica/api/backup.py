@@ -6,9 +6,9 @@
     POST /dwcp/v1/backup/documents      only the document versions that the caller lacks
     GET  /dwcp/v1/backup/witness        the *witness*: this member's signed list of its documents
 
-Each request needs a *permit*, a short-lived signed token. Normally the admin signs it. If several
-independent organizations (*sites*) run the cluster, a site signs it instead. Any site may read the
-witness. Only the site that runs this member may use the other endpoints.
+Each request needs a permit. Normally the admin signs it. If several sites run the cluster, a site
+signs it instead. Any site may read the witness. Only the site that runs this member may use the
+other endpoints.
 
 The state is read from a database snapshot, so writes continue. While a snapshot is open, the
 database cannot reuse space, and its file grows. Therefore only one backup runs at a time.

@@ -1,8 +1,8 @@
 """The HTTP endpoints through which the operator makes a new replica a member.
 
 The operator first reads the replica's *identity*: its public key and its certificate. To create a
-new cluster, the operator then offers the *genesis* (the cluster's first configuration) for the
-replica to sign. To add the replica to a running cluster, the operator sends an invitation instead.
+new cluster, the operator then offers the genesis for the replica to sign. To add the replica to a
+running cluster, the operator sends an invitation instead.
 
 A new replica does not know the operator's public key, and so cannot verify a signature. Offers and
 invitations therefore carry a MAC. The MAC's key is a secret token that the replica received at

@@ -3,9 +3,9 @@
 The server first sends a nonce and the server's public key. The client signs both, and replies with
 the signature and its own public key. After this handshake, the client can send:
 
-- *envelopes*: operations for the replicated log
-- *queries*: reads
-- *pulls*: requests for the next *page* of a watch's events
+- envelopes: operations for the replicated log
+- queries: reads
+- pulls: requests for the next *page* of a watch's events
 - *accusations*: reports of a member's false answers
 - its session's number, so that the session's replies go to this connection (reply_routes.py)
 
@@ -15,11 +15,10 @@ members *withhold* the result: they keep it in case the client asks for it, and 
 Each connection has a *channel*, which queues large answers and sends them in parts
 (dwcp/limits/channel.py). The client confirms each part with an empty frame.
 
-Resource limits are counted per *owner*. In an ordinary cluster, the owner is the client. In a
-cluster that is run by several organizations (*sites*), the owner is the client's site.
+Resource limits are counted per owner.
 
-Gateways, which serve etcd's API, connect here too. Each gateway names a group that it belongs to,
-and regularly receives the URLs of the gateways in that group.
+Gateways connect here too. Each gateway names a group that it belongs to, and regularly receives the
+URLs of the gateways in that group.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Limits how many connections a client may open, and how much of its input the server buffers.
 
-This keeps one client from locking out the others. Usage is counted for each *owner*. Normally, each
-client is an owner. If several independent organizations (*sites*) run the cluster, each site is an
-owner, and gets an equal share of the connections.
+This keeps one client from locking out the others. Usage is counted for each owner. If several sites
+run the cluster, each site gets an equal share of the connections.
 """
 
 from __future__ import annotations

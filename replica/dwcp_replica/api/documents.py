@@ -1,8 +1,7 @@
 """The HTTP endpoints for shared documents, under /dwcp/v1/docs/.
 
-A document is a CRDT: its authors sign their edits (*operations*), which merge without consensus.
-A *receipt* is a member's signed confirmation that it has stored edits. This module checks
-permissions and quotas, and passes the work to the thread that handles all documents.
+This module checks permissions and quotas, and passes the work to the thread that handles all
+documents.
 
     GET  connect         a client's WebSocket, with the same handshake as in connect.py; the client
                          then syncs the documents that it opens, and asks for receipts

@@ -1,7 +1,6 @@
 """POST /dwcp/v1/envelopes: takes one signed request, and returns one signed answer.
 
-This endpoint is for callers without a WebSocket. There are two kinds of request. An *envelope*
-contains operations for the replicated log. A *query* contains reads, which bypass the log.
+This endpoint is for callers without a WebSocket. The request is an envelope or a query.
 
 The WebSocket handler (connect.py) also uses this module to decode its frames.
 """

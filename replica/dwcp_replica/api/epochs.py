@@ -1,14 +1,11 @@
 """The HTTP endpoints for reading and changing the cluster's configuration.
 
-An *epoch* is a period with fixed members, clients and settings. These are listed in the epoch's
-*record*. An *order* is a signed request to start a new epoch with a different configuration.
-
     GET  /dwcp/v1/epochs    returns the records, with the members' signatures
     POST /dwcp/v1/orders    takes an order
     POST /dwcp/v1/keys      creates this member's next signing key, for use in a later order
 
-There is no login. The records are public, and each POST must be signed by the admin. If several
-independent organizations (*sites*) run the cluster, the sites sign in place of the admin.
+There is no login. The epoch records are public, and each POST must be signed by the admin. If
+several sites run the cluster, the sites sign in place of the admin.
 """
 
 from __future__ import annotations

@@ -4,12 +4,7 @@
     ClientService      the key-value store of a running member            node/clients/admission.py
     DocumentService    the shared documents of a running replica          node/documents/
 
-Clients send *envelopes* (signed operations for the log), *queries* (reads that bypass the log) and
-*pulls* (requests for a watch's next events). A client is identified by its public key.
-
-An *epoch record* lists the cluster's members and settings. Each change of this configuration adds
-a record, and the first record is called the *genesis*. A *site* is one of several independent
-organizations that run a cluster together.
+A client is identified by its public key.
 """
 
 from __future__ import annotations

@@ -3,16 +3,6 @@
 The parts of the replica update counters and histograms as they work. Most gauges are set only when
 Prometheus scrapes them (node/process_status.py). docs/reference/metrics.md lists all metrics.
 
-The descriptions use these terms (docs/glossary.md has more):
-
-- An *epoch* is a period with fixed members, fixed settings and one consensus protocol.
-- The *mode* determines whether Raft or PBFT runs.
-- An *envelope* is a client's signed request.
-- A log entry is *prepared* when a quorum has it, and *final* when it can never be undone.
-- A checkpoint is *stable* when a quorum has signed the same digest of the state.
-- A *document* is a shared value whose edits merge without consensus.
-- A *site* is one of several organizations that run a cluster together.
-
 Label values come from fixed lists. Never use keys, clients or other unbounded values.
 """
 

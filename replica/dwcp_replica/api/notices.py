@@ -1,9 +1,8 @@
 """GET and PUT /dwcp/v1/notice: lets the operators of different sites exchange messages.
 
-Several independent organizations (*sites*) can run one cluster, each with its own operator. The
-operators cannot reach each other, but they can reach all members. So each operator stores a
-message, called a *notice*, on its own members. It also reads the notices on the other sites'
-members. Anybody may read a notice, but replacing it requires the site's signing key.
+The sites' operators cannot reach each other, but they can reach all members. So each operator
+stores its notice on its own members. It also reads the notices on the other sites' members. Anybody
+may read a notice, but replacing it requires the site's signing key.
 """
 
 from __future__ import annotations

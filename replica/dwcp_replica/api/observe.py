@@ -1,7 +1,7 @@
 """The read-only HTTP endpoints with which others monitor a replica.
 
 Kubernetes probes /healthz and /readyz, and Prometheus scrapes /metrics. The operator and the CLI
-read the signed status, and the *evidence*: proofs that members have lied.
+read the signed status and the evidence.
 """
 
 from __future__ import annotations

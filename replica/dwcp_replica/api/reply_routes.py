@@ -82,7 +82,7 @@ class ReplyRoutes:
         """The outlets that accept SharedReplies: several replies under one signature."""
         self.connections = 0
         self.epoch = 0
-        """The newest announced epoch. An epoch is a period with fixed members and settings."""
+        """The newest announced epoch."""
         self.stamp_ms = 0
         """The cluster's time in the last announcement."""
 

@@ -85,7 +85,7 @@ class ApiServer:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Apply stricter rules if the cluster is run by several organizations (*sites*)."""
+        """Apply stricter rules if the cluster has sites."""
         records = self._host.certified()
         newest = records[-1] if records else self._host.genesis()
         if newest is not None and newest.record.has_sites:

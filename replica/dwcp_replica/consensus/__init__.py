@@ -1,7 +1,7 @@
 """The consensus engine. It is deterministic and does no I/O.
 
 The engine decides the order of all writes. It receives events, such as a message from a peer. It
-returns *effects*: descriptions of what to store, send and execute (`effects.py`).
+returns effects: descriptions of what to store, send and execute (`effects.py`).
 
 The engine reads no clock, generates no random numbers and opens no files. The same code can
 therefore run in a real replica and in the simulator, which has virtual time.

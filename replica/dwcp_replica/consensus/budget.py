@@ -1,8 +1,7 @@
 """A memory limit for messages that cannot be checked yet.
 
 A message can arrive too early. For example, it may belong to a view that has not begun at this
-replica, or to a later *epoch* (a period with fixed members and one protocol). Such a message is
-stored until it can be checked.
+replica, or to a later epoch. Such a message is stored until it can be checked.
 
 Each sender has its own *share* of the memory. A sender that floods this replica therefore loses
 only its own messages. A part of each share is reserved for small messages, so that large log

@@ -4,20 +4,6 @@ The state is divided into parts, such as the log and the timers (state/, log/). 
 part's fields, but only the part's own methods change them. `Core` holds the parts, and has a method
 for each change that involves several parts. The protocols' handlers check a message and then call
 these methods. The subclasses `PbftCore` and `RaftCore` add what only one protocol needs.
-
-Terms used here:
-
-- An *epoch* is a period with fixed members and one protocol. The *epoch record* names both.
-- *View* and *term* mean the same, and so do *primary* and *leader*.
-- A *prepared certificate* is a quorum of PREPAREs for an entry. A *final certificate* is a quorum
-  of COMMITs. An entry is *final* when it can never be undone and may be executed.
-- An *election certificate* proves that a quorum has agreed to start a view. It also determines the
-  entry after which the view starts.
-- When an epoch ends, each member signs and sends a description of its log, called a *SEAL*. The
-  epoch is then *sealed* at that member.
-- A *mute* replica signs nothing, because it has lost the end of its log and may have forgotten a
-  vote.
-- *Catch-up* means fetching missed entries from other members.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 The engine has no random generator of its own. Its caller passes in a `Draw` function, so that the
 simulator can repeat a run exactly.
 
-A *mute* replica needs a random number too. Such a replica has lost the end of its log, and must not
-vote for a while. It asks its peers for the current state, and puts a random nonce in the question.
+A mute replica needs a random number too. It asks its peers for the current state, and puts a random
+nonce in the question.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ A driver decides who leads, which messages carry entries and votes, and when a t
 Everything else is shared, including the log, the counting of votes, checkpoints and the records on
 disk. Both protocols thus give the same guarantees with the same code.
 
-A driver works on a `Core`, which holds a replica's consensus state for one epoch. An *epoch* is a
-period with fixed members and one protocol.
+A driver works on a `Core`, which holds a replica's consensus state for one epoch.
 """
 
 from __future__ import annotations

@@ -1,20 +1,9 @@
-"""The inputs and outputs of the consensus engine, including the records that it keeps on disk.
+"""The inputs and outputs of the consensus engine, including its WAL records.
 
 The engine does no I/O. The code that runs the engine and does the I/O is called the *shell*. In
 each *step*, the engine processes one input and returns a `Ready`. The shell first writes the
 records in `Ready.persist` to disk. Only then does it send messages, execute entries and report
 events.
-
-Terms used here:
-
-- An *epoch* is a period with fixed members and one protocol. The *epoch record* names both.
-- An entry is *final* when it can never be undone and may be executed.
-- A *term* (in Raft) or *view* (in PBFT) is the period of one leader.
-- An *election certificate* proves that a quorum has agreed to start a term or view. It also
-  determines the log entry from which the new leader continues.
-- A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
-- A *SEAL* is a signed description of a member's log. Each member sends one when an epoch ends.
-- The *slot* is a separate run of PBFT that decides just one value: the next epoch record.
 
 Inputs and outputs are Structs, because creating a frozen dataclass takes several times as long.
 """
@@ -604,7 +593,7 @@ class ReadIndex(Struct, frozen=True):
 class Order(Struct, frozen=True):
     """A signed instruction to change the cluster in the next epoch. It has not been verified yet.
 
-    It comes from the admin, or from the organizations (*sites*) that run the cluster together.
+    It comes from the admin, or from the sites.
     """
 
     switch: AdminOrder | SitesOrder

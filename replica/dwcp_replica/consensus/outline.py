@@ -1,12 +1,11 @@
 """Collects the log entries and proofs for a backup. The caller adds a snapshot of the store.
 
 A backup starts from a saved state, which is either a stable checkpoint or the cluster's initial
-state. The log entries after that state come next. They may span several *epochs*, which are periods
-with fixed members and one protocol.
+state. The log entries after that state come next. They may span several epochs.
 
 A restore verifies every entry, so a backup includes only entries that are proven to be committed.
 Each epoch starts with a signed record, which is the proof for all earlier entries. For entries of
-the current epoch, the proof is a *certificate*: the signed votes of a quorum.
+the current epoch, the proof is a certificate.
 """
 
 from __future__ import annotations

@@ -1,19 +1,10 @@
 """The entry point of the consensus engine. All inputs and outputs go through `Replica.step`.
 
-The engine does no I/O. Its caller, the *shell*, passes in one event at a time and carries out the
-result. This module routes each event to its handler, and moves the replica from epoch to epoch.
+The engine does no I/O. The shell passes in one event at a time and carries out the result. This
+module routes each event to its handler, and moves the replica from epoch to epoch.
 
-Terms used here:
-
-- An *epoch* is a period with fixed members and one protocol. The *epoch record* names both. The
-  first epoch record is the *genesis*.
-- The *core* holds the consensus state of the current epoch. The *driver* is the code of the epoch's
-  protocol, PBFT or Raft.
-- An entry is *final* when it can never be undone and may be executed.
-- When an epoch ends, each member stops voting and sends a *SEAL*, a signed description of its log.
-  The epoch is then *sealed* at that member.
-- A member's number can change with each epoch. The shell therefore identifies a peer by its
-  *place*, a number that never changes (epochs/directory.py).
+A member's number can change with each epoch. The shell therefore identifies a peer by its *place*,
+a number that never changes (epochs/directory.py).
 
 No driver runs while the epoch is sealed, or while entries from before the epoch are missing.
 """
@@ -114,9 +105,8 @@ class Replica:
 
     - `me`: the replica's member number in the genesis, or None if it joins later
     - `records`: everything that the replica has stored on disk, in order
-    - `mute`: the reason why the replica must not sign, or None. A replica is *mute* if it has lost
-      the end of its log, because it may have forgotten a vote. It still executes entries, but
-      counts as a faulty member until it can safely vote again in a new epoch.
+    - `mute`: the reason why the replica must not sign, or None. A mute replica still executes
+      entries, but counts as a faulty member until it can safely vote again in a new epoch.
     - `mute_for_good`: True if the replica must stay mute, because it cannot write its log
     - `state`: gives access to the state machine's data. Without it, state transfers are disabled.
     - `own`: describes the state that was found on disk. Without it, all entries are executed again.
@@ -259,7 +249,7 @@ class Replica:
     def learners(self) -> dict[bytes, bool]:
         """Map each learner's public key to whether the learner is still admitted.
 
-        A learner is a future member. It is admitted for a limited time, to copy the data.
+        A learner is admitted for a limited time, to copy the data.
         """
         admitted = self._manager.directory.learners
         return {key: self._core.stamp_ms <= until_ms for key, until_ms in admitted.items()}

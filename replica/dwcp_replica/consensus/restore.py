@@ -1,13 +1,12 @@
-"""Rebuilds the consensus engine from its records on disk after a restart.
+"""Rebuilds the consensus engine from its WAL records after a restart.
 
 This module restores what PBFT and Raft share: the log, the certificates and the progress of
-execution. An entry is *final* when it can never be undone and may be executed. The log's *base* is
-the position just before the oldest entry that is still kept.
+execution.
 
-The protocol's own code (its *driver*) then decides how the replica takes part again. In both
-protocols, a restarted leader never continues a term in which it has proposed entries
-(epochs.md, Restart). The leader may have forgotten one of those entries, and could sign a different
-entry at the same index. The other members would take the two signatures as proof of lying.
+The protocol's driver then decides how the replica takes part again. In both protocols, a restarted
+leader never continues a term in which it has proposed entries (epochs.md, Restart). The leader may
+have forgotten one of those entries, and could sign a different entry at the same index. The other
+members would take the two signatures as proof of lying.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Defines the digest of the replicated state, as a Merkle tree of fixed height.
 
-The state consists of key-value pairs, called *records*. They are sorted by key and divided into
-*ranges*. Each level of the tree contains the following:
+The state records are sorted by key and divided into *ranges*. Each level of the tree contains the
+following:
 
     digest      the hash of the root
     root        the hashes of all pages

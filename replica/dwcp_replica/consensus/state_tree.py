@@ -1,11 +1,9 @@
 """The interface through which the consensus engine reads and writes the replicated state.
 
-The engine needs this access for *state transfers*, in which a replica that is far behind copies the
-state from its peers. The engine does no I/O itself, so its caller passes in an implementation
-(store/, durable/).
+The engine needs this access for state transfers. The engine does no I/O itself, so its caller
+passes in an implementation (store/, durable/).
 
-The state consists of key-value pairs, called *records*. They are sorted by key and divided into
-*ranges*. Replicas compare the hashes of their ranges, and copy only what differs (state_ranges.py).
+Replicas compare the hashes of their key ranges, and copy only what differs (state_ranges.py).
 """
 
 from __future__ import annotations

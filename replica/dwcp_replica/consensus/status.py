@@ -1,7 +1,6 @@
 """A snapshot of the consensus engine's state, for the rest of the replica process.
 
 Status pages and metrics show this snapshot. The replica also checks it before answering a read.
-An *epoch* is a period with fixed members and one protocol. The *epoch record* names both.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The tables in which `Replica` looks up the handler for a peer's message.
 
-An *epoch* is a period with fixed members and one protocol, PBFT or Raft. Each protocol has its own
-handlers for proposals and votes. The tables here list the handlers for all other messages, and the
-handlers to use between two epochs, when neither protocol runs.
+PBFT and Raft each have their own handlers for proposals and votes. The tables here list the
+handlers for all other messages, and the handlers to use between two epochs, when neither protocol
+runs.
 """
 
 from __future__ import annotations

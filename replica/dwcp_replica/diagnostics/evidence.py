@@ -3,11 +3,11 @@
 This module implements `dwcp evidence`. A proof consists of two contradicting statements that were
 signed by the same member, or of a member's answer that f+1 current members contradict.
 
-Verifying a proof requires the public keys that the members had at the time. The keys are fixed for
-a period called an *epoch*. Each epoch has a *record* that lists these keys.
+Verifying a proof requires the public keys that the members had at the time. The epoch records list
+these keys.
 
-The cluster's first record is the *genesis*. Signatures link all later records to the genesis, in a
-*chain*. An exported file includes the chain, so its reader needs to trust only the genesis.
+Signatures link all later records to the genesis, in a chain. An exported file includes the chain,
+so its reader needs to trust only the genesis.
 """
 
 from __future__ import annotations

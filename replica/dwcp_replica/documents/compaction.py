@@ -1,9 +1,8 @@
 """Decides when to compact a document's history, and how much of it. This module does no I/O.
 
-Compaction frees memory by replacing old operations (signed edits) with a snapshot, the *image*. The
-cut-off point is called the *frontier*. The last operations before the cut-off are its *heads*.
-Members propose frontiers and vote on them in rounds (see `frontier_voter`). Any operation can be
-merged into any image, so compaction never has to wait for an author who is offline.
+Compaction frees memory by replacing the operations up to a frontier with an image. Members propose
+frontiers and vote on them in rounds (see `frontier_voter`). Any operation can be merged into any
+image, so compaction never has to wait for an author who is offline.
 
 Each member decides from its own measurements which operations are *due* for compaction. It votes
 for another member's frontier only if two conditions hold:
@@ -116,9 +115,9 @@ def is_acceptable(document: Document, due_now: Due, heads: Collection[bytes]) ->
 def may_forget(document: Document, heads: Collection[bytes], rounds: int) -> bool:
     """True if this member votes for leaving the oldest sessions out of the next image.
 
-    A session is one run of a client program. An image lists sessions in order to recognize
-    duplicate operations (see `dwcp.crdt.coverage`). Dropping sessions requires a unanimous vote. If
-    the members don't agree soon, the compaction goes ahead and keeps the sessions.
+    An image lists sessions in order to recognize duplicate operations (see `dwcp.crdt.coverage`).
+    Dropping sessions requires a unanimous vote. If the members don't agree soon, the compaction
+    goes ahead and keeps the sessions.
     """
     graph = document.graph
     is_worth = bool(graph.coverage.closed) and rounds <= STALLED_ROUNDS

@@ -2,8 +2,8 @@
 
 An author sends a new operation to all members, directly or through the log. So a member passes an
 operation on only if its author could not do that. Each client gets the operation from one member,
-its *source*. A little later, all members announce their heads (recent_changes.py), and a replica
-that lacks one asks for it.
+its source. A little later, all members announce their heads (recent_changes.py), and a replica that
+lacks one asks for it.
 
 In cluster version 1, a member instead forwards each new operation to FANOUT random members, which
 forward it in turn (Demers and others 1987), and to all its clients.
@@ -92,7 +92,7 @@ class Gossip:
             self.parts.note(document)
 
     def on_image(self, handler: Callable[[Link, ImagePart], None]) -> None:
-        """Call `handler` whenever a piece of an image (a document's snapshot) arrives."""
+        """Call `handler` whenever a piece of a document's image arrives."""
         self._on_image = handler
 
     # links
@@ -314,7 +314,7 @@ class Gossip:
             self._wake(link)
 
     def _send_image_part(self, link: Link, ask: ImageRequest) -> None:
-        """Send a piece of a document's image, the snapshot that replaces its old operations.
+        """Send a piece of a document's image.
 
         If a piece is already queued for this link, the request is ignored.
         """

@@ -1,7 +1,7 @@
 """Keeps shared documents from using up a member's memory and disk.
 
-A member checks each incoming operation (a signed edit) against two limits. Each client has its own
-quota. In addition, all documents together have a memory budget, called the *share*.
+A member checks each incoming operation against two limits. Each client has its own quota. In
+addition, all documents together have a memory budget, called the *share*.
 
 An operation that exceeds a limit is refused temporarily, and the sender retries until there is
 room. The member must not declare the operation invalid: another member may have room for it, and

@@ -3,8 +3,7 @@
     client ──Claim(others)──> member ──Claim──> other members
     client <────Receipt────── member <─Receipts─┘
 
-A *receipt* is a member's signed promise that an operation (an edit of a document) is on its disk. A
-client needs receipts from several members, and asks for them with a `Claim`. If the client cannot
+A client needs receipts from several members, and asks for them with a `Claim`. If the client cannot
 reach enough members, it sets the flag `Claim.others`. The member that gets such a claim forwards it
 to the other members, and relays their receipts. The receipts are signed, so they cannot be forged.
 

@@ -1,8 +1,7 @@
 """Keeps one site from using up the memory for shared documents (docs/design/documents.md, Sites).
 
-A *site* is one of several organizations that run a cluster together, and it may be hostile. Each
-site has a memory budget, called its *share*. When a client makes an operation (a signed edit), the
-client's site *pays* for the memory out of that share.
+A site may be hostile. So each site has a memory budget, called its *share*. When a client makes an
+operation, the client's site *pays* for the memory out of that share.
 
 The share cannot be a hard limit. Suppose that a hostile site sends a full share of edits to member
 A, and a full share of different edits to member B. Honest clients of A then build on the edits at
@@ -61,7 +60,7 @@ class _Bill:
 
 
 class SiteQuotas(Quotas):
-    """Used instead of `Quotas` in a cluster with sites. The cluster's *policy* lists the sites."""
+    """Used instead of `Quotas` in a cluster with sites."""
 
     refusal = (
         "the author's site has used up its share of the memory, or may no longer write this "
@@ -201,7 +200,7 @@ class SiteQuotas(Quotas):
             self._charge(bill, *bill.held[name])
 
     def _start_again(self, bill: _Bill, document: Document) -> None:
-        """Reset a bill to the cost of the empty document, plus that of its snapshot (image)."""
+        """Reset a bill to the cost of the empty document, plus that of its image."""
         for site, size_bytes in list(bill.total.items()):
             self._charge(bill, site, DOCUMENT_BYTES - size_bytes)
         bill.generation = document.generation

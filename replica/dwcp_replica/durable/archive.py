@@ -3,11 +3,10 @@
 The leader signs the header of each log entry. Two different headers for the same position prove
 that the leader has lied. So the log compactor (node/engine/log_compactor.py) saves the headers here
 before it deletes log files (*segments*). A header needs about 140 bytes, even for a large entry.
-An *election certificate* holds the votes that elected a leader.
 
-Evidence is grouped by *epoch*, a period with fixed members and settings. An epoch's evidence is
-kept until a quorum has started a later epoch (epochs.md, Checkpoints). Each compaction writes one
-archive file for each epoch. Several files may contain the same header.
+Evidence is grouped by epoch. An epoch's evidence is kept until a quorum has started a later epoch
+(epochs.md, Checkpoints). Each compaction writes one archive file for each epoch. Several files may
+contain the same header.
 """
 
 from __future__ import annotations

@@ -10,14 +10,13 @@ replaced under a new name. Only a running member can repair files, because it kn
 - `identity.key`, `tls.key`, `tls.crt`, and files of a key change (rekey.py)
 - `member.json`: written last, so it shows that the first start was completed
 - `wal/`: the write-ahead log
-- `genesis.msgpack`: the cluster's first record, which lists its founding members
+- `genesis.msgpack`: the genesis
 - `log-opened`: created when the log is first used. From then on, an empty `wal/` means data loss.
 - `cluster-version-N`: keeps older versions of DWCP from starting. They would mistake files in a
   newer format for damaged files.
 - `results`: only with a custom state machine (node/results_file.py)
 - `invitation.msgpack`: only if the member joined later
 - `removed.json`: only if the member was removed. It names the first epoch without the member.
-  An *epoch* is a period with fixed members and settings.
 """
 
 from __future__ import annotations

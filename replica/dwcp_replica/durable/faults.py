@@ -74,7 +74,7 @@ class RemovedMember(ForeignDirectory):
 
 
 class GenesisConflict(DataFault):
-    """The directory already holds a different genesis (the record that founds a cluster)."""
+    """The directory already holds a different genesis."""
 
 
 def is_disk_failure(error: BaseException) -> bool:

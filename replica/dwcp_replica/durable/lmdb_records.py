@@ -1,8 +1,7 @@
 """The replicated state as an ordered map of byte strings: an LMDB file, plus changes in memory.
 
-Each key-value pair of the map is called a *record*. A change stays in memory until a *stable*
-checkpoint includes it (state_files.py explains why). A checkpoint is stable when a quorum has
-signed the state's digest at that point. A change passes through these methods:
+A change stays in memory until a stable checkpoint includes it (state_files.py explains why). A
+change passes through these methods:
 
     set, remove    the change is held in memory, where reads find it first
     seal           at a checkpoint, the changes since the previous checkpoint become a *layer*
@@ -11,8 +10,8 @@ signed the state's digest at that point. A change passes through these methods:
 If the disk is full, the write is undone (lmdb_file.py), and its layers wait for the next attempt.
 
 To compute the state's digest, store/digest.py splits the keys into *ranges* and hashes each range.
-The intermediate results are called *nodes*. They are saved with the records, so that a restart need
-not compute them again.
+The intermediate results are called *nodes*. They are saved with the state records, so that a
+restart need not compute them again.
 """
 
 from __future__ import annotations

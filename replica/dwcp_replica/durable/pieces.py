@@ -32,7 +32,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
     """Something that was found on a volume. `kind` says what `data` is.
 
     - `key`: the public key of a signing key
-    - `genesis`: the file with the cluster's first configuration
+    - `genesis`: the genesis file
     - `log`: a record of the write-ahead log
     - `records`, `nodes`: the value of `name` in this table of the state (state_files.py)
     - `more`: nothing. The volume has records that have not been sent yet

@@ -1,7 +1,7 @@
 """Keeps old log files (segments) after a compaction, and reads them for incremental backups.
 
-A backup needs a sorted list of the *final* entries: those that can never be undone. But segments
-also contain duplicates, and entries that a later leader has replaced. So we read them twice:
+A backup needs a sorted list of the final entries. But segments also contain duplicates, and entries
+that a later leader has replaced. So we read them twice:
 
 1. Each entry contains the hash of the previous entry. The first pass starts at a known final entry,
    and walks backwards along this chain to collect the hashes.
@@ -58,9 +58,9 @@ class RetainedLog:
     ) -> Iterator[Entry] | None:
         """Return the entries from index `after + 1` up to `last`, or None if any is missing.
 
-        To verify an entry, one needs its *epoch record*, which lists the members at that time. The
-        replica may no longer have old epoch records in memory. So when this method finds an epoch
-        record in a segment, it adds the record to `records`.
+        To verify an entry, one needs its epoch record. The replica may no longer have old epoch
+        records in memory. So when this method finds an epoch record in a segment, it adds the
+        record to `records`.
 
         Both this call and the returned iterator do blocking I/O.
         """

@@ -1,7 +1,7 @@
-"""Keeps the replicated state safely on disk, in one LMDB file of key-value pairs (*records*).
+"""Keeps the replicated state safely on disk, in one LMDB file of state records.
 
-Changes stay in memory until the next checkpoint is *stable*, which means that a quorum has signed
-its digest. Then they are written to the file in one *commit*. This has several advantages:
+Changes stay in memory until the next checkpoint is stable. Then they are written to the file in one
+*commit*. This has several advantages:
 
 - Several changes of one record cost only one write, and writing many records in order is much
   faster.

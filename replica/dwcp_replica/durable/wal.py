@@ -1,8 +1,8 @@
 """The write-ahead log: everything that this replica has promised, so that a crash does not lose it.
 
 A vote is a promise. If a replica forgot a vote after a crash, it could sign a contradicting vote,
-and would look like a liar. So the replica first appends a *record* to this log, and sends the
-corresponding message only after `sync` has returned. Losing an unsynced record is then harmless.
+and would look like a liar. So the replica first appends a *WAL record*, and sends the corresponding
+message only after `sync` has returned. Losing an unsynced record is then harmless.
 
 The log consists of numbered files, called *segments*. A new segment begins after 64 MiB. A segment
 gets its final file name only after its header is on disk.
@@ -17,9 +17,9 @@ the synced records (sync_mark.py). Also, each record says which earlier records 
   because no message was sent for the removed records.
 - `tail`: a synced record is missing at the end, or the last record is corrupted in a way that a
   crash cannot cause. The end of the log is saved in a separate file and cut off. The replica
-  becomes *mute*: it signs nothing, even after a restart (epochs.md, Damaged tail). It stays mute
-  until a new *epoch* begins. An epoch is a period with a fixed configuration. Votes in the new
-  epoch cannot contradict the lost votes, because each vote is valid for only one epoch.
+  becomes mute: it signs nothing, even after a restart (epochs.md, Damaged tail). It stays mute
+  until a new epoch begins. Votes in the new epoch cannot contradict the lost votes, because each
+  vote is valid for only one epoch.
 - `middle`: a record is corrupted, and more records follow it. A missing segment, or a segment of
   another member, also counts as `middle`. Cutting the log would lose even more promises, so the
   log becomes read-only. The records before the damage can be read, and `append` raises LogDamaged.

@@ -2,7 +2,7 @@
 
 A replica sends only on the connections that it has dialed. It receives on the connections that its
 peers have dialed (server.py). Large messages are sent in parts, and the receiver confirms the parts
-with *receipts*. After the handshake, receipts are the only data that travels back to the dialer.
+with receipts. After the handshake, receipts are the only data that travels back to the dialer.
 
 The roster (roster.py) numbers the peers and says which of them to dial. `PeerDialer` has one
 `PeerLink` for each such peer. Delivery is not guaranteed: if a peer's queue is full, old messages

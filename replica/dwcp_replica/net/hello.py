@@ -34,8 +34,8 @@ HEARTBEAT_S: Final = 2.5
 class Challenge(Struct, frozen=True, omit_defaults=True):
     """The server's first frame.
 
-    If several independent parties (*sites*) run the cluster, `identity` is the server's public key.
-    The dialer uses it to check that it has reached the intended member. Without sites, it is None.
+    If several sites run the cluster, `identity` is the server's public key. The dialer uses it to
+    check that it has reached the intended member. Without sites, it is None.
     """
 
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
@@ -45,7 +45,7 @@ class Challenge(Struct, frozen=True, omit_defaults=True):
 class Hello(Struct, frozen=True):
     """The dialer's answer to a Challenge.
 
-    `epoch` is the version of the cluster's configuration that the dialer is using.
+    `epoch` is the dialer's current epoch.
     """
 
     identity: PublicKey
@@ -57,8 +57,8 @@ class Hello(Struct, frozen=True):
 class LocalMember:
     """This replica as its peers know it.
 
-    `cluster` is the hash of the cluster's first configuration (the genesis record). `certificate`
-    is the SHA-256 hash of the DER-encoded certificate on this replica's peer port.
+    `cluster` is the genesis hash. `certificate` is the SHA-256 hash of the DER-encoded certificate
+    on this replica's peer port.
     """
 
     cluster: bytes

@@ -1,8 +1,7 @@
 """Tracks this replica's peers, to decide which of them may connect and which of them to dial.
 
-The consensus engine assigns a permanent number to each peer's public key. An *epoch* is a period
-with fixed membership, and each epoch has a *record* that lists its members. A peer goes through
-these roles:
+The consensus engine assigns a permanent number to each peer's public key. A peer goes through these
+roles:
 
     learner    is about to join, and fetches the state            always dialed
     member     is in the current record                           always dialed
@@ -13,14 +12,14 @@ A retired member may still connect, because it may have been offline and not kno
 removed. We then dial it back, in order to tell it.
 
 *Leaving* is an extra flag, not a role. It is set for a short time after a member's removal, so that
-the member can hand over its shared documents (CRDTs) to the remaining members.
+the member can hand over its shared documents to the remaining members.
 
-A member that rotates its key gets a second number. Only one of the two keys is in the current
+A member that rotates its key gets a second number. Only one of the two keys is in the current epoch
 record. The other key's number is an *alias*, and is not dialed.
 
-Several independent parties (*sites*) may run the cluster together. If every peer had its own
-resource limits, a hostile site could get more resources by adding and removing many peers. So all
-learners and former members of a site share one set of limits, called an *account*.
+Sites do not trust each other. If every peer had its own resource limits, a hostile site could get
+more resources by adding and removing many peers. So all learners and former members of a site share
+one set of limits, called an *account*.
 """
 
 from __future__ import annotations

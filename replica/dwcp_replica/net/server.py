@@ -2,7 +2,7 @@
 
 A peer opens a WebSocket and authenticates with its signing key (hello.py). Its frames are then
 joined into messages, decoded and delivered. We send nothing back on this connection except
-*receipts*, which confirm the parts of a large message. Our own messages go through dialer.py.
+receipts, which confirm the parts of a large message. Our own messages go through dialer.py.
 
 A hostile peer could try to keep this replica busy. So we measure the processor time that we spend
 on each peer's frames. If a peer exceeds its allowance, we pause reading from it (throttle.py).
@@ -139,7 +139,7 @@ class PeerServer:
             # The peer is authenticated now, so `exempt` lifts the limits for anonymous callers.
             # Anonymous callers share a budget of processor time, and the cost of a successful
             # handshake is normally refunded to that budget. `doubt` prevents the refund if several
-            # organizations (sites) share the cluster, because such a peer may be hostile.
+            # sites share the cluster, because such a peer may be hostile.
             doubt(request, is_doubted=self._roster.local.has_sites)
             exempt(request)
             await self._serve(member, socket)

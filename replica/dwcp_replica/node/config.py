@@ -52,7 +52,7 @@ class NodeConfig:
     - `client_tls_files`: a certificate for the client port, instead of the member's own
     - `restore`: the path or https URL of the backup to restore
     - `restore_tls`: the directory with the TLS files for that URL
-    - `site_key`: the public key of our *site*, one of the independent parties that run the cluster
+    - `site_key`: the public key of our site
     - `metrics_listen`: a port for `/metrics` that other sites cannot reach
     """
 

@@ -2,8 +2,8 @@
 
 The engine does no I/O. Instead, it returns an event for everything that an operator should know,
 such as an election or the proof that a member has lied. `RunningReplica` handles the events about
-epochs (periods with a fixed configuration), and passes all other events to this module. The events
-`Halted` and `StateDiverged` mean that the process must stop, so they are raised as exceptions.
+epochs, and passes all other events to this module. The events `Halted` and `StateDiverged` mean
+that the process must stop, so they are raised as exceptions.
 """
 
 from __future__ import annotations

@@ -1,14 +1,13 @@
 """Assigns a new replica to its cluster. The assignment is permanent.
 
-A *record* is a cluster's configuration: its members, the admin's public key and its settings. The
-first record is called the *genesis*. Each new replica shares a secret token with the operator. The
-operator authenticates itself with that token, and sends the genesis in one of two ways:
+Each new replica shares a secret token with the operator. The operator authenticates itself with
+that token, and sends the genesis in one of two ways:
 
 - A founding member gets the genesis as an *offer*, and signs it. The genesis is *complete* when all
   founding members have signed. The operator distributes the signatures, and members also fetch them
   from each other.
 - A member that joins later gets an *invitation*. The invitation contains the complete genesis, the
-  chain of later records, and an *anchor*. The anchor is the admin's signature on a recent record.
+  chain of later epoch records, and an anchor.
 """
 
 from __future__ import annotations
@@ -180,7 +179,7 @@ class MemberGenesis:
             raise RequestError(403, "token-mac", "the token MAC does not match this member's token")
 
     def _is_our_cluster(self, record: EpochRecord) -> bool:
-        # If independent parties (sites) run the cluster, each site chooses its own namespace.
+        # If several sites run the cluster, each site chooses its own namespace.
         has_sites = self._config.site_key is not None
         namespace_fits = has_sites or record.namespace == self._config.namespace
         return namespace_fits and record.cluster == self._config.cluster

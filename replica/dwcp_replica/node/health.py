@@ -7,9 +7,6 @@ unhealthy if it has no working leader for too long, or if waiting requests make 
 
 A *suspicion* says what seems wrong with another member, such as "silent" or "lagging". It is only
 this replica's observation, and triggers no action.
-
-An *epoch* is a period with a fixed configuration. A log entry is *final* when consensus on it is
-complete.
 """
 
 from __future__ import annotations

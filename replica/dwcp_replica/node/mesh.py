@@ -4,8 +4,8 @@ Each pair of replicas has two connections, one in each direction. The *dialer* o
 connections and sends messages. The *server* accepts incoming connections and receives messages. The
 *roster* assigns a number to each peer, and knows the peer's role:
 
-- A *member* belongs to the current *epoch*, which is a period with fixed membership.
-- A *learner* is about to become a member, and fetches the state.
+- A member belongs to the current epoch.
+- A learner is about to become a member, and fetches the state.
 - A *former* member was removed. For a short time it is *leaving*. During that time it may still
   hand over its shared documents, because it may have the only copy of some edits.
 

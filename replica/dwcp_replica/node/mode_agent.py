@@ -1,7 +1,5 @@
 """Measures the network, so that the cluster can choose the best mode and the best leader.
 
-The *mode* determines the consensus protocol: Raft on a fast network, and PBFT on a slow one.
-
 1. Each member regularly measures its links to the other members. Its *reach* says how well it can
    reach a quorum. For example, if it needs two other members for a quorum, its reach is the quality
    of its second-best link.

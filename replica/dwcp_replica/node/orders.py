@@ -1,12 +1,10 @@
 """Validates signed requests to change the cluster, and explains each refusal.
 
-An *order* changes the cluster's members, clients or settings. It is signed with the admin key. If
-several independent parties (*sites*) run the cluster, the sites sign the order instead. A *key
-request* asks one member to create its next signing key.
+An order is signed with the admin key. If several sites run the cluster, the sites sign the order
+instead. A *key request* asks one member to create its next signing key.
 
-Each change starts a new *epoch*, and the epoch's *record* holds the new configuration. The first
-record is the *genesis*. Orders and key requests are valid for one epoch only, so they cannot be
-replayed later. The replica runs these checks when a request arrives through its HTTP API.
+Orders and key requests are valid for one epoch only, so they cannot be replayed later. The replica
+runs these checks when a request arrives through its HTTP API.
 """
 
 from __future__ import annotations

@@ -3,10 +3,9 @@
     Waiting ──genesis complete, or invited──> Running ──no member any more──> Removed
        └──────────────── the directory cannot be used ──────────> Refused
 
-A new replica waits until the operator gives it the *genesis*, which is the cluster's initial
-configuration (genesis.py). The genesis is *complete* when all initial members have signed it. The
-replica then reads its log and its state, and runs (running_replica.py). Each later configuration is
-called an *epoch record*. A replica that joins an existing cluster waits to be *invited* instead.
+A new replica waits until the operator gives it the genesis (genesis.py). The genesis is *complete*
+when all initial members have signed it. The replica then reads its log and its state, and runs
+(running_replica.py). A replica that joins an existing cluster waits to be *invited* instead.
 
 The diagram shows the replica's *phases*. The replica saves its progress before it enters a new
 phase, so a restart does not send it back to an earlier phase.
@@ -241,8 +240,8 @@ class ReplicaProcess:
         peer = self.config.peer_listen
         port = None
         if self.config.site_key is not None and self.record is None:
-            # Independent parties (sites) run this cluster. Before they agree to a genesis, they
-            # check that our peer port is reachable, so open the port now.
+            # Several sites run this cluster. Before they agree to a genesis, they check that our
+            # peer port is reachable, so open the port now.
             port = await asyncio.start_server(
                 lambda _, writer: writer.close(), peer.host, peer.port
             )

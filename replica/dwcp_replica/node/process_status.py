@@ -76,7 +76,7 @@ def status(
     record: EpochRecord | None,
     running: RunningReplica | None,
 ) -> StatusView:
-    """Build the status in any phase. `record` is the cluster's first configuration, if known."""
+    """Build the status in any phase. `record` is the cluster's genesis, if known."""
     present = record if running is None else running.record
     known = {} if present is None else _of_record(present, config.name)
     if running is not None:
@@ -134,11 +134,7 @@ def illness_of(why_not_voting: str | None, running: RunningReplica | None) -> st
 
 
 def _backlogs(running: RunningReplica) -> dict[str, Backlog]:
-    """Return how far each archive lags behind, keyed by the archive's id.
-
-    The *audit trail* records who changed what, and drops its oldest rows when it is full. An
-    *archive* copies the rows before they are dropped.
-    """
+    """Return how far each archive lags behind, keyed by the archive's id."""
     store = running.store
     if store.is_fetching_state or running.me is None:
         return {}
@@ -371,7 +367,7 @@ def _links(running: RunningReplica) -> dict[str, LinkState]:
         silence_ms = running.mesh.server.silence_ms(number)
         if silence_ms is None:
             # We have never heard from this peer. It may have joined only with the current
-            # configuration (epoch), so count its silence from the start of the epoch.
+            # epoch, so count its silence from the start of the epoch.
             silence_ms = running.health.epoch_age_ms
         links[name] = link_state(silence_ms, timeout_ms, is_connected=is_connected)
     return links

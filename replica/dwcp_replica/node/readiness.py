@@ -4,10 +4,7 @@ Readiness to vote is shown in the replica's status. To answer a read by itself, 
 local state, and adds no entry to the replicated log.
 
 Both decisions depend on the length of the log at startup, because a restarted replica must first
-execute those entries again.
-
-A member that may have lost votes from its disk stops signing, so that it cannot contradict those
-votes. Such a member is called *mute*, and is never ready.
+execute those entries again. A mute member is never ready.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Loads a backup as the initial state of a member in a new cluster.
 
-Restoring a backup always creates a new cluster. That cluster's initial configuration is called the
-*genesis*. Its field `origin` identifies the backup, so that all members start from the same state.
+Restoring a backup always creates a new cluster. The field `origin` of its genesis identifies the
+backup, so that all members start from the same state.
 
 Before its first vote, the member fetches the backup, checks every part, and saves the state to
 disk. It then writes a marker file. If the marker is missing at the next start, the restore is

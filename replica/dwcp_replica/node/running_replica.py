@@ -6,13 +6,8 @@ process.py creates a `RunningReplica` after it has read the log and the state fr
                                  ├──> engine ──┼──> admission ──> answers to clients
     clients ──> admission ───────┘             └──> events ─────> log lines and metrics
 
-An *epoch* is a period with fixed members and settings. They are listed in the epoch's *record*.
-When the consensus engine enters a new epoch, this module passes the record on to all parts. The
-epoch is *settled* when a quorum of its members has the state from which the epoch starts.
-
-Two kinds of replica do not vote. A *learner* is not a member yet, and only fetches the state. A
-*mute* member may have lost data from its disk, including votes that it has cast. If it voted again,
-it could contradict one of those lost votes.
+When the consensus engine enters a new epoch, this module passes the epoch record on to all parts.
+The epoch is *settled* when a quorum of its members has the state from which the epoch starts.
 """
 
 from __future__ import annotations

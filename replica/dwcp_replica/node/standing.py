@@ -1,6 +1,5 @@
 """Tracks a running replica's current epoch, whether it is a member, and its signing key.
 
-An *epoch* is a period with fixed members, whose public keys are listed in the epoch's *record*.
 During a change of epoch, `RunningReplica` calls three methods, in this order:
 
     seal    the replica has stopped voting in the old epoch

@@ -2,7 +2,7 @@
 
 This code runs at every start, before the member contacts its peers. The store is loaded from its
 last saved checkpoint. The core is rebuilt from the write-ahead log. If the log has lost records,
-the member starts *mute*: it keeps up with the cluster, but does not vote.
+the member starts mute.
 """
 
 from __future__ import annotations

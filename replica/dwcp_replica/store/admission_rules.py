@@ -1,4 +1,4 @@
-"""Decides whether a client's signed request (an *envelope*) is passed on to the consensus engine.
+"""Decides whether a client's envelope is passed on to the consensus engine.
 
 The envelope must be valid and new. It must also fit into the engine's pool of waiting requests,
 where each client has a limited share. If several organizations run the cluster, all clients of one

@@ -1,4 +1,4 @@
-"""Computes the *basis* of an answer: a hash of everything on which it depends, besides the request.
+"""Computes the basis of an answer: a hash of everything on which it depends, besides the request.
 
 A member signs the basis with its answer. If f+1 others sign another answer for the same request and
 basis, the member is convicted of lying. So anything that can make two honest members answer

@@ -1,16 +1,14 @@
 """Saves the state at stable checkpoints, and serves the latest saved states to other replicas.
 
-A *checkpoint* is a point in the log at which each member signs the digest of its state. It becomes
-*stable* when a quorum has signed the same digest. The disk holds the state at the newest stable
-checkpoint that this member has executed.
+The disk holds the state at the newest stable checkpoint that this member has executed.
 
-A replica that is far behind copies such a state from others. This is called a *state transfer*. The
-consensus engine runs the transfer through the `StateTree` interface, which this module implements.
+A replica that is far behind copies such a state from others, in a state transfer. The consensus
+engine runs the transfer through the `StateTree` interface, which this module implements.
 
-The state consists of key-value pairs, called *records*. A *view* is a read-only snapshot of the
-records at a saved checkpoint, and transfers are served from views. Views occupy disk space, so only
-the newest ones are kept, and one for each replica that is fetching. If a view closes during a
-transfer, that replica continues with a newer checkpoint, and fetches only the parts that differ.
+A *view* is a read-only snapshot of the state records at a saved checkpoint, and transfers are
+served from views. Views occupy disk space, so only the newest ones are kept, and one for each
+replica that is fetching. If a view closes during a transfer, that replica continues with a newer
+checkpoint, and fetches only the parts that differ.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Detects when too many other members have a different state than this member.
 
-Members sign the digest of their state at *checkpoints*. If a quorum signs the same digest, a member
+Members sign the digest of their state at checkpoints. If a quorum signs the same digest, a member
 with a different digest knows that its state is wrong. That check is not enough, for two reasons:
 
 - No quorum forms if too many states differ. For example, a user-defined state machine may have

@@ -1,12 +1,10 @@
 """A digest of the whole state: cheap to update, and able to show where two states differ.
 
-Members compare this digest at *checkpoints*, which are agreed points in the log. The state is an
-ordered map from bytes to bytes, whose items are called *records*.
-
-The records are divided into *ranges* of consecutive keys. Each range has a *listing*: the sorted
-hashes of its records. consensus/state_ranges.py combines the ranges into a hash tree, whose root is
-the digest. To find their differences, two replicas compare their trees from the root down, and skip
-equal subtrees (Castro and Liskov 2002).
+Members compare this digest at checkpoints. The state records are divided into *ranges* of
+consecutive keys. Each range has a *listing*: the sorted hashes of its records.
+consensus/state_ranges.py combines the ranges into a hash tree, whose root is the digest. To find
+their differences, two replicas compare their trees from the root down, and skip equal subtrees
+(Castro and Liskov 2002).
 
 Updates are cheap, because changing a record replaces only one hash in one listing. Even in a huge
 state, a listing has at most 512 hashes. Changes are applied in batches, so a listing is hashed and

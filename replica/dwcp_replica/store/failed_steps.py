@@ -1,9 +1,8 @@
 """Keeps the members in agreement when a bug raises an exception while they execute the log.
 
-A log entry holds signed requests (*envelopes*), and each envelope holds one or more operations. A
-*step* is a unit of work that can fail: an operation, a whole envelope, or a housekeeping task such
-as compaction. The position of an envelope or task within its entry is called its *place*. A step is
-identified by (log index, place, operation number).
+A *step* is a unit of work that can fail: an operation, a whole envelope, or a housekeeping task
+such as compaction. The position of an envelope or task within its entry is called its *place*. A
+step is identified by (log index, place, operation number).
 
 If a step raises an exception, the store undoes the step, and the client gets an error. But a later
 release may fix the bug. When that release replays the log, the step would succeed, although the

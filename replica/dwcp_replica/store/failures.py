@@ -50,7 +50,7 @@ def prefix_full(prefix: str, quota_bytes: int) -> Failure:
 
 
 def too_many_site_leases(share: int) -> Failure:
-    """Refuse a new lease, because the client's organization (its site) has used up its share."""
+    """Refuse a new lease, because the client's site has used up its share."""
     return Failure(Code.RESOURCE_EXHAUSTED, Reason.TOO_MANY_SITE_LEASES, (share,))
 
 

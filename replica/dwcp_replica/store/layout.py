@@ -1,7 +1,7 @@
 """The format of the store's records: the kinds of records, and how their keys are built.
 
-The whole state is one ordered map from bytes to bytes, whose items are called *records*. A record's
-key in this map is its *record key*. The plain word "key" means a key that a client has written.
+The state records form one ordered map from bytes to bytes. A record's key in this map is its
+*record key*. The plain word "key" means a key that a client has written.
 
 The first byte of a record key tells the kind of record. Bytes are shown in hex.
 
@@ -30,8 +30,8 @@ The first byte of a record key tells the kind of record. Bytes are shown in hex.
     1f    (nothing)                   the version number of the gateways' user accounts
     1f    "d"                         the gateways' user accounts
 
-A *position* numbers the changes within one revision. A *site* is one of several organizations that
-run a cluster together. An audit log's name has the form: <kind of log> <site> 00 <client> 00.
+A *position* numbers the changes within one revision. An audit log's name has the form: <kind of
+log> <site> 00 <client> 00.
 
 Every value of a key is stored once. The newest value is in the Live record. Each older value is in
 the event that replaced it. So a compaction only has to delete the oldest events, in order.

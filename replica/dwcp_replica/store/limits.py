@@ -3,8 +3,7 @@
 The limits keep one client from stalling the cluster. They affect results, so all replicas must use
 the same values. They are collected in one object so that tests can use smaller values.
 
-An *envelope* is a signed request with one or more operations. If an operation is *deferred*, it is
-not executed now, and the client sends it again.
+If an operation is *deferred*, it is not executed now, and the client sends it again.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ class StoreLimits:
       an envelope.
     - `entry_budget`: the limit on a client's recent work. The store adds each client's work to a
       counter. The counter shrinks with every log entry, so that old work is forgotten. If several
-      organizations run the cluster, all clients of one organization share a counter.
+      sites run the cluster, all clients of one site share a counter.
     - `small_budget`: the budget for each envelope of a client that has exceeded `entry_budget`.
       Operations that need more work are deferred.
     - `answer_bytes`: the maximum size of one operation's result.

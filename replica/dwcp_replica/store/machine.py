@@ -1,8 +1,8 @@
 """Runs a user-defined state machine inside the store, and checks that it is deterministic.
 
 A user writes the *machine* as a Python class (dwcp.machine), and clients send it *commands*. The
-cluster's settings specify the class and its version. The machine keeps its data in *records*, which
-are key-value pairs in the replicated state. It cannot access the clients' ordinary keys.
+cluster's settings specify the class and its version. The machine keeps its data in state records.
+It cannot access the clients' ordinary keys.
 
 The same version must always give the same results, but the machine's author can make mistakes. So
 the state contains a running hash of all the machine's answers and writes. For each recent log

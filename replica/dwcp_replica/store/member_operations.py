@@ -5,9 +5,9 @@ They also vote on when leases expire and when shared documents are compacted. Re
 through the log, so that all members reach the same decisions from them. This module checks each
 operation, and passes it to the responsible part of the store.
 
-A member wraps each operation in a separate signed request (*envelope*), with all session fields set
-to 0. The consensus protocol treats the envelope like any client request. So if the leader ignores
-the envelope, the members soon replace that leader.
+A member wraps each operation in a separate envelope, with all session fields set to 0. The
+consensus protocol treats the envelope like any client request. So if the leader ignores the
+envelope, the members soon replace that leader.
 """
 
 from __future__ import annotations

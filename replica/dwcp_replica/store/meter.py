@@ -92,7 +92,7 @@ class WorkMeter:
 class RecentWork:
     """The work that each payer has recently caused. This is replicated state.
 
-    A *payer* is a client. If several organizations run the cluster, each organization is one payer.
+    A *payer* is a client. In a cluster with sites, each site is one payer.
 
     The store uses this count to slow down payers that cause too much work. The count carries over
     from one log entry to the next. Otherwise a payer could avoid the limit by spreading expensive

@@ -1,8 +1,6 @@
 """Chooses the cluster's mode from the members' network reports, and stores that decision.
 
-The *mode* adapts the cluster to its network. The modes Datacenter and Hybrid use Raft, and the mode
-Internet uses PBFT. An *epoch* is a part of the log with one protocol and fixed members. Times in
-this module are *agreed time*, which comes from the timestamps in the log.
+Times in this module are agreed time.
 
 Members send their network measurements through the log (dwcp.wire.reports). So every replica sees
 the same reports in the same order, and makes the same decision. Only the latest report of each

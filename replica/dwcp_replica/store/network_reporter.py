@@ -1,7 +1,7 @@
 """Decides when a member reports its network measurements to the other members.
 
-The cluster uses these reports to choose its *mode*, which determines whether it runs Raft or PBFT
-(modes.py). Each report takes up space in the log, so a member sends a report only in three cases:
+The cluster uses these reports to choose its mode (modes.py). Each report takes up space in the log,
+so a member sends a report only in three cases:
 
 - Its measurements have changed.
 - Its last report will expire soon.

@@ -1,11 +1,9 @@
 """The interfaces through which the store reads and writes its state.
 
-The state is an ordered map from bytes to bytes, whose items are called *records*. The store uses
-only these interfaces, so the records can be on disk or in memory.
+The state is an ordered map from bytes to bytes, whose items are called *state records*. The store
+uses only these interfaces, so the records can be on disk or in memory.
 
-A *checkpoint* is a point in the log at which members compare the digests of their states. It
-becomes *stable* when a quorum has signed the same digest. Replication needs three things besides
-reading and writing:
+Replication needs three things besides reading and writing:
 
 - A *digest* that is cheap to update. Two members have the same digest if they have the same records
   and have made their checkpoints at the same points.

@@ -1,7 +1,6 @@
 """The reasons for which the store refuses a whole envelope, and a check of an envelope's form.
 
-An *envelope* is a client's signed request with one or more operations. A replica checks each
-envelope twice: when it arrives, and when its log entry is executed.
+A replica checks each envelope twice: when it arrives, and when its log entry is executed.
 
 failures.py has the errors for single operations, and dwcp.wire.reasons has the message texts.
 """

@@ -2,8 +2,7 @@
 
 A client opens a session, and gives each request in that session a sequence number. The store calls
 `judge` before it executes a request, and afterwards calls `record` to store the answer. All times
-are *agreed time*, which comes from the timestamps in the log. A *site* is one of several
-organizations that run a cluster together.
+are agreed time.
 
 *Session numbers.* They come from a counter that only increases. So if a session is gone, its number
 will never be valid again.

@@ -1,8 +1,8 @@
 """The state machine of every replica: it executes the log and computes a digest of the state.
 
-A log entry holds a batch of *envelopes*. An envelope is a signed request with one or more
-operations. `Store.steps` executes an entry as a series of *steps*. Housekeeping tasks such as
-compaction come first, and then each envelope is one step. For each envelope, the store does this:
+A log entry holds a batch of envelopes. `Store.steps` executes an entry as a series of *steps*.
+Housekeeping tasks such as compaction come first, and then each envelope is one step. For each
+envelope, the store does this:
 
 1. Check that the envelope is well-formed.
 2. Look in the client's session to see whether the envelope was executed before.
@@ -12,8 +12,7 @@ compaction come first, and then each envelope is one step. For each envelope, th
 
 If a step raises an exception, the step is undone and the other steps go on. See failed_steps.py.
 
-An *epoch* is a part of the log with fixed members, clients and settings. An `EpochRecord` holds
-this configuration. The *agreed time* comes from timestamps in the log, not from a local clock.
+The agreed time comes from timestamps in the log, not from a local clock.
 
 Results must depend only on the log, even if members run different versions of Python or of this
 program. Two rules ensure this:
@@ -26,8 +25,7 @@ An envelope is valid only if decoding and re-encoding it gives the same bytes. S
 to an operation, the encoder must omit that field when it is unset. Otherwise older envelopes would
 become invalid.
 
-The whole state is stored as key-value pairs, called *records*. The first byte of a record's key
-tells what the record holds:
+The first byte of a state record's key tells what the record holds:
 
     00        the log index, the agreed time and counters
     01        a session
@@ -162,8 +160,7 @@ class Store:
 
     The constructor loads the state from `records`, and can raise ForeignStateError.
 
-    A replica that is far behind copies the state from other replicas. During such a *state
-    transfer*, `is_fetching_state` is True, and nothing can be executed or read.
+    During a state transfer, `is_fetching_state` is True, and nothing can be executed or read.
     """
 
     def __init__(

@@ -6,8 +6,8 @@ trail is part of the replicated state. If a request fails with an exception, its
 together with its other changes.
 
 A full trail drops old rows. Each client has its own *logs* of rows, so that a busy client cannot
-push out the rows of other clients. A row goes into a log of the client that signed the request. If
-several organizations run the cluster, the logs are also grouped by organization (*site*).
+push out the rows of other clients. A row goes into a log of the client that signed the request. In
+a cluster with sites, the logs are also grouped by site.
 
 A client such as a gateway can state that it acts for a particular user. Users get no logs of their
 own, because a client could invent any number of users.

@@ -1,9 +1,9 @@
 """Computes a metric that warns before the audit trail drops rows that are not archived yet.
 
-The audit trail tells who changed what. Each client has two kinds of *logs* in the trail: one for
-its changes, and one for its attempts that changed nothing. Each kind has one size limit for all
-clients together, called a *share*. When a share is full, its largest log drops its oldest rows.
-Auditors should copy the rows to an archive before that happens.
+Each client has two kinds of *logs* in the trail: one for its changes, and one for its attempts that
+changed nothing. Each kind has one size limit for all clients together, called a *share*. When a
+share is full, its largest log drops its oldest rows. Auditors should copy the rows to an archive
+before that happens.
 
 In a busy cluster the trail is always full, but most of its rows are already archived. So the
 trail's size says nothing about the danger. We report the higher of two ratios instead:

@@ -1,16 +1,16 @@
 """Stores the rows of the audit trail, and decides which ones to drop when it is full.
 
-The audit trail tells who changed what, and trail.py makes its rows. There are two *kinds* of rows.
-A *change* describes a write that took effect, and an *attempt* describes a write that changed
-nothing. Each kind has a size limit, called its *share*.
+trail.py makes the rows. There are two *kinds* of rows. A *change* describes a write that took
+effect, and an *attempt* describes a write that changed nothing. Each kind has a size limit, called
+its *share*.
 
 Each client has one *log* of each kind. A log is a series of blocks, and each block is identified by
 its byte offset in the log. A block holds the rows of many requests. Hashing and storing the rows of
 each request separately would cost more than executing the request.
 
-*Fairness.* Each client belongs to a *site*, one of the organizations that run the cluster. When a
-share is full, we take the site with the most bytes, and drop the oldest block of its largest log.
-For example, with two sites of five logs each, every log is guaranteed a tenth of the share.
+*Fairness.* Each client belongs to a site. When a share is full, we take the site with the most
+bytes, and drop the oldest block of its largest log. For example, with two sites of five logs each,
+every log is guaranteed a tenth of the share.
 
 A *former* client has been removed from the cluster, but its logs remain. When we look for a site's
 largest log, the logs of all its former clients count as a single log. Otherwise many small logs of

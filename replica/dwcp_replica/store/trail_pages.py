@@ -1,9 +1,8 @@
 """Reads the audit trail page by page, in the order in which the requests were executed.
 
-The audit trail is a list of rows that tell who changed what. Each client has its own *logs* of rows
-(trail_logs.py). This module merges the logs for auditors, who read or archive the trail. A log
-consists of blocks, and a block consists of *records*. All rows in a record come from the same
-request.
+Each client has its own *logs* of rows (trail_logs.py). This module merges the logs for auditors,
+who read or archive the trail. A log consists of blocks, and a block consists of *trail records*.
+All rows in a record come from the same request.
 
 A reader has a *cursor* in each log: the byte offset up to which it has read. When the trail is
 full, old rows are dropped. If the reader had not read those rows yet, the page reports a *gap*.

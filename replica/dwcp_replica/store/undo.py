@@ -1,7 +1,6 @@
 """Lets the store undo its writes, so that an operation is executed completely or not at all.
 
-The store keeps its whole state in *records*: an ordered map from bytes to bytes. `UndoRecords`
-wraps that map with savepoints, which are called marks:
+`UndoRecords` wraps the state records with savepoints, which are called marks:
 
     records.mark()
     records.set(key, value)

@@ -1,8 +1,7 @@
 """Creates *orders*: the admin's signed requests to change the members, clients or settings.
 
-A cluster's configuration is fixed for one *epoch*, and written in that epoch's record. The first
-record is the *genesis*. An order, signed with the admin key, asks the members to start the next
-epoch with a changed record. docs/how-to/members.md describes the changes. This module does no I/O.
+An order, signed with the admin key, asks the members to start the next epoch with a changed record.
+docs/how-to/members.md describes the changes. This module does no I/O.
 """
 
 from __future__ import annotations

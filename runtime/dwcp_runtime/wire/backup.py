@@ -2,11 +2,9 @@
 
 A backup contains:
 
-- The *epoch records*. Each holds the cluster's configuration for one period (*epoch*). The first
-  record is the *genesis*.
+- The epoch records.
 - The state at a checkpoint, and the log entries after that checkpoint.
-- The shared *documents* (CRDTs). A document consists of a snapshot, called its *image*, and later
-  signed edits, called *operations*.
+- The shared documents, each with its image and its later operations.
 
 A backup is a sequence of parts. Each part is preceded by its length (4 bytes, big endian):
 
@@ -39,7 +37,7 @@ the cluster's genesis:
   hash at the end of that chain.
 - Authors sign the operations of documents, and the state contains the digests of the documents'
   images.
-- Members sign a list of the document versions that they hold. These members are the *witnesses*.
+- Members sign a list of the document versions that they hold. These members are the witnesses.
 
 An attacker with the signing keys of former members could still forge a backup. See
 dwcp/trusted_history.py for the defense.
@@ -190,9 +188,9 @@ class Witness(Struct, frozen=True, array_like=True):
 class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesses"):
     """The first part of DOCUMENTS. The backup includes every edit that these witnesses had.
 
-    If several organizations (*sites*) run the cluster, a site copies the edits only from its own
-    members. Witnesses from the other sites help to show that no edits are missing. These witnesses
-    come first in the list, and `others` says how many there are.
+    If several sites run the cluster, a site copies the edits only from its own members. Witnesses
+    from the other sites help to show that no edits are missing. These witnesses come first in the
+    list, and `others` says how many there are.
 
     `is_unmerged` marks an incremental backup whose edits were not checked against the documents of
     the earlier backups. A restore is then lenient: it ignores invalid edits, and any witness whose
@@ -339,11 +337,11 @@ class Permit(Struct, frozen=True, array_like=True):
 
     `sig` grants full access. `witness_sig` grants access only to the documents' names and versions.
 
-    `witness_sig` is for a cluster that several organizations (*sites*) share. Site A shows only
-    `witness_sig` to site B. If B saw `sig`, B could use it to read the state from A's members.
+    `witness_sig` is for a cluster with sites. Site A shows only `witness_sig` to site B. If B saw
+    `sig`, B could use it to read the state from A's members.
 
-    `witness_sig` is valid for one version of the *policy*, the agreement that lists the sites.
-    Evicting a site changes that version, so the site's `witness_sig` stops working.
+    `witness_sig` is valid for one version of the policy. Evicting a site changes that version, so
+    the site's `witness_sig` stops working.
     """
 
     expires_ms: Count

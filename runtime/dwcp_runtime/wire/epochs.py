@@ -1,15 +1,13 @@
 """Messages that end an epoch and start the next one (epochs.md, Switching).
 
-An *epoch* is a period with fixed members and one protocol, Raft or PBFT. Its *record* lists the
-members and the protocol. An epoch ends in four steps:
+An epoch ends in four steps:
 
-1. A *trigger* proves that the epoch must end. There are three kinds of trigger:
-   - A committed SWITCH entry, which is a log entry that requests a new epoch.
+1. A trigger proves that the epoch must end. There are three kinds of trigger:
+   - A committed SWITCH entry.
    - Proof that the leader lied.
-   - Complaints (PANICs) from d+1 members, where d is how many members may be lying or down.
+   - PANICs from d+1 members.
 2. Each member stops voting, and signs a `Seal` that describes the contents of its log.
-3. The members agree on the next record, which is computed from a quorum's seals. They use a PBFT
-   instance that decides only this one value. This instance is called the *slot*.
+3. In the slot, the members agree on the next epoch record, which is computed from a quorum's seals.
 4. Each member of the new epoch announces that it is ready.
 
 The design page uses other names for the messages:

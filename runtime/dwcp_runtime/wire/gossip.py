@@ -1,8 +1,8 @@
 """The messages with which members find out which of their documents differ.
 
-Documents are CRDTs whose edits bypass the consensus log, so a member can miss an edit. Members
-therefore compare their documents. To keep the comparison cheap, documents are divided into groups,
-called *parts*. Members list individual documents only for the parts that differ:
+The edits of documents bypass the consensus log, so a member can miss an edit. Members therefore
+compare their documents. To keep the comparison cheap, documents are divided into groups, called
+*parts*. Members list individual documents only for the parts that differ:
 
     member A                         member B
                                  <-- RootDigest (if A's root digest is equal, they are done)

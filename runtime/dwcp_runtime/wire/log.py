@@ -1,8 +1,7 @@
 """The entries of the consensus log, and proofs that a member lied.
 
 An entry has a header and a body. The leader signs the header (see `dwcp.wire.chain`). The body is a
-batch of signed requests, called *envelopes*. The log is divided into *epochs*, periods in which the
-members stay the same.
+batch of envelopes.
 
 A proof consists of contradictory statements that the same member has signed. Anybody can verify it.
 """
@@ -85,7 +84,7 @@ class Entry(Struct, frozen=True, array_like=True, dict=True):
 
 
 class ElectionRef(Struct, frozen=True, array_like=True):
-    """Identifies a term's election certificate (the votes that elected its leader) by digest."""
+    """Identifies a term's election certificate by digest."""
 
     term: View
     digest: Hash

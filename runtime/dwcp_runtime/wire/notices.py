@@ -1,9 +1,8 @@
 """The signed notices through which the operators of several sites coordinate.
 
-A *site* is one of several organizations that run a cluster together, under a common *policy*. Each
-site runs its own DWCP operator. The operator publishes a notice on the site's own members, where
-the other operators can read it. That is how the operators collect the signatures that they need to
-create the cluster or to change the policy (docs/design/sites.md).
+Each site runs its own DWCP operator. The operator publishes a notice on the site's own members,
+where the other operators can read it. That is how the operators collect the signatures that they
+need to create the cluster or to change the policy (docs/design/sites.md).
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ class Notice(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The policy that a site wants, and the signatures that it contributes.
 
     - `policy`: the policy in the site's manifest.
-    - `genesis`: the hash of the cluster's first configuration record. If the cluster does not exist
-      yet, this is the record that the site proposes.
+    - `genesis`: the hash of the cluster's genesis. If the cluster does not exist yet, this is the
+      record that the site proposes.
     - `signatures`: the members' signatures on that record, in the order of the members.
     - `configuration`: the hash of the cluster's current configuration. A joining site uses this
       hash to check the configuration records that it receives.

@@ -1,10 +1,8 @@
 """The messages with which replicas agree on the log, in PBFT and in Raft.
 
-An *epoch* is a period with fixed members and one of these protocols. A log entry has a header and a
-body, and the leader signs the header. A vote identifies an entry by its hash, which also covers all
-earlier entries. A quorum's votes form a *certificate*. An entry is *prepared* after a quorum of
-`Prepare` votes, and *final* after a quorum of `Commit` votes. A final entry is never replaced. An
-*election certificate* proves that a quorum has agreed to start a term.
+A log entry has a header and a body, and the leader signs the header. A vote identifies an entry by
+its hash, which also covers all earlier entries. An entry is prepared after a quorum of `Prepare`
+votes, and final after a quorum of `Commit` votes.
 
 In a PBFT epoch, the leader is called the primary, the other members are backups, and a term is a
 view. The paper's messages have these names:

@@ -1,10 +1,9 @@
 """Messages that rotate a member's signing key (docs/how-to/members.md).
 
 The admin asks a member to create its next key. The member answers with the new public key, signed
-with both the current key and the new key. The cluster then starts a new *epoch*, a period with
-fixed members and keys. That epoch's record lists the new key under the member's name. The member
-signs with the old key until the new epoch starts. It erases the old key after a quorum has started
-the new epoch.
+with both the current key and the new key. The cluster then starts a new epoch. That epoch's record
+lists the new key under the member's name. The member signs with the old key until the new epoch
+starts. It erases the old key after a quorum has started the new epoch.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """The rules for what sites may change, alone and together (docs/design/sites.md).
 
-A *site* is one of several organizations that run a cluster together without trusting each other.
+Sites do not trust each other, so each change needs the right signatures:
 
-- The *policy* lists the sites. It says how many members each site runs, and where in the store each
+- The policy lists the sites. It says how many members each site runs, and where in the store each
   site may write. A change to the policy needs signed *approvals*. The approving sites must together
   run a quorum of the members.
 - A site's *list* contains the site's own members and clients. Changing it needs no approvals.
-- An *order* is a request to change the policy or a list.
+- An order is a request to change the policy or a list.
 
 Members check these rules before they vote, and the sites' operators check them before they sign.
 Each `..._problem` function returns a description of what is wrong, or None. This module does no I/O
@@ -223,7 +223,7 @@ def order_problem(
 ) -> str | None:
     """Check an order against the current configuration `record`, at the cluster time `stamp_ms`.
 
-    `genesis` is the hash of the cluster's first record. Returns the first problem that it finds.
+    `genesis` is the genesis hash. Returns the first problem that it finds.
     """
     if record.trust != "Byzantine":
         return "sites need Byzantine trust"

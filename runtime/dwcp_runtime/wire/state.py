@@ -1,11 +1,11 @@
 """Messages that transfer the state at a stable checkpoint to a replica that lacks it.
 
-A checkpoint is *stable* when a quorum has signed the state's digest. That digest is the root of a
-Merkle tree, so the receiver can verify each part as it arrives:
+The checkpoint's digest is the root of a Merkle tree, so the receiver can verify each part as it
+arrives:
 
-    root --> pages --> ranges of keys --> records (a key and its value)
+    root --> pages --> ranges of keys --> state records
 
-A range's *listing* is the list of its records' hashes.
+A range's listing is the list of its records' hashes.
 """
 
 from __future__ import annotations

@@ -1,13 +1,10 @@
 """Signed requests to start a new epoch. They come from members, the admin, or sites.
 
-An *epoch* is a period with fixed members, settings and protocol. To change any of them, the leader
-puts the signed requests into a special log entry, called a SWITCH. If the log contains several
-SWITCH entries when the epoch ends, only the first valid one counts (epochs.md, Switching).
+To change the members, the settings or the protocol, the leader puts the signed requests into a
+special log entry, called a *SWITCH*. If the log contains several SWITCH entries when the epoch
+ends, only the first valid one counts (epochs.md, Switching).
 
-*Sites* are organizations that run a cluster together. Such a cluster has no admin. Instead, a
-shared *policy* says what each site may do.
-
-The *agreed time* is the cluster's own clock: the timestamp in each log entry.
+A cluster with sites has no admin. Instead, a shared policy says what each site may do.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Divides a member's disk volume between its files (docs/design/storage.md, The volume's budget).
 
-The volume holds the state (the key-value database), the consensus log, the documents (CRDTs), and
-an archive of signed messages (*evidence*). The *quota* limits the data that users may store. The
-operator derives the quota from the volume's size. Members derive all other limits from the quota,
-so users do not have to configure those limits.
+The volume holds the state, the consensus log, the documents, and an archive of signed messages
+(*evidence*). The *quota* limits the data that users may store. The operator derives the quota from
+the volume's size. Members derive all other limits from the quota, so users do not have to configure
+those limits.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ class Shares:
 
     - `log_growth_bytes`: the log is truncated when it has grown by this much.
     - `log_bytes`: the space that the log needs, including temporary space for truncating it.
-    - `evidence_bytes`: evidence must be kept until the current section of the log (*epoch*) ends.
-      When the evidence reaches this size, the member asks to end the epoch.
+    - `evidence_bytes`: evidence must be kept until the current epoch ends. When the evidence
+      reaches this size, the member asks to end the epoch.
     - `view_bytes`: keeping old snapshots of the state open makes the state's file grow. If the file
       grows beyond this size, the snapshots are closed.
     - `reserve_bytes`: a safety margin. Space counts as low if less than `log_bytes + reserve_bytes`

@@ -1,8 +1,8 @@
 """Synchronizes many documents over many connections.
 
-An *exchange* synchronizes the operations (signed edits) of one document with one peer. The module
-`sync` implements a single exchange. This module runs the exchanges of all documents over all
-*links* (connections). It does no I/O, and is used by both clients and cluster members.
+An *exchange* synchronizes the operations of one document with one peer. The module `sync`
+implements a single exchange. This module runs the exchanges of all documents over all *links*
+(connections). It does no I/O, and is used by both clients and cluster members.
 
 From cluster version 2 on, a new operation is *pushed*: it is sent once, without a summary and
 without an answer. Exchanges then only repair what a push has missed.

@@ -1,4 +1,4 @@
-"""Transfers a document's image in parts. An image is a snapshot that replaces old edits.
+"""Transfers a document's image in parts.
 
 A replica needs the image if it lacks edits that the other replicas have already deleted.
 

@@ -1,11 +1,10 @@
 """The outbox, in which a client keeps its edits of a document until the cluster has stored them.
 
-A signed edit is called an *operation*. When a member has stored an operation, it returns a signed
-*receipt*. Let d be the number of members that may lie or be down. With d+1 receipts, at least one
-correct member has the operation, and will pass it on to the other members. The operation is then
-*safe*. Until then, the client keeps resending it.
+When a member has stored an operation, it returns a signed *receipt*. With d+1 receipts, at least
+one correct member has the operation, and will pass it on to the other members. The operation is
+then *safe*. Until then, the client keeps resending it.
 
-An *epoch* is a period in which the cluster's members don't change. A receipt belongs to one epoch.
+A receipt belongs to one epoch.
 """
 
 from __future__ import annotations

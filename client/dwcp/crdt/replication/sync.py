@@ -1,7 +1,6 @@
 """Synchronizes one document between two replicas. Replicas with the same version send nothing.
 
-A document is a graph of *operations* (signed edits). Its *heads* are the operations without
-successors. The digest of the heads is the document's *version*. This module does no I/O.
+The digest of a document's heads is its *version*. This module does no I/O.
 
 Each side sends a *summary* of what it has. A summary contains the sender's heads, and a Bloom
 filter of the operations since the last common version (Kleppmann and Howard 2020, "Byzantine

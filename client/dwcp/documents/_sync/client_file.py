@@ -1,4 +1,4 @@
-"""Decides when a client writes the operations (signed edits) of its documents to disk.
+"""Decides when a client writes the operations of its documents to disk.
 
 The client's own operations are written at once, because nobody else has them yet. Operations that
 it receives from members can be fetched again after a crash. They are therefore collected in memory,

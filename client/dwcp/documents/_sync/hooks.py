@@ -41,9 +41,9 @@ class Hooks:
     """The values and callbacks that a client provides for its documents."""
 
     genesis: EpochRecord
-    """The cluster's initial configuration. Its hash identifies the cluster."""
+    """The cluster's genesis. Its hash identifies the cluster."""
     author: Callable[[], tuple[Signer, int]]
-    """Returns (signer, epoch) for a new edit. An epoch is a version of the configuration."""
+    """Returns (signer, epoch) for a new edit."""
     key_problem: Callable[[], str]
     """Returns the problem with the client's key or the members' keys, or "" if they are fine."""
     verifier: Verifier

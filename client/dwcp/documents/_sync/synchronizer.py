@@ -1,12 +1,12 @@
 """Keeps a client's copies of shared documents in sync with the members. `Doc` is built on this.
 
-An edit changes the local copy at once, and becomes a signed *operation*:
+An edit changes the local copy at once, and becomes a signed operation:
 
     edit --> file, if any --> outbox --> the log, or gossip --> d+1 receipts --> safe
 
 The operation goes through the cluster's consensus log, or directly to the members (*gossip*). Each
-member that stores it returns a signed *receipt*. Let d be the number of members that may lie or be
-down. With d+1 receipts, the operation is *safe*. Until then, we resend it from the *outbox*.
+member that stores it returns a signed receipt. With d+1 receipts, the operation is *safe*. Until
+then, we resend it from the *outbox*.
 
 One member also sends us the operations of other clients. Signatures prevent forgery. `Doc.synced`
 waits until we are in sync with a quorum. That is enough to learn of the safe operations: each is
@@ -14,12 +14,9 @@ stored on d+1 members, and every quorum includes at least one of those members.
 
 `_follow` reads two facts about each document from the log:
 
-- The *incarnation* is a number that distinguishes the document from deleted ones with the same
-  name. Members accept an edit only if it is signed for the right incarnation. Until the client
-  knows that number, the local copy is a *draft*, whose edits must be signed again later.
-- The *image* is a snapshot that replaces the document's old operations. The log has its digest.
-
-An *epoch* is a version of the cluster's configuration. Its *record* lists the members and clients.
+- The incarnation. Members accept an edit only if it is signed for the right incarnation. Until the
+  client knows that number, the local copy is a *draft*, whose edits must be signed again later.
+- The digest of the image.
 """
 
 from __future__ import annotations
@@ -804,7 +801,7 @@ class Synchronizer:
             self._hooks.heard_of(epoch)
 
     def _vouched(self, member: int, message: SyncMessage) -> tuple[Operation, ...]:
-        """Filter a message's operations, in a cluster that is run by several organizations (sites).
+        """Filter a message's operations, in a cluster that is run by several sites.
 
         Edits by our own site are always kept. Any other edit is kept only if its author and the
         sending member belong to different sites. At most one site is hostile, so either the author

@@ -1,8 +1,7 @@
 """The messages with which members agree to delete a document's old operations.
 
-A document is a CRDT that grows with each operation. To save space, all members replace the old
-operations with the same snapshot, called an *image*. The version at which they do so is the
-*frontier*.
+A document grows with each operation. To save space, all members replace the old operations with the
+same image. The version at which they do so is the *frontier*.
 
 Each member votes for a frontier through the consensus log. A frontier is agreed when a quorum has
 voted for it. A vote includes the image's digest, so a replica can later fetch the image from
@@ -29,8 +28,7 @@ from dwcp.wire.signing import Count, Hash, digest
 class Frontier(Struct, frozen=True, array_like=True):
     """The version of a document up to which an image replaces the operations.
 
-    An image holds the document's content, and a list of the *sessions* that have edited the
-    document. A session is one run of a client program.
+    An image holds the document's content, and a list of the sessions that have edited the document.
 
     - `heads`: the hashes of the version's newest operations, sorted. It is empty if the new image
       contains the same operations as the previous image, and only tidies up the list of sessions.

@@ -1,9 +1,7 @@
 """Messages that synchronize documents. They bypass the consensus log.
 
-A document is a CRDT that consists of signed operations. A client subscribes to it with `Open`, and
-both sides then exchange operations in `SyncMessage`. With `Claim`, the client asks for *receipts*,
-which confirm that a member has stored an operation. Old operations are replaced by a snapshot, the
-*image*.
+A client subscribes to a document with `Open`, and both sides then exchange operations in
+`SyncMessage`. With `Claim`, the client asks for receipts.
 
 The sender of a message need not be trusted, because each operation is signed by its author and each
 receipt is signed by a member.

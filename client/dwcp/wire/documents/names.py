@@ -1,8 +1,7 @@
 """The requests that create, delete and list documents.
 
-A document is a CRDT that several clients can edit at once. Its edits need no consensus. But a
-request to create or delete a document goes through the consensus log, so that all members agree on
-which documents exist.
+A document's edits need no consensus. But a request to create or delete a document goes through the
+consensus log, so that all members agree on which documents exist.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 A document is a JSON-like CRDT that several clients can edit at once. An *operation* is a signed
 group of edits that builds on earlier operations, its *predecessors*. As in Git, the *heads* are the
-operations that have no successor yet. A *compaction* replaces old operations with a snapshot, the
-*image*. An *epoch* is a period in which the cluster's members stay the same.
+operations that have no successor yet.
 
 An operation names its predecessors by their hashes. Its meaning therefore depends only on its own
 bytes and on the operations before it (Kleppmann 2022, "Making CRDTs Byzantine Fault Tolerant"). The
@@ -168,8 +167,8 @@ class OperationHeader(Struct, frozen=True, array_like=True):
     - `counter` is 1 in the author's first operation, and increases by one with each operation.
     - `lamport` is a Lamport clock: the highest `lamport` of the predecessors, plus one.
     - `session` identifies one run of the author's program, and `stamp` is a timestamp. Together
-      with the author, they form a short id of the operation, called its *dot*. A replica uses dots
-      to tell whether its image contains an operation (dwcp.crdt.coverage).
+      with the author, they form a short id of the operation, called its dot. A replica uses dots to
+      tell whether its image contains an operation (dwcp.crdt.coverage).
     - `dots` has the dots of the predecessors in `heads + names`.
     """
 

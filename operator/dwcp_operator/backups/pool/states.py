@@ -1,6 +1,6 @@
-"""Puts a certified state together from the records of all volumes.
+"""Puts a certified state together from the state records of all volumes.
 
-A checkpoint's digest covers a table of key *ranges*. Each range has the hash of its *listing*, and
+A checkpoint's digest covers a table of key *ranges*. Each range has the hash of its listing, and
 the listing has the hashes of the range's records (consensus/state_ranges.py). So each record can
 come from any volume, even from one that has saved a different checkpoint.
 

@@ -1,12 +1,12 @@
 """Executes the pooled log, to find out whether the members of a new cluster could do the same.
 
 An entry is *stuck* if it hangs, fails, or has results that cannot be repeated. Only a user-defined
-state machine can have such results. Each volume has *marks*: hashes of the results that its member
-computed. No quorum has signed the marks, so a hostile volume could invent them to make us leave out
-good commands. It could also copy our results, or an honest volume could match them by chance. So we
+state machine can have such results. Each volume has the result marks that its member computed. No
+quorum has signed the marks, so a hostile volume could invent them to make us leave out good
+commands. It could also copy our results, or an honest volume could match them by chance. So we
 replay the log with each volume's marks, and an entry is stuck in these cases:
 
-- More than f members have other results, where f is the number that may lie.
+- More than f members have other results.
 - All volumes have other results. They could just as well have withheld the entry.
 - Two of our own replays have different results. No volume can cause that.
 """

@@ -100,7 +100,7 @@ class _ReadOnlyPlatform(KubePlatform):
         return replace(contact, current_url=self._subject.client_url(name))
 
     def _genesis(self) -> StoredGenesis | None:
-        """Return the genesis (the cluster's initial configuration) without reading a Secret."""
+        """Return the genesis without reading a Secret."""
         # Normally `stored.published` is read from a Secret, and includes the members' signatures.
         # Use `stored.record` instead: the same genesis without signatures, read from a ConfigMap.
         # The signatures are fetched from the members later.

@@ -5,10 +5,7 @@
     restore_pod   verifies a backup, and serves it to the members of a new cluster
     reader_pod    serves a volume of an earlier cluster to the restore Pod, in a recovery
 
-A *recovery* starts a new cluster from the volumes of an old one.
-
-`subject` describes the cluster to which a Pod belongs. An *epoch record* is a signed list of the
-cluster's members, and the *genesis* is the first such record. The Pods need these records to verify
+`subject` describes the cluster to which a Pod belongs. The Pods need the epoch records to verify
 the members' signatures.
 """
 

@@ -3,9 +3,9 @@
 A cluster accepts writes only while a quorum of its members is running. So the usual budget requires
 a quorum of Pods to stay available.
 
-That does not work if the members are spread over several Kubernetes clusters, called *sites*,
-because a budget covers only the Pods of its own site. The sites therefore take turns. Each site
-allows an eviction only during its own turn.
+That does not work if the members are spread over several sites, because a budget covers only the
+Pods of its own site. The sites therefore take turns. Each site allows an eviction only during its
+own turn.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Builds the gateways' Deployment, Service and disruption budget, for kube/gateways.py.
 
-A gateway serves the etcd API, and forwards each request to the cluster's members. It signs the
-requests as a *client*: a named identity whose key is registered in the cluster. In this module,
-`subject` describes the cluster, and `wanted` is the cluster's `spec.gateway`.
+In this module, `subject` describes the cluster, and `wanted` is the cluster's `spec.gateway`.
 
 Gateway Pods do not have the members' label, so the members' Services and disruption budget do not
 select them.

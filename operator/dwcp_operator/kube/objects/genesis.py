@@ -1,8 +1,7 @@
 """Builds the ConfigMap that stores a cluster's genesis and its later epoch records.
 
-An epoch record is a signed list of the cluster's members and settings. The genesis is the first
-record, and each change adds another. The ConfigMap also stores which backup the cluster started
-from, and the highest log position that the operator has verified.
+The ConfigMap also stores which backup the cluster started from, and the highest log position that
+the operator has verified.
 
 In this module, `signed` is the encoded genesis, and `records` holds the later records. `kept` is
 the existing ConfigMap, as read from the API server.

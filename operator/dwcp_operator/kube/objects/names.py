@@ -7,14 +7,6 @@ Most objects are deleted together with the DWCPCluster. Volumes and private keys
 instead, which means that `spec.storage.reclaim` decides whether they are deleted or kept. Most
 reclaimed objects have a part of the cluster's id in their name. So a later cluster with the same
 name cannot use them by accident.
-
-Terms used here:
-
-- An *epoch record* is a signed list of the cluster's members. The *genesis* is the first record.
-- A cluster can span several Kubernetes clusters. Each part is a *site*, with its own operator.
-- A new DWCPCluster can *adopt* the volumes of a deleted one, and so continue the same cluster.
-- A *recovery* starts a new cluster with the data from an old cluster's volumes. If the
-  DWCPCluster stays the same, the new cluster is the old one's *successor*.
 """
 
 from __future__ import annotations

@@ -51,9 +51,9 @@ def client_service(subject: Subject) -> Object:
 def network_policy(subject: Subject) -> Object:
     """The NetworkPolicy that restricts the peer port to members. The client port is open to all.
 
-    If the members are spread over several Kubernetes clusters (sites), the peer port is open too.
-    Traffic from other sites arrives through a load balancer or a node, so a NetworkPolicy cannot
-    recognize it by Pod labels. The user must filter it at the load balancer or the node.
+    If the members are spread over several sites, the peer port is open too. Traffic from other
+    sites arrives through a load balancer or a node, so a NetworkPolicy cannot recognize it by Pod
+    labels. The user must filter it at the load balancer or the node.
     """
     ports = (CLIENT_PORT, PEER_PORT, METRICS_PORT) if subject.cluster.spec.site else (CLIENT_PORT,)
     members = subject.selector

@@ -4,8 +4,7 @@ The operator creates each member's Pod itself, without a StatefulSet, so that it
 member restarts. A `PodTemplate` holds the user's settings, and the hash of these settings is called
 the *revision*. The operator restarts Pods whose revision is outdated.
 
-The parameter `subject` describes the DWCP cluster. One DWCP cluster can span several Kubernetes
-clusters, called *sites*.
+The parameter `subject` describes the DWCP cluster.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Builds the Service through which other sites reach this site's members.
 
-A cluster can span several locations, called *sites*, each with its own operator. Each member has
-two public ports: a client port, and a peer port whose number is one higher.
+Each member has two public ports: a client port, and a peer port whose number is one higher.
 
 Each port of the Service forwards to a named container port, and only one Pod has a port of that
 name. So a single load balancer can reach each member individually. The load balancer does not

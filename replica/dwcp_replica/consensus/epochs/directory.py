@@ -1,12 +1,12 @@
 """Gives each peer a number that stays the same when the cluster's members change.
 
-An *epoch* is a period with fixed members, which are listed in the epoch's *record*. Consensus
-messages identify a member by its *position* in that list. Positions can change with each epoch, but
-the network code needs a stable number for each peer. That stable number is the peer's *place*.
+Each epoch record has a list of members. Consensus messages identify a member by its *position* in
+that list. Positions can change with each epoch, but the network code needs a stable number for each
+peer. That stable number is the peer's *place*.
 
 The members of the first record, `genesis`, get the first places. Any other replica gets the next
-free place when it first appears in a record or in an *order*, which is a signed request to change
-the members. If the members never change, places and positions are equal.
+free place when it first appears in a record or in an order. If the members never change, places and
+positions are equal.
 """
 
 from __future__ import annotations

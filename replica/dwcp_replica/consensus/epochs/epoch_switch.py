@@ -1,25 +1,17 @@
 """Collects the reasons to end an epoch, and ends the epoch when one of them is proven.
 
-An *epoch* is a period with fixed members and one protocol. At most d members are down or lying, so
-any d+1 members include an honest member.
+At most d members are down or lying, so any d+1 members include an honest member.
 
-The proof that an epoch must end is called a *trigger*. There are three kinds:
+An epoch ends with one of three triggers:
 
-- A committed *SWITCH*, which is a log entry that orders a change. A SWITCH needs authorization,
-  such as the *requests* of d+1 members or an *order* signed by the administrator.
-- The PANICs of d+1 members. A *PANIC* is a signed report that the protocol is failing.
-- Proof of *equivocation*, which means that a leader has signed two conflicting entries.
+- A committed SWITCH. A SWITCH needs authorization, such as the *requests* of d+1 members or an
+  order signed by the administrator.
+- The PANICs of d+1 members.
+- Proof that a leader has equivocated.
 
-A member that sees a trigger *seals* the epoch: it stops voting, and sends a signed statement of its
-log, called a *SEAL*. Each SEAL contains its trigger. So if one honest member seals the epoch, all
-honest members do. They then agree on the next epoch in slot.py.
-
-Words used here:
-
-- An *election certificate* proves that a quorum has chosen the leader of a term. These certificates
-  are needed to verify the log that a SEAL describes.
-- A *mute* replica must not vote, for example because it has lost the end of its log.
-- The *cool-down* is the time that a member waits after a switch before it requests another.
+A member that sees a trigger seals the epoch: it stops voting, and sends its SEAL. Each SEAL
+contains its trigger. So if one honest member seals the epoch, all honest members do. They then
+agree on the next epoch in slot.py.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
 """Handles timer ticks and messages while a replica is between two epochs.
 
-An *epoch* is a period with fixed members and one protocol, Raft or PBFT. This module takes the
-protocol's place in two situations:
+This module runs instead of Raft or PBFT in two situations:
 
-- The epoch is ending. The replica has stopped voting on entries, and has signed a last statement of
-  its log, called a *SEAL*. It repeats that SEAL while the members agree on the next epoch
-  (slot.py).
+- The epoch is ending. The replica has stopped voting on entries, and has signed its SEAL. It
+  repeats that SEAL while the members agree on the next epoch (slot.py).
 - A new epoch has begun, but the replica still lacks data from earlier epochs.
 
 In both situations, the replica keeps reporting its status and exchanging missing data.

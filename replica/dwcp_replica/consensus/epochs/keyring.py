@@ -1,8 +1,7 @@
 """Holds a replica's signing keys, and picks the right key for each epoch.
 
-An *epoch* is a period with fixed members. The epoch's *record* lists their public keys. To rotate
-its key, a member creates a new key, but signs with the old one until a record lists the new one. A
-replica can therefore have two private keys at a time.
+To rotate its key, a member creates a new key, but signs with the old one until an epoch record
+lists the new one. A replica can therefore have two private keys at a time.
 
 Old private keys are erased to prevent long-range attacks. Each record is signed by a quorum of the
 previous epoch, so a thief with enough old keys could forge a different history (epochs.md, Changing

@@ -1,28 +1,15 @@
 """Holds the data that a replica keeps across epochs, and handles the related messages.
 
-An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
-protocol, and the *start*: the log entry after which the epoch begins. Each epoch gets a new `Core`
-for its consensus data. One `EpochManager` serves all epochs, and has these tasks:
+Each epoch gets a new `Core` for its consensus data. One `EpochManager` serves all epochs, and has
+these tasks:
 
 - It exchanges records and entries of ended epochs, so that lagging replicas can catch up.
 - It sends and counts READY messages. With READY, a member confirms that it has executed the log up
   to the epoch's start. Former members may stop when a quorum has sent READY.
 - It admits future members as *learners*, which copy the data but do not vote.
-- It finds the next *SWITCH*, the log entry that ends an epoch. One source of a SWITCH is an
-  *order*: a signed request to change the members or settings.
-- It helps *mute* replicas. Such a replica has lost the end of its log, and may have forgotten
-  votes. It can vote again only in a new epoch, so it asks for one. This is called a *refresh*.
-
-Words used here:
-
-- An entry is *final* when it is safe to execute and can never be replaced.
-- The *state* is the content of the store, which results from executing the log.
-- A *stable checkpoint* is a log index at which a quorum has signed the same digest of the state.
-- An entry consists of a signed *header* and a *body*, which contains the requests.
-- A *status* is an unsigned progress report that each replica sends regularly.
-- A peer's *allowance* is a rate limit on the bytes that the peer can request from this replica.
-- An *outsider* is a learner or a former member.
-- A peer's *place* is a number that identifies the peer across epochs (directory.py).
+- It finds the next SWITCH, for example in an order.
+- It helps mute replicas. Such a replica can vote again only in a new epoch, so it asks for one.
+  This is called a *refresh*.
 """
 
 from __future__ import annotations
@@ -516,7 +503,7 @@ class EpochManager:
                 self.directory.admit(member, order.expires_ms)
 
     def on_sites_order(self, core: Core, sender: int, message: SitesOrder) -> None:
-        """Store an order from the sites, the organizations that share this cluster.
+        """Store an order from the sites.
 
         Unlike an admin order, it can stay valid when the epoch changes.
         """

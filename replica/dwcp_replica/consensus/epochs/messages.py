@@ -1,8 +1,8 @@
 """Finds the epoch to which a message from another replica belongs.
 
-An *epoch* is a period with fixed members and one protocol. Each epoch numbers its terms and its
-members afresh. A vote from another epoch could therefore be attributed to the wrong term or member.
-To prevent that, a replica checks the epoch before it handles a message (epochs.md, Chain).
+Each epoch numbers its terms and its members afresh. A vote from another epoch could therefore be
+attributed to the wrong term or member. To prevent that, a replica checks the epoch before it
+handles a message (epochs.md, Chain).
 """
 
 from __future__ import annotations

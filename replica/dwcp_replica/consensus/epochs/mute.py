@@ -4,9 +4,7 @@ The lost data may have included a vote, and the replica must not contradict that
 becomes *mute*: it casts no votes, and counts as one of the f faulty members (epochs.md, Damaged
 tail).
 
-An *epoch* is a period with fixed members and one protocol. The members agree on each epoch by
-running PBFT on its description, the epoch's *record*. A mute replica may vote again in an epoch
-that began after the loss. It gets there in three steps:
+A mute replica may vote again in an epoch that began after the loss. It gets there in three steps:
 
 - It asks the other members for the highest epoch that may have begun. Each answer must prove that
   PBFT has prepared or decided the record of that epoch.

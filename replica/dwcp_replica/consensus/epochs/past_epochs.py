@@ -1,20 +1,11 @@
 """Stores, verifies and serves the records and log entries of ended epochs.
 
-An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
-protocol, and the *start*: the log entry after which the epoch begins. The entries up to the current
-epoch's start are the *history*.
+The entries up to the current epoch's start are the *history*.
 
-A replica may receive a record before it has the whole history. It then fetches the missing entries
-from other replicas, and does not vote in the meantime. The sender may lie, so the entries must form
-a hash chain that ends at a trusted hash. That hash comes either from the next epoch's record or
-from a *certificate*, which holds the signatures of a quorum.
-
-Words used here:
-
-- An entry is *final* when it is safe to execute and can never be replaced.
-- An entry consists of a signed *header* and a *body*, which contains the requests.
-- The *state* is the content of the store, which results from executing the log.
-- A *stable checkpoint* is a log index at which a quorum has signed the same digest of the state.
+A replica may receive an epoch record before it has the whole history. It then fetches the missing
+entries from other replicas, and does not vote in the meantime. The sender may lie, so the entries
+must form a hash chain that ends at a trusted hash. That hash comes either from the next epoch's
+record or from a certificate.
 """
 
 from __future__ import annotations

@@ -1,16 +1,13 @@
 """Decides when this member asks to switch between Raft and PBFT (epochs.md, Liveness).
 
-The cluster's *mode* determines the protocol. The user can set a fixed mode in `spec.mode`. With
+The cluster's mode determines the protocol. The user can set a fixed mode in `spec.mode`. With
 `mode: Auto`, the members choose the mode from network measurements (modes/decide.py). That choice
 is made in the replicated store, and reaches this module as a `Preference`.
 
 If Raft fails, the cluster switches to PBFT even though the mode calls for Raft. This is a
-*fail-over*. Afterwards, each member waits for some time, its *cool-down*, before it asks for Raft
+*fail-over*. Afterwards, each member waits for some time, its cool-down, before it asks for Raft
 again. Lying members cannot force an earlier return, because a switch needs a request from at least
 one honest member.
-
-Each switch starts a new *epoch*, a period with fixed members and one protocol. The epoch's *record*
-contains the protocol and the settings.
 """
 
 from __future__ import annotations
@@ -80,8 +77,8 @@ class ProtocolChoice:
         """Start the epoch that follows `before`."""
         self._count_change(failover=False)
         # If the user has changed the mode settings, clear the cool-down, so that the new mode takes
-        # effect at once. This matters if several organizations share the cluster (sites.md). Such a
-        # cluster has no admin who could bypass the cool-down by ordering the switch.
+        # effect at once. This matters if several sites share the cluster (sites.md). Such a cluster
+        # has no admin who could bypass the cool-down by ordering the switch.
         if core.record.settings.modes != before.settings.modes:
             self.cooldown = Cooldown()
         runs = core.record.protocol

@@ -1,19 +1,10 @@
 """Computes the next epoch's record from a quorum of SEALs (epochs.md, Switching, step 4).
 
-An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
-protocol, and the log entry after which the epoch begins. When an epoch ends, each member signs a
-*SEAL*, a statement of what its log contains. The members then agree on which SEALs to use
-(slot.py). The computation here is deterministic, so every member can check a proposed record by
-computing it again from the same SEALs.
+When an epoch ends, the members agree on which SEALs to use (slot.py). The computation here is
+deterministic, so every member can check a proposed record by computing it again from the same
+SEALs.
 
-Words used here:
-
-- A *SWITCH* is a log entry that ends the epoch, for example to change the protocol or members.
-- A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
-- A *site* is an organization that runs some members of a shared cluster. The *policy* is the
-  agreement that names the sites and their rights.
-- A SEAL's *trigger* is the proof that the epoch had to end.
-- A leader that has signed two conflicting logs is *barred*: it may not lead in later epochs.
+The record *bars* a leader that has signed two conflicting logs: it may not lead in later epochs.
 """
 
 from __future__ import annotations

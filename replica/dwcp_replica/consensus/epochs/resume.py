@@ -1,20 +1,8 @@
 """Restores an epoch from disk after a restart, including an unfinished change of epoch.
 
-An *epoch* is a period with fixed members and one protocol. A restarted member must keep all
-promises that it made in the epoch. This module replays those promises from the *records* in the log
-file. It also lists the records that must be copied when a new log file replaces the old ones.
-
-Words used here:
-
-- To *seal* an epoch, a member stops voting on entries and signs a statement of its log. That
-  statement is its *SEAL*.
-- The *slot* is the single instance of PBFT in which the members agree on the next epoch.
-- A *value* is a proposal in the slot.
-- The *state* is the content of the store, which results from executing the log.
-- A *stable checkpoint* is a log index at which a quorum has signed the same digest of the state.
-- The *history* consists of the entries of ended epochs. Its last entry is the current epoch's
-  *start*.
-- A log's *base* is the position just before its oldest stored entry.
+A restarted member must keep all promises that it made in the epoch. This module replays those
+promises from the WAL records. It also lists the records that must be copied when a new log file
+replaces the old ones.
 """
 
 from __future__ import annotations

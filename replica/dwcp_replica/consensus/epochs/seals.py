@@ -1,19 +1,11 @@
 """Creates and checks SEALs, the members' statements of their logs at the end of an epoch.
 
-An *epoch* is a period with fixed members and one protocol. To *seal* the epoch, a member stops
-voting and signs its SEAL. From a quorum of SEALs, the function `recover` chooses the log from which
-the next epoch starts (epochs.md, Switching, step 2).
+To *seal* an epoch, a member stops voting and signs its SEAL. From a quorum of SEALs, the function
+`recover` chooses the log from which the next epoch starts (epochs.md, Switching, step 2).
 
 Like a VIEW-CHANGE in PBFT, a SEAL lists the entries after the last stable checkpoint, and the
-highest prepared certificate. It also contains a *trigger*: the proof that the epoch must end. A
-member writes its SEAL to disk before sending it, and never changes it.
-
-Words used here:
-
-- An entry is *final* when it is safe to execute and can never be replaced.
-- A *mute* replica must not vote, for example because it has lost the end of its log.
-- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
-  the entry after which that term starts.
+highest prepared certificate. It also contains the trigger that ended the epoch. A member writes its
+SEAL to disk before sending it, and never changes it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Keeps the sites' pending requests to change the cluster (docs/design/sites.md).
 
-A *site* is an organization that runs some members of a shared cluster. Sites do not trust each
-other. Their *policy* names the sites and their rights. An *order* is a signed request for one of
-two changes:
+Sites do not trust each other. A site's order asks for one of two changes:
 
 - A site changes its own members or clients. Only that site signs.
 - The policy changes, for example to evict a hostile site. Enough sites must sign an *approval*.
@@ -15,11 +13,6 @@ followers would then have a valid order that the leader lacks, and would blame t
 So members forward only complete orders, with all required approvals. A complete order cannot be
 withdrawn, only replaced by another valid order. If an honest follower has a valid order, the leader
 therefore soon has one too.
-
-Words used here:
-
-- An *epoch* is a period with fixed members and one protocol.
-- A *learner* is a future member that copies the data and does not vote yet.
 """
 
 from __future__ import annotations

@@ -1,16 +1,13 @@
 """The *slot*: a single instance of PBFT in which the members agree on the next epoch.
 
-An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
-protocol, and the *start*: the log entry after which the epoch begins. To end an epoch, each member
-*seals* it: the member stops voting on entries, and signs a statement of its log, called a *SEAL*.
-The next record is computed from a quorum of SEALs. Different quorums can give different records, so
-the members must agree on one.
+The next epoch record is computed from a quorum of SEALs. Different quorums can give different
+records, so the members must agree on one.
 
 A *value* is a record together with the SEALs from which it was computed. Members vote on the
 record's digest, and take part only after they have sealed the epoch:
 
 - The primary proposes a value. In view v of epoch e, the primary is member (e + 1 + v) mod n.
-- A quorum of PREPAREs forms a *prepared certificate*. A member stores it and votes COMMIT. A quorum
+- A quorum of PREPAREs forms a prepared certificate. A member stores it and votes COMMIT. A quorum
   of COMMITs decides the value.
 - After a timeout, a member sends a VIEW-CHANGE with its highest prepared certificate. From then on
   it signs nothing in lower views. It repeats the VIEW-CHANGE until a value is decided.

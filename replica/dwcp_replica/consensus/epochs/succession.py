@@ -1,8 +1,6 @@
 """Moves a replica into the next epoch, after the members have agreed on that epoch.
 
-An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
-protocol, and the *start*: the log entry after which the epoch begins. For each epoch, a replica
-keeps its consensus data in a separate `Core`. The move takes three steps:
+For each epoch, a replica keeps its consensus data in a separate `Core`. The move takes three steps:
 
 - `adopt_start` makes the old log end at the new epoch's start.
 - `succeed` creates the new core. It carries over the records and entries of ended epochs, the
@@ -11,15 +9,6 @@ keeps its consensus data in a separate `Core`. The move takes three steps:
 
 A replica that is not a member of the new epoch becomes an *outsider*. It can still fetch entries,
 but does not vote.
-
-Words used here:
-
-- An entry is *final* when it is safe to execute and can never be replaced.
-- The *state* is the content of the store, which results from executing the log.
-- *Catch-up* is how a lagging replica fetches final entries from other members.
-- A *status* is an unsigned progress report that each replica sends regularly.
-- To *seal* an epoch, a member stops voting on entries and signs a statement of its log. That
-  statement is its *SEAL*.
 """
 
 from __future__ import annotations
@@ -137,9 +126,9 @@ def succeed(
         past.end(core, certified)
     signer, me = keys.of(record)
     mute = OUTSIDER if me is None else _mute(signer, mute_state)
-    # A replica that has lost the end of its log is *mute*: it must not vote, because it could
-    # contradict a vote that it has forgotten. It may vote again once it is sure that all forgotten
-    # votes were in earlier epochs. `may_sign_in` checks that (epochs.md, Damaged tail).
+    # A mute replica must not vote, because it could contradict a vote that it has forgotten. It may
+    # vote again once it is sure that all forgotten votes were in earlier epochs. `may_sign_in`
+    # checks that (epochs.md, Damaged tail).
     unmuted = mute is not None and me is not None and mute_state.may_sign_in(record.epoch)
     if unmuted:
         mute_state.end()

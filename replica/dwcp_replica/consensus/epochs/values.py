@@ -1,20 +1,13 @@
 """Computes a proposal for the next epoch, so that a member can make or verify that proposal.
 
-An *epoch* is a period with fixed members and one protocol. When it ends, each member signs a
-statement of its log, called a *SEAL*. From a quorum of SEALs, the function `recover` chooses the
-log that the next epoch continues. This is the *recovered log*. The next epoch's *record* names the
-end of that log, the members and the protocol.
+From a quorum of SEALs, the function `recover` chooses the log that the next epoch continues. This
+is the *recovered log*. The next epoch's record names the end of that log, the members and the
+protocol.
 
 A *value* is such a record together with its SEALs. The members must agree on one value (see
 slot.py). The proposer may lie, so each member computes the value again from the SEALs. It verifies
 every SEAL, and makes sure that it has every entry of the recovered log (epochs.md, Switching, step
 3).
-
-Words used here:
-
-- An entry is *final* when it is safe to execute and can never be replaced.
-- An entry consists of a signed *header* and a *body*, which contains the requests.
-- A *SWITCH* is a log entry that ends the epoch, for example to change the protocol or members.
 """
 
 from __future__ import annotations

@@ -2,9 +2,8 @@
 
 The *cluster version* determines which features the members use, so that old and new code can run
 together during an update. A member with newer code regularly sends a signed *offer* with the
-highest version that it supports. When all members have made an offer, the leader proposes a
-*SWITCH*: a log entry that changes the cluster's configuration. After that, the old code can no
-longer run.
+highest version that it supports. When all members have made an offer, the leader proposes a SWITCH
+to that version. After that, the old code can no longer run.
 """
 
 from __future__ import annotations

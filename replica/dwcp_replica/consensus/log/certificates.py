@@ -1,14 +1,12 @@
 """Collects the votes for log entries, and verifies signatures and certificates.
 
-A *certificate* is a quorum of signed votes for the same entry. With a certificate, a member can
-prove the result of a vote to members that do not trust it. There are three kinds of vote: PREPARE
-(the first round), COMMIT (the second round) and checkpoint.
+With a certificate, a member can prove the result of a vote to members that do not trust it. There
+are three kinds of vote: PREPARE (the first round), COMMIT (the second round) and checkpoint.
 
 A vote names an entry by its hash, which covers the entry's requests and all earlier entries. Votes
 are grouped by this hash, so votes for different entries are never added up.
 
-Each vote is valid in only one *epoch*, which is a period with fixed members and one protocol. The
-epoch's *record* lists the members and their public keys.
+Each vote is valid in only one epoch, whose record lists the voters' public keys.
 """
 
 from __future__ import annotations

@@ -4,14 +4,7 @@ A log is a hash chain. Entry i has the hash `h(i) = H(h(i-1), epoch, term, i, di
 (epochs.md, Chain). Two logs with the same h(i) are therefore equal up to i, and a vote for one
 entry is also a vote for all earlier entries.
 
-Terms used here:
-
-- A log entry has a signed *header* and a *body*. The body contains the requests, and the header
-  contains the body's digest.
-- The log's *base* is the position just before the oldest entry that is still kept.
-- The *agreed time* is the timestamp that the leader writes into each entry.
-- An *epoch* is a period with fixed members and one protocol. A *SWITCH* is an entry that ends the
-  epoch.
+The log's *base* is the position just before the oldest entry that is still kept.
 """
 
 from __future__ import annotations

@@ -2,23 +2,18 @@
 
 A liar must not be able to win an election with an invented log. So each term in a reported log
 needs an *election certificate*. The certificate proves that a quorum agreed on the log position at
-which the term starts (epochs.md, EC). *Term* and *view* mean the same here.
+which the term starts (epochs.md, EC).
 
 - In Raft, the certificate is a quorum of identical votes. They name the candidate's last entry.
 - In PBFT, the certificate is a quorum of VIEW-CHANGEs, each with its sender's log. The function
   `recover` chooses one of these logs, and the view starts at the end of that log.
 
 A VIEW-CHANGE refers to earlier certificates by digest, so that certificates are not nested. The
-caller fetches any that are missing.
+caller fetches any that are missing. The first term of an epoch needs no election.
 
-Other words used here:
-
-- An *epoch* is a period with fixed members and one protocol. Its first term needs no election.
-- A *statement* is a member's signed description of its log. It is sent as a VIEW-CHANGE when a view
-  ends, and as a *SEAL* when an epoch ends.
-- A statement lists a chain of entry headers. The chain continues from a *base*, which is a stable
-  checkpoint or the start of the epoch.
-- An entry is *final* when it can never be undone and may be executed.
+A *statement* is a member's signed description of its log. It is sent as a VIEW-CHANGE when a view
+ends, and as a SEAL when an epoch ends. A statement lists a chain of entry headers. The chain
+continues from a *base*, which is a stable checkpoint or the start of the epoch.
 """
 
 from __future__ import annotations

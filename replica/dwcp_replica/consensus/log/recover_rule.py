@@ -1,16 +1,12 @@
 """Chooses the log with which a new view or epoch starts (epochs.md, Recover).
 
-An *epoch* is a period with fixed members and one protocol. When a view or an epoch ends, each
-member signs a *statement* that describes its log. `recover` takes a quorum of statements and
-chooses one log. Every member computes the same result, so a lying leader cannot make the choice.
-
-An entry is *committed* when a quorum has voted for it. Those votes form its *prepared certificate*.
-The entry is *final* when a quorum holds that certificate, and members may then execute it. The
-chosen log contains every final entry.
+When a view or an epoch ends, each member signs a *statement* that describes its log. `recover`
+takes a quorum of statements and chooses one log. Every member computes the same result, so a lying
+leader cannot make the choice. The chosen log contains every final entry.
 
 Logs (also called *chains*) are compared by three rules:
 
-1. The log must end in the highest term. *Term* and *view* mean the same here.
+1. The log must end in the highest term.
 
 2. If that term has prepared certificates, the log must contain the highest certified entry.
 

@@ -1,11 +1,11 @@
 """The pool of requests that a replica has received but not yet executed.
 
-The leader fills its batches from the pool. The other members (the *backups*) use their pools to
-notice when the leader ignores a request.
+The leader fills its batches from the pool. The backups use their pools to notice when the leader
+ignores a request.
 
-Requests are grouped by *owner* (shares.py). There are three kinds of owner:
+Requests are grouped by owner (shares.py). There are three kinds of owner:
 
-- A *site*: an independently operated part of the cluster. It owns the requests of all its clients.
+- A site. It owns the requests of all its clients.
 - A client that belongs to no site.
 - A member. Members send a few requests of their own, such as network reports.
 
@@ -14,8 +14,7 @@ a client that sends too many requests neither fills the memory nor blocks other 
 also has a timer for its oldest request. So a leader cannot ignore one client unnoticed while it
 serves the rest.
 
-A request is *settled* if it was already answered or can never be executed. An *epoch* is a period
-with fixed members and one protocol.
+A request is *settled* if it was already answered or can never be executed.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """Finds the owner of each public key, so that queues can be shared fairly between owners.
 
-Normally each client and each member is a separate owner. But a cluster can be shared by *sites*:
-independently operated hosts with their own members and clients. A site could get around a
-per-client limit by creating more clients. So all clients of a site have the site as their owner,
-and share one limit.
+Normally each client and each member is a separate owner. But a site could get around a per-client
+limit by creating more clients. So all clients of a site have the site as their owner, and share one
+limit.
 
-The keys come from an `EpochRecord`, which holds the cluster's configuration.
+The keys come from an `EpochRecord`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Chooses the protocol and the leader that best fit the measured network.
 
-The protocol depends on the cluster's *mode*. For example, Datacenter mode runs Raft, which sends
+The protocol depends on the cluster's mode. For example, Datacenter mode runs Raft, which sends
 fewer messages. Internet mode runs PBFT, which needs fewer round trips than DWCP's Raft. (To
 tolerate lying members, DWCP adds a second round of votes to Raft.)
 

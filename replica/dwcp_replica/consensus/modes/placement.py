@@ -14,10 +14,9 @@ The answer to a ping must be signed, so a nearby accomplice cannot answer in pla
 liars can still pretend to be near each other, as far as the triangle inequality allows.
 
 Usually nobody knows where the clients are, so leaders are compared by the time to commit an entry.
-But some clusters consist of *sites*: independent organizations with their own members and
-clients. There, the write latency is predicted for a client next to each member, and leaders are
-compared by the median. The mean would not work, because the huge latency of one unreachable member
-would dominate it.
+A cluster with sites is different, because each site has its own members and clients. There, the
+write latency is predicted for a client next to each member, and leaders are compared by the median.
+The mean would not work, because the huge latency of one unreachable member would dominate it.
 
 A change of leader interrupts the service briefly. So the new leader must save more than 20% of the
 latency (`SHARE`), and more than 2 ms (`LEAST_MS`).

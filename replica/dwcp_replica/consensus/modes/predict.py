@@ -5,11 +5,9 @@ of a quorum have arrived. All times are in milliseconds. `delay_ms[i][j]` is the
 replica i to replica j. `costs` is the time that a replica spends on disk writes and message
 processing in each round.
 
-The number of rounds depends on the cluster's `trust` setting. Under *Byzantine trust*, up to f
-members may lie. Under *Crash trust*, members are assumed never to lie. With Byzantine trust, Raft
-needs a second round of votes. The leader bundles a quorum of acks into a *prepared certificate*,
-and sends it to the followers. They answer with *cert-acks*. A quorum of cert-acks forms the *final
-certificate*.
+The number of rounds depends on the cluster's `trust` setting. With Byzantine trust, Raft needs a
+second round of votes. The leader bundles a quorum of acks into a prepared certificate, and sends it
+to the followers. They answer with cert-acks. A quorum of cert-acks forms the final certificate.
 
     PBFT              5 delays: client > primary > backups > prepares > commits > replies
     Raft, Byzantine   7 delays: client > leader > followers > acks > prepared certificate

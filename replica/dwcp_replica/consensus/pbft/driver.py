@@ -2,13 +2,6 @@
 
 The engine can run PBFT or Raft. It calls either protocol through a `ProtocolDriver`, a table of
 functions (consensus/driver.py). This module fills in that table for PBFT.
-
-Words used here:
-
-- The *core* holds this replica's consensus state for one *epoch*, which is a period with fixed
-  members and one protocol.
-- An entry is *final* when it is safe to execute and can never be replaced.
-- A member is *convicted* when two contradicting signatures prove that it has lied.
 """
 
 from __future__ import annotations

@@ -1,18 +1,9 @@
 """The normal case of PBFT: propose, prepare, commit (Castro and Liskov 1999, section 4.2).
 
 This is how members agree on log entries while the primary works. The primary proposes an entry, and
-the backups vote PREPARE. A quorum of PREPAREs forms a *prepared certificate*. Each member that has
-this certificate votes COMMIT. A quorum of COMMITs makes the entry *final*: it is executed and never
+the backups vote PREPARE. A quorum of PREPAREs forms a prepared certificate. Each member that has
+this certificate votes COMMIT. A quorum of COMMITs makes the entry final: it is executed and never
 undone.
-
-Words used here:
-
-- An *epoch* is a period with fixed members and one protocol.
-- A *SWITCH* is a log entry that ends the epoch, for example to change the protocol or members.
-- An entry consists of a signed *header* and a *body*, which contains the requests.
-- A member is *convicted* when two contradicting signatures prove that it has lied.
-- *Catch-up* is how a lagging replica fetches final entries from other members.
-- *Crash trust* is the setting in which members may stop but are assumed never to lie.
 """
 
 from __future__ import annotations

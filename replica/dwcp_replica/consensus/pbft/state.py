@@ -3,15 +3,6 @@
 `Core` holds the state that PBFT and Raft have in common. `PbftCore` adds the progress of a view
 change, the messages that arrived too early, and the reasons to replace the primary. The other
 modules of this package apply the protocol's rules to this state.
-
-Words used here:
-
-- An *epoch* is a period with fixed members and one protocol.
-- An entry is *final* when it is safe to execute and can never be replaced.
-- An entry consists of a signed *header* and a *body*, which contains the requests.
-- A view's *election certificate* is a quorum of VIEW-CHANGEs for that view.
-- A replica *suspects* the primary when it believes that the primary has failed. It tells the other
-  members, but goes on voting until a quorum agrees.
 """
 
 from __future__ import annotations

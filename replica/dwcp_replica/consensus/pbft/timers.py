@@ -1,6 +1,6 @@
 """PBFT's timers: they send heartbeats, resend lost messages, and detect a failed primary.
 
-After a timeout, this replica *suspects* the primary. It tells the other members, but goes on voting
+After a timeout, this replica suspects the primary. It tells the other members, but goes on voting
 until a quorum shares the suspicion (engine.md, Giving up a view).
 
 Timeouts double with every view change that brings no progress (Castro and Liskov 1999, §4.5.2). Two
@@ -8,15 +8,6 @@ rules from epochs.md keep the members from getting stuck:
 
 - The timer for view v starts when its NEW-VIEW arrives, or when a quorum is in view v or higher.
 - A replica repeats its last VIEW-CHANGE for as long as it waits for the new view.
-
-Words used here:
-
-- An *epoch* is a period with fixed members and one protocol.
-- A *SWITCH* is a log entry that ends the epoch, for example to change the protocol or members.
-- An entry is *final* when it is safe to execute and can never be replaced.
-- A *mute* replica must not vote, for example because it has lost the end of its log.
-- A *status* is an unsigned progress report that each replica sends regularly.
-- A peer's *allowance* is a rate limit on the bytes that the peer can request from this replica.
 """
 
 from __future__ import annotations

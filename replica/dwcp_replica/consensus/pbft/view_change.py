@@ -3,29 +3,18 @@
 To give up a view, a replica signs a VIEW-CHANGE, which lists the entries in its log. It stores the
 message before sending it. From then on, it signs nothing in views below the requested one.
 
-A quorum of VIEW-CHANGEs for the same view forms that view's *election certificate*. From this
+A quorum of VIEW-CHANGEs for the same view forms that view's election certificate. From this
 certificate, the function `recover` computes the view's *start*: the log that the view continues
 (epochs.md, Recover). Every replica does this computation, so a lying primary cannot choose the
 start. The new primary then appends an empty entry. When that entry becomes final, all earlier
 entries become final too.
 
-After a timeout, a replica only tells the others that it *suspects* the primary. It gives up the
-view in these cases:
+After a timeout, a replica only tells the others that it suspects the primary. It gives up the view
+in these cases:
 
 - A quorum suspects the primary. A new primary is suspected if its NEW-VIEW does not arrive in time.
 - The primary is convicted, or sends a VIEW-CHANGE itself.
 - f+1 members ask for later views.
-
-Words used here:
-
-- An entry is *final* when it is safe to execute and can never be replaced.
-- An entry consists of a signed *header* and a *body*, which contains the requests.
-- A member is *convicted* when two contradicting signatures prove that it has lied.
-- A *mute* replica must not vote, for example because it has lost the end of its log.
-- *Catch-up* is how a lagging replica fetches final entries from other members.
-- An *epoch* is a period with fixed members and one protocol.
-- To *seal* an epoch, a member stops voting on entries and signs a statement of its log. That
-  statement is its *SEAL*.
 """
 
 from __future__ import annotations

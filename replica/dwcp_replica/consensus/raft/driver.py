@@ -3,15 +3,10 @@
 The engine can run Raft or PBFT. It calls either protocol through a `ProtocolDriver`, a table of
 functions (consensus/driver.py). This module fills in that table for Raft.
 
-Words used here:
+Terms start at 1 in each epoch. The leader of term 1 is appointed without an election.
 
-- An *epoch* is a period with fixed members and one protocol.
-- Raft shares code with PBFT, so the code often says `view` for term and `primary` for leader.
-- A member is *convicted* when two contradicting signatures prove that it has lied.
-- Terms start at 1 in each epoch. The leader of term 1 is appointed without an election.
-- *Catch-up* is how a lagging replica fetches committed entries from other members.
-- A member *enters* a term when it becomes a follower or the leader in that term.
-- A member that *leaves* a term keeps the term's number, but no longer leads or acks entries in it.
+A member *enters* a term when it becomes a follower or the leader in that term. A member that
+*leaves* a term keeps the term's number, but no longer leads or acks entries in it.
 """
 
 from __future__ import annotations

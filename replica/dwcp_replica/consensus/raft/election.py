@@ -9,17 +9,6 @@ Before a member starts a new term, it asks whether the others would vote for it 
 a `Transfer` that names a successor. The members then vote for that successor although their leader
 is working. A leader can also name itself, to be re-elected in a higher term (`readmit` in
 timers.py).
-
-Words used here:
-
-- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
-  the entry after which that term starts.
-- A *prepared certificate* consists of a quorum's signed acks for an entry.
-- An entry is *final* when it is safe to execute and can never be replaced.
-- *Catch-up* is how a lagging replica fetches final entries from other members.
-- A *mute* replica must not vote, for example because it has lost the end of its log.
-- An *epoch* is a period with fixed members and one protocol.
-- A member has *sealed* its epoch when it has promised to cast no more votes in that epoch.
 """
 
 from __future__ import annotations

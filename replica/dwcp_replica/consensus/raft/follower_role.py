@@ -6,20 +6,6 @@ Within a term, the log only grows. At the start of a new term, the leader's log 
 follower's. The follower then *stages* the leader's entries: it collects them in memory, outside
 its log (`StagedEntries`). When the new term's first entry arrives, the staged entries replace the
 end of the log in one step. The follower has then *entered* the term (`core.phase.active`).
-
-Words used here:
-
-- A quorum of signed acks for an entry forms a *prepared certificate*. A member confirms that
-  certificate with a second vote, the *cert-ack*. A quorum of cert-acks forms a *final certificate*.
-  The entry is then *final*, which means safe to execute.
-- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
-  the entry after which that term starts.
-- *Catch-up* is how a lagging replica fetches final entries from other members.
-- A *mute* replica must not vote, for example because it has lost the end of its log.
-- *Crash trust* is the setting in which members may stop but are assumed never to lie.
-- An *epoch* is a period with fixed members and one protocol.
-- To *seal* an epoch, a member stops voting on entries and signs a statement of its log. That
-  statement is its *SEAL*.
 """
 
 from __future__ import annotations

@@ -3,12 +3,6 @@
 A faulty leader can keep sending heartbeats while it ignores requests. So followers also measure how
 long requests and log entries wait. If the wait is too long, the followers elect another leader. If
 elections do not help, the followers send a PANIC.
-
-Words used here:
-
-- An *epoch* is a period with fixed members and one protocol.
-- A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
-- An entry is *final* when it is safe to execute and can never be replaced.
 """
 
 from __future__ import annotations

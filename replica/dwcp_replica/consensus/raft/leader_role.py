@@ -1,8 +1,8 @@
 """The Raft leader: proposes entries, sends them to the followers, and counts their votes.
 
 Votes are signed, and take two rounds if members may lie. A quorum of acks for an entry forms a
-*prepared certificate*. Followers confirm that certificate with a *cert-ack*. A quorum of cert-acks
-forms a *final certificate*. The entry is then *final*, which means safe to execute.
+prepared certificate. Followers confirm that certificate with a cert-ack. A quorum of cert-acks
+forms a final certificate. The entry is then final.
 
 After handling an event, the leader sends each follower at most one message, with all new entries
 and certificates. A certificate does not wait for the next entry: if there are no new entries, the
@@ -19,14 +19,6 @@ low (see docs/reference/latency.md for measurements):
 - An idle leader sends fewer heartbeats (see `rests`).
 
 To save time, the leader may send an entry before its own disk write is done (`may_send_early`).
-
-Words used here:
-
-- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
-  the entry after which that term starts.
-- *Catch-up* is how a lagging replica fetches final entries from other members.
-- A *status* is an unsigned progress report that each replica sends regularly.
-- An *epoch* is a period with fixed members and one protocol.
 """
 
 from __future__ import annotations
@@ -84,8 +76,8 @@ def propose(core: RaftCore) -> None:
     # - An entry is waiting for acks. New requests are then batched (Ongaro 2014, section 10.2.2).
     # - It is handing over the lead. The successor could never catch up with a growing log (Ongaro
     #   2014, section 3.10).
-    # - The epoch is ending, and the leader has *sealed* it by signing a description of its log. A
-    #   new entry would be missing from that description (epochs.md, Switching, step 2).
+    # - The epoch is ending, and the leader has sealed it. A new entry would be missing from its
+    #   SEAL (epochs.md, Switching, step 2).
     # - The log has reached the high water mark. Followers would refuse further entries (Castro and
     #   Liskov 1999, section 4.2).
     while (

@@ -7,8 +7,7 @@ The leader may answer from its own store if two conditions hold:
 - It has sent a heartbeat after the read arrived, and a quorum has answered. This shows that it was
   still the leader when the read arrived.
 
-A lying leader could answer with old data. This shortcut is therefore used only under *Crash trust*,
-the setting in which members are assumed never to lie.
+A lying leader could answer with old data. This shortcut is therefore used only under Crash trust.
 """
 
 from __future__ import annotations

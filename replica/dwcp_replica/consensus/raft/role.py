@@ -3,13 +3,7 @@
 The modules for leaders, followers and elections share these functions, so that a change of term
 always resets the same state.
 
-Words used here:
-
-- Raft shares code with PBFT, so the code often says `view` for term and `primary` for leader.
-- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
-  where in the log that term starts.
-- An *epoch* is a period with fixed members and one protocol.
-- Terms start at 1 in each epoch. The leader of term 1 is appointed without an election.
+Terms start at 1 in each epoch. The leader of term 1 is appointed without an election.
 """
 
 from __future__ import annotations

@@ -4,15 +4,8 @@
 timer, the current campaign, and the leader's view of its followers. The other modules of this
 package apply the protocol's rules to this state. Unlike in plain Raft, members may lie.
 
-Words used here:
-
-- An *epoch* is a period with fixed members and one protocol.
-- A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
-- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
-  the entry after which that term starts.
-- A *prepared certificate* consists of a quorum's signed acks for an entry.
-- A *cert-ack* is a follower's confirmation of a prepared certificate. To save messages, the leader
-  normally sends the certificate to just enough followers for a quorum.
+To save messages, the leader normally sends a prepared certificate to just enough followers for a
+quorum.
 """
 
 from __future__ import annotations

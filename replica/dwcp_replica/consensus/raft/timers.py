@@ -2,13 +2,6 @@
 
 The consensus engine has no clock of its own. It calls `on_tick` as time passes, and `deadline_ms`
 says when the next call is needed.
-
-Words used here:
-
-- A *status* is an unsigned progress report that each replica sends regularly.
-- A *mute* replica must not vote, for example because it has lost the end of its log.
-- An *epoch* is a period with fixed members and one protocol.
-- A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
 """
 
 from __future__ import annotations

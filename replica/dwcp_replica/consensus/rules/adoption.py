@@ -1,16 +1,12 @@
 """Makes this replica's log match the log with which a new view starts.
 
-A log entry has a signed *header* and a *body*. The body contains the requests, and the header
-contains the body's digest. In a view change, the new log is chosen by headers alone. The chosen
-chain of headers is called a *branch*, and continues from a position called its *base*.
+In a view change, the new log is chosen by headers alone. The chosen chain of headers is called a
+*branch*, and continues from a position called its *base*.
 
 Headers alone cannot be trusted. A liar can show a header whose body does not exist, or whose body
 contains forged requests. So a new view starts only after all bodies have been fetched and checked.
 The new primary ignores a VIEW-CHANGE with an invalid entry, and the other members refuse a NEW-VIEW
 with such an entry.
-
-An entry is *final* when it can never be undone and may be executed. *Catch-up* means fetching
-missed entries from other members.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ so that members that are slightly behind can still fetch them.
 new log file begins with these records, so that the older files can be removed.
 
 Two kinds of proof must not be deleted too early (epochs.md, Checkpoints). A prepared certificate
-stays until a checkpoint covers it. An *election certificate*, which proves where a term started,
-stays as long as the log has entries of that term.
+stays until a checkpoint covers it. An election certificate stays as long as the log has entries of
+that term.
 
 Deleted entry headers and certificates move to an archive (durable/archive.py), because they may
 later prove that a member lied.

@@ -1,8 +1,7 @@
 """Fetches, verifies and stores election certificates, and sends them to members that ask.
 
-An *election certificate* proves that a quorum agreed to start a new term after a certain log entry.
-PBFT calls a term a *view*. To verify another member's log, this replica needs the certificate of
-each term in that log. Messages only refer to these certificates, so missing ones must be fetched.
+To verify another member's log, this replica needs the certificate of each term in that log.
+Messages only refer to these certificates, so missing ones must be fetched.
 
 A PBFT certificate is a quorum of VIEW-CHANGE messages, and each of them describes its sender's log.
 Verifying those logs can in turn require the certificates of earlier views.

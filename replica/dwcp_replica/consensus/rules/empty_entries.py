@@ -4,14 +4,14 @@ The store spreads a compaction or a large delete over many log entries. Each ent
 part of the work, and the store reports whether work remains (`Applied.has_garbage`). If no client
 sends requests, the primary proposes empty entries to finish the work.
 
-A lying primary must not be able to fill the log with empty entries. So the other members (the
-*backups*) accept an empty entry only if their own store may have work to finish.
+A lying primary must not be able to fill the log with empty entries. So the backups accept an empty
+entry only if their own store may have work to finish.
 
 If the primary fails to propose a needed entry, the backups replace the primary. They first wait
 for one timeout, plus a margin in case the primary's clock is slow.
 
-The backups also replace a primary that fails to propose a *SWITCH*, the entry that changes the
-cluster's protocol, members or settings. Without this rule, a liar could ignore the admin's changes.
+The backups also replace a primary that fails to propose a SWITCH. Without this rule, a liar could
+ignore the admin's changes.
 """
 
 from __future__ import annotations

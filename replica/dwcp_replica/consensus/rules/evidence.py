@@ -7,9 +7,8 @@ proof, so the accuser need not be trusted. There are three kinds (epochs.md, Equ
 - `Fork`: the same lie, but the two entries can be far apart.
 - `DoubleVote`: a member cast two different votes at one index.
 
-Proofs contain only the *headers* of entries. A header is signed by the leader, and includes the
-hash of the previous entry. Terms are numbered within an *epoch*, which is a period with fixed
-members and one protocol.
+Proofs contain only the headers of entries. A header is signed by the leader, and includes the hash
+of the previous entry.
 
 A fourth kind comes from clients. In a `ForgedAnswer`, f+1 other members contradict the liar
 (answers.md). It is stored, shared and reported like the others, but does not affect consensus.

@@ -1,8 +1,8 @@
 """Builds this replica's heartbeat (its *status*), and forwards client requests to the leader.
 
-PBFT and Raft both use this module. A *backup* is any member other than the leader. When a backup
-receives a request, it keeps the request in its *pool* and starts a timer. If the timer expires, the
-backup blames the leader. So the backup must make sure that the leader really has the request.
+PBFT and Raft both use this module. When a backup receives a request, it keeps the request in its
+*pool* and starts a timer. If the timer expires, the backup blames the leader. So the backup must
+make sure that the leader really has the request.
 
 Small requests are forwarded whole. Large requests are only *offered*: the backup sends their
 digests, and the leader fetches the requests that it lacks.

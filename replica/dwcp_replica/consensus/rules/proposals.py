@@ -1,17 +1,9 @@
 """Creates log entries when this replica leads, and checks the entries of other leaders.
 
-A leader may lie, so the other members (the *backups*) check each entry before they vote for it. The
-same rules apply to PBFT and Raft. Every request must be signed by its client, and timestamps never
-go back. Empty entries are allowed only in a few cases, such as the first entry of a term (see also
+A leader may lie, so the backups check each entry before they vote for it. The same rules apply to
+PBFT and Raft. Every request must be signed by its client, and timestamps never go back. Empty
+entries are allowed only in a few cases, such as the first entry of a term (see also
 empty_entries.py).
-
-Terms used here:
-
-- An entry has a signed *header* and a *body*. The body is an encoded *batch* of requests.
-- The *agreed time* is the timestamp that the leader writes into each entry.
-- An entry is *final* when it can never be undone and may be executed.
-- An *epoch* is a period with fixed members and one protocol.
-- A *SWITCH* is a log entry that ends the epoch, for example to change the protocol or the members.
 """
 
 from __future__ import annotations
@@ -83,10 +75,10 @@ def batch_of(
 def _switch_batch(core: Core) -> Batch | None:
     """Return the batch with the SWITCH, or delay the SWITCH if a checkpoint is overdue.
 
-    A checkpoint is taken at every multiple of `interval`, and is *stable* once a quorum has voted
-    for it. Old entries can be deleted only below a stable checkpoint. But the members stop voting
-    at a SWITCH. If every epoch ended before it had a stable checkpoint, the log would grow forever.
-    So an overdue checkpoint delays the SWITCH in two cases:
+    A checkpoint is taken at every multiple of `interval`. Old entries can be deleted only below a
+    stable checkpoint. But the members stop voting at a SWITCH. If every epoch ended before it had a
+    stable checkpoint, the log would grow forever. So an overdue checkpoint delays the SWITCH in two
+    cases:
 
     - This epoch already contains a checkpoint. The leader waits until that checkpoint is stable.
     - The SWITCH itself would land on a checkpoint's index. The leader proposes an empty entry for

@@ -1,8 +1,8 @@
 """Lets the members agree that the leader is faulty before any of them stops following it.
 
 A single member can be wrong about the leader: its own link may be down, or its measurements may be
-wrong. So at first the member only *suspects* the leader. It says so in its heartbeat (its
-*status*), and goes on voting. There are three rules (Bracha 1987; Amir et al. 2011):
+wrong. So at first the member only *suspects* the leader. It says so in its status, and goes on
+voting. There are three rules (Bracha 1987; Amir et al. 2011):
 
     this member has a reason of its own    -->  it suspects the leader
     f+1 others have reasons of their own   -->  it echoes their suspicion

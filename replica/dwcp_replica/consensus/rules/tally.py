@@ -1,11 +1,10 @@
 """Verifies and counts the votes for log entries. A quorum of equal votes forms a certificate.
 
-Both PBFT and this project's Raft vote in two rounds. A quorum of PREPAREs forms a *prepared
-certificate*. A quorum of COMMITs forms a *final certificate*. The entry is then *final*: it may be
-executed, and can never be undone. `core.q` is the size of a quorum.
+Both PBFT and this project's Raft vote in two rounds (state/certificates.py). `core.q` is the size
+of a quorum.
 
 As in Raft, only entries of the current term get a certificate. A certificate also covers all
-earlier entries (see epochs.md). The code also uses PBFT's word *view* for a term.
+earlier entries (see epochs.md).
 """
 
 from __future__ import annotations
@@ -23,8 +22,7 @@ from dwcp_runtime.wire.peer import Commit, Prepare
 def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) -> bool:
     """Check and count a vote. Returns True if it is new."""
     header = message.header
-    # Check the epoch as well as the term, because terms start at 1 again in each epoch. An epoch is
-    # a period with fixed members and one protocol.
+    # Check the epoch as well as the term, because terms start at 1 again in each epoch.
     if header.epoch != core.record.epoch:
         core.out.refuse(sender, message, "epoch")
         return False

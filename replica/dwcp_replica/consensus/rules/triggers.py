@@ -1,19 +1,16 @@
 """Verifies the reasons for ending an epoch (epochs.md, Switching, step 1).
 
-An *epoch* is a period with fixed members and one protocol. The *epoch record* names both. A lying
-member must not be able to end an epoch by its word alone. So each reason, called a *trigger*, comes
-with a proof. Below, d is the number of members that may be faulty, that is, lying or down. There
-are three triggers:
+A lying member must not be able to end an epoch by its word alone. So each reason, called a
+*trigger*, comes with a proof. There are three triggers:
 
 - A leader has signed two contradicting entries.
 - d+1 members have signed a *PANIC*, a request to fall back to PBFT.
-- A *SWITCH* has been committed. This is a log entry that describes the next epoch.
+- A SWITCH has been committed.
 
 A SWITCH must contain one of these authorizations:
 
 - signed requests from d+1 members that all ask for the same protocol
-- an *order*, which is a signed instruction from the admin, or from the organizations (*sites*) that
-  run the cluster together
+- an order from the admin or from the sites
 - a signed *offer* from every member to upgrade the cluster version
 
 The functions named `*_fault` return a short error code, or None if the check passes.
@@ -217,7 +214,7 @@ def _are_valid_panics(membership: Membership, trigger: Panics) -> bool:
 def _is_valid_switch_proof(membership: Membership, proof: SwitchProof) -> bool:
     """Check that the proof's entry contains a valid SWITCH, and that the entry was committed.
 
-    The proof includes a *certificate*: the signed votes of a quorum for an entry's header.
+    The proof includes a certificate for the entry's header.
     """
     header = proof.entry.header
     # The certificate covers the header, which contains the body's digest. Check that the body

@@ -1,8 +1,5 @@
 """A cache for the bodies of entries that are not in this replica's log, but may be needed soon.
 
-A log entry has a signed *header* and a *body*. The body contains the requests, and the header
-contains the body's digest.
-
 When the leader or the protocol changes, members describe their logs by headers only. One of those
 logs is chosen as the new starting point, and each replica must then get the bodies that it lacks.
 This cache holds the fetched bodies. It also holds the bodies of entries that were removed from the

@@ -7,7 +7,7 @@ Both PBFT and this project's Raft vote on an entry in two rounds:
   and can never be undone.
 
 Entries form a hash chain, so a certificate also covers all earlier entries. These entries are the
-certificate's *chain*. *View* and *term* mean the same here.
+certificate's *chain*.
 """
 
 from __future__ import annotations

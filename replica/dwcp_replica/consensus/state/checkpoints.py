@@ -17,7 +17,7 @@ from dwcp_runtime.wire.volume import checkpoint_bytes
 
 
 class Checkpoints:
-    """The checkpoints of one *epoch*, which is a period with fixed members and one protocol.
+    """The checkpoints of one epoch.
 
     Invariants:
 

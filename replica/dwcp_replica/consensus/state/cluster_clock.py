@@ -4,8 +4,7 @@ Each member has its own *reading* of this clock, and sends it with each heartbea
 writes its reading into each log entry as a timestamp (Castro and Liskov 1999, §4.6). The other
 members refuse a timestamp that is far from their own reading (rules/proposals.py).
 
-An entry is *final* when it can never be undone and may be executed. Up to f members may lie, and up
-to d may be down. Four rules keep the readings close together:
+Four rules keep the readings close together:
 
 1. The clock advances with monotonic time, but pauses at the last final entry's timestamp plus
    `AHEAD_MS`. The pause limits what a restart can lose: a member resumes from the

@@ -3,8 +3,7 @@
 rules/evidence.py finds and checks the proofs. They are kept here so that they can be reported and
 passed on to other members.
 
-An *epoch* is a period with fixed members and one protocol. It ends if its leader is proven to have
-signed conflicting entries.
+An epoch ends if its leader is proven to have signed conflicting entries.
 """
 
 from __future__ import annotations

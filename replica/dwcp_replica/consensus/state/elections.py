@@ -1,8 +1,5 @@
 """A cache of verified election certificates, and the open requests for missing ones.
 
-Each term begins after a certain log entry. The term's *election certificate* proves that a quorum
-agreed to this starting point. PBFT calls a term a *view*.
-
 To verify another member's log, this replica needs the certificate of each term in that log.
 Messages only refer to these certificates, so a missing certificate must be fetched from the sender
 (rules/election_store.py). A fetched certificate can in turn refer to certificates of earlier terms.

@@ -1,21 +1,19 @@
 """The state that a replica keeps while one epoch ends and the members agree on the next.
 
-An *epoch* is a period with fixed members and one protocol. The *epoch record* names both. The
-record also says after which log entry the epoch starts. An epoch ends in three steps
-(epochs.md, Switching):
+An epoch ends in three steps (epochs.md, Switching):
 
 1. The members learn of a reason to end the epoch, such as:
 
-   - The log contains a *SWITCH*, an entry that changes the protocol, members or settings. Members
-     can ask for a SWITCH with signed requests. The admin can ask for one with a signed *order*.
-   - Enough members send a *PANIC*, a request to fall back to PBFT.
+   - The log contains a SWITCH. Members can ask for a SWITCH with signed requests. The admin can ask
+     for one with a signed order.
+   - Enough members send a PANIC.
 
-2. Each member stops voting on entries. It sends a *SEAL*, a signed description of its log.
+2. Each member stops voting on entries. It sends its SEAL.
 
-3. The members run a single instance of PBFT, called the *slot*, to agree on a *value*. A value
-   consists of a quorum of SEALs and the next epoch record, which is computed from those SEALs.
+3. The members agree on a *value* in the slot. A value consists of a quorum of SEALs and the next
+   epoch record, which is computed from those SEALs.
 
-A SEAL lists only the headers of entries. Their contents (*bodies*) are fetched separately.
+A SEAL lists only the headers of entries. Their bodies are fetched separately.
 
 This module holds only the data. The code in epochs/ checks and sends the messages.
 """
@@ -73,7 +71,7 @@ class SlotVotes:
 
 
 class SlotState:
-    """One member's state in the slot, the instance of PBFT that decides the next record.
+    """One member's state in the slot.
 
     Invariants (epochs.md, Switching, step 3):
 

@@ -1,11 +1,9 @@
 """Tracks which log entries have been executed, and whether the replica's state is usable.
 
-The consensus engine does not execute entries itself. It passes agreed entries to the *shell*, the
-code that does the I/O and runs the state machine. The shell later reports how far it has executed
-and saved.
+The consensus engine does not execute entries itself. It passes agreed entries to the shell, which
+runs the state machine. The shell later reports how far it has executed and saved.
 
-If the state is lost or too old, the replica fetches a copy from other members. This is called a
-*transfer*.
+If the state is lost or too old, the replica fetches a copy from other members in a state transfer.
 """
 
 from __future__ import annotations

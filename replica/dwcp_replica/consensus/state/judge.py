@@ -2,8 +2,8 @@
 
 A timeout only finds a leader that has stopped. A leader that delays each request to just below the
 timeout would stay forever (Clement et al. 2009; Amir et al. 2011). So clients send some requests to
-all members (dwcp/_session/request_sampler.py). Each *backup* (a member other than the leader)
-measures the time from the arrival of such a request to its execution.
+all members (dwcp/_session/request_sampler.py). Each backup measures the time from the arrival of
+such a request to its execution.
 
 An honest leader puts every waiting request into its next log entry, if there is room. So a backup
 can estimate how long a request should take. The *estimate* is the sum of:
@@ -16,10 +16,8 @@ If a request takes longer than allowed, the excess is added to the leader's *deb
 reduce the debt. When the debt reaches a limit, this member suspects the leader. A leader that a
 quorum suspects is replaced (rules/suspicion.py).
 
-Requests are grouped by *owner*. The owner is the client, or the client's site if it has one. A
-*site* is an independent organization with its own members and clients. For each owner, only the
-oldest waiting request is judged. Otherwise a leader could delay that request, and pay off the debt
-by serving newer requests quickly.
+Requests are grouped by owner. For each owner, only the oldest waiting request is judged. Otherwise
+a leader could delay that request, and pay off the debt by serving newer requests quickly.
 
 When in doubt, the estimate favors the leader. For example, a hostile client can send many requests
 that will fail when they are executed. An honest leader cannot foresee that, and proposes those
@@ -109,8 +107,8 @@ class _Wait:
 class Judge:
     """Decides for one backup whether its leader is too slow.
 
-    The same `Judge` is used across *epochs*, which are periods with fixed members and one protocol.
-    `is_waiting(digest)` returns True if a request still needs to be executed.
+    The same `Judge` is used across epochs. `is_waiting(digest)` returns True if a request still
+    needs to be executed.
 
     Invariants:
 

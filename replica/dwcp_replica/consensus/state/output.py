@@ -1,9 +1,7 @@
 """Collects the output of the consensus engine while it processes one event.
 
-The engine does no I/O. It works in *steps*. Each step processes one event, such as a message or a
-clock tick. During a step, handlers use `StepOutput` to say what must be stored, sent and executed.
-At the end of the step, these *effects* are returned to the *shell*, the code that runs the engine
-and does the I/O.
+The engine does no I/O. During a step, handlers use `StepOutput` to say what must be stored, sent
+and executed. At the end of the step, these effects are returned to the shell.
 """
 
 from __future__ import annotations
@@ -27,8 +25,7 @@ from dwcp_runtime.wire.peer import PeerMessage
 class StepOutput:
     """The effects of the current step.
 
-    The same object is used in all *epochs* (periods with fixed members and one protocol), because a
-    new epoch can begin in the middle of a step.
+    The same object is used in all epochs, because a new epoch can begin in the middle of a step.
 
     Invariants:
 

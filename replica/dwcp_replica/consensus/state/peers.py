@@ -2,9 +2,6 @@
 
 The consensus code uses this knowledge to tell a dead peer from a busy link, and to choose whom to
 ask for missing data.
-
-A *status* is the heartbeat message that each member sends to all others. An *epoch* is a period
-with fixed members and one protocol.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The phases that a member goes through in an epoch, and the legal transitions between them.
 
-An *epoch* is a period with fixed members and one protocol. The phase decides whether the member may
-vote. All transitions are in one table, so that an illegal transition fails at once.
+The phase decides whether the member may vote. All transitions are in one table, so that an illegal
+transition fails at once.
 
     FETCHING --BEGIN--> ACTIVE <--ENTER_VIEW / LEAVE_VIEW--> CHANGING
                           |                                     |
@@ -9,11 +9,11 @@ vote. All transitions are in one table, so that an illegal transition fails at o
 
 The first epoch begins in ACTIVE. Each later epoch begins in FETCHING, where the member fetches any
 data that it lacks from earlier epochs. It votes while ACTIVE, and waits for a new leader while
-CHANGING. A Raft term is called a view here.
+CHANGING.
 
-When the epoch ends, the member *seals* it: the member stops voting on the epoch's entries for good.
-If it is still fetching at that point, its phase is SEALED_FETCHING until the data has arrived.
-No transition leads out of SEALED, because the next epoch gets a new `Phase` object.
+When the epoch ends, the member seals it: the member stops voting on the epoch's entries for good.
+If it is still fetching at that point, its phase is SEALED_FETCHING until the data has arrived. No
+transition leads out of SEALED, because the next epoch gets a new `Phase` object.
 """
 
 from __future__ import annotations

@@ -3,9 +3,7 @@
 A fixed timeout would replace good leaders whenever the machines or the network are slow. So the
 timeout adapts to the load, to the measured round trip and to large messages.
 
-A *status* is the heartbeat message that each member sends to all others. An entry is *final* when
-it can never be undone and may be executed. All times are on the consensus engine's monotonic clock
-(`Tick.now_ms`).
+All times are on the consensus engine's monotonic clock (`Tick.now_ms`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Tracks which parts of the state are still missing during a state transfer.
 
-In a state transfer, a replica that is far behind copies the state at a stable checkpoint from the
-other members. They may lie, so the state is fetched as a Merkle tree and verified from the top
-down. The tree has three kinds of *parts*:
+A replica that is far behind copies the state at a stable checkpoint from the other members. They
+may lie, so the state is fetched as a Merkle tree and verified from the top down. The tree has three
+kinds of *parts*:
 
 - The *root* holds the hashes of all pages.
 - A *page* describes several consecutive ranges, including their hashes.

@@ -1,11 +1,9 @@
 """Tracks the current view and its leader, for both PBFT and Raft. A Raft term is a view here.
 
 A replica changes views in two stages. First it *moves to* the new view, and stops voting in the old
-one. Then it *enters* the new view, when it has verified the view's *election certificate*. That
-certificate proves that a quorum has agreed to start the view.
+one. Then it *enters* the new view, when it has verified the view's election certificate.
 
-Views are numbered from 1 in each *epoch*, which is a period with fixed members and one protocol.
-The epoch's record assigns a leader to each view number.
+Views are numbered from 1 in each epoch. The epoch's record assigns a leader to each view number.
 """
 
 from __future__ import annotations

@@ -1,25 +1,12 @@
 """Catch-up: a replica that is behind fetches final entries from other members.
 
-An entry is *final* when it is safe to execute and can never be replaced. The proof is a
-*certificate*: the signatures of a quorum, either on the entry or on a checkpoint. Each entry
-contains the hash of the previous entry, so one certificate also proves all earlier entries. The
-sender therefore need not be trusted.
+A certificate proves that an entry is final. It can be for the entry itself, or for a checkpoint.
+Each entry contains the hash of the previous entry, so one certificate also proves all earlier
+entries. The sender therefore need not be trusted.
 
 The replica normally asks one member at a time, because answers are large and would all be the same.
 If it gets no valid answer in time, it asks the next member. When it asks a member that has failed
 to answer before, it also asks the next member right away.
-
-Words used here:
-
-- The *state* is the content of the store, which results from executing the log.
-- A *stable checkpoint* is a log index at which a quorum has signed the same digest of the state.
-- An entry consists of a signed *header* and a *body*, which contains the requests.
-- A *status* is an unsigned progress report that each replica sends regularly.
-- An *epoch* is a period with fixed members and one protocol.
-- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
-  the entry after which that term starts.
-- A member is *convicted* when two contradicting signatures prove that it has lied.
-- A peer's *allowance* is a rate limit on the bytes that the peer can request from this replica.
 """
 
 from __future__ import annotations

@@ -1,18 +1,12 @@
 """Checkpoints: replicas agree on the state, and not only on the log.
 
-The *state* is the content of the store, which results from executing the log. At least once every
-`checkpoint_interval` entries, each replica signs a digest of its state (store/checkpoint_store.py).
-When a quorum has signed the same digest, the checkpoint is *stable*.
+At least once every `checkpoint_interval` entries, each replica signs a digest of its state
+(store/checkpoint_store.py). When a quorum has signed the same digest, the checkpoint is stable.
 
 A stable checkpoint proves that the log up to its index is agreed. Older entries can then be deleted
-(rules/collection.py), because a lagging replica can copy the state instead. That copy is called a
-*state transfer*. A stable checkpoint also advances the *water marks*, which bound the window of log
-indexes that a replica accepts. See Castro and Liskov 1999, section 4.3, and epochs.md.
-
-Words used here:
-
-- An entry is *final* when it is safe to execute and can never be replaced.
-- An entry consists of a signed *header* and a *body*, which contains the requests.
+(rules/collection.py), because a lagging replica can copy the state instead. A stable checkpoint
+also advances the *water marks*, which bound the window of log indexes that a replica accepts. See
+Castro and Liskov 1999, section 4.3, and epochs.md.
 """
 
 from __future__ import annotations

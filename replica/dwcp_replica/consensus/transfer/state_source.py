@@ -1,11 +1,8 @@
 """Serves this member's state to replicas that are far behind or have lost their own state.
 
-The *state* is the content of the store. It is served as it was at a *stable checkpoint*: a log
-index at which a quorum has signed the state's digest. state_transfer.py is the receiving side.
+The state is served as it was at a stable checkpoint. state_transfer.py is the receiving side.
 
-The state is sent in parts, which form a Merkle tree. A *record* is a key with its value. A *range*
-holds the records between two keys. The hashes of those records are the range's *listing*. A *page*
-describes several consecutive ranges, and the *root* holds the hashes of all pages.
+The state is sent in parts, which form a Merkle tree (consensus/state_ranges.py).
 
 Each answer has a *cost* in bytes, which covers both reading and sending. Each peer has a rate limit
 on this cost, called its *allowance*, so that a lying peer cannot overload this member.

@@ -1,19 +1,12 @@
-"""State transfer: copies the store's content from other members (Castro and Liskov 2002).
+"""State transfer: copies the state from other members (Castro and Liskov 2002).
 
-That content is called the *state*. A replica needs a transfer if it has lost its state, or if it
-lacks log entries that the other members have already deleted. The transfer starts from a *stable
-checkpoint*: a log index at which a quorum has signed the state's digest.
+A replica needs a transfer if it has lost its state, or if it lacks log entries that the other
+members have already deleted. The transfer starts from a stable checkpoint.
 
-The state is sent as the parts of a Merkle tree (consensus/state_ranges.py). From the bottom up:
+The state is sent as the parts of a Merkle tree (consensus/state_ranges.py). Each part can be
+checked against its parent, so the sender need not be trusted.
 
-- A *record* is a key with its value.
-- A *range* holds consecutive records. Its *listing* holds their hashes.
-- A *page* describes several ranges.
-- The *root* holds the hashes of all pages. The state's digest is the hash of the root.
-
-Each part can be checked against its parent, so the sender need not be trusted.
-
-This module works together with the *shell*, the code that does the I/O and executes entries:
+This module works together with the shell:
 
 - `begin` asks the shell to stop executing entries. The shell's confirmation leads to `on_begun`.
 - The replica walks down the tree, and asks several members in parallel for the parts that differ

@@ -9,13 +9,11 @@ Clients send three kinds of request. Each kind has its own method in `Admission`
 An invalid request gets `Rejected`. If the member is overloaded or behind, it sends `BusyReply`, and
 the client tries again. All answers are signed, including these two.
 
-The cluster's *trust* setting is Byzantine or Crash. With Byzantine trust, a client compares the
-answers of several members. With Crash trust, members are assumed not to lie, and one answer is
-enough.
+With Byzantine trust, a client compares the answers of several members. With Crash trust, one answer
+is enough.
 
-An *epoch* is a period with a fixed configuration. The epoch's *record* lists the public keys of the
-members and clients. If several independent parties (*sites*) run the cluster, each site's clients
-get a limited share of this member's time and queues.
+If several sites run the cluster, each site's clients get a limited share of this member's time and
+queues.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Serves watches by long polling.
 
-A watching client sends a *pull*, which asks for the events in a key range after a given position.
-The answer is a signed *page* of events, and the client then sends its next pull.
+A watching client sends a pull for the events in a key range after a given position. The answer is a
+signed *page* of events, and the client then sends its next pull.
 
 A pull is answered as soon as a matching event exists. If there is no such event within `progress_s`
 seconds, the pull gets an empty page, which tells the client the current revision.

@@ -1,4 +1,4 @@
-"""Queues and answers *queries*: reads that need no log entry. Clients are served in turn.
+"""Queues and answers queries. Clients are served in turn.
 
 admission.py first reserves room for a query with `hold`. It then checks the query's signature, and
 queues the query with `enter`.

@@ -1,7 +1,6 @@
 """Runs a member's shared documents on a separate thread, so that merging never delays a vote.
 
-A document is a CRDT, and an *operation* is a signed edit of a document. A member confirms that it
-has stored an operation by signing a *receipt*. Each of the two threads has its own event loop:
+Each of the two threads has its own event loop:
 
     the main loop, which votes               the documents' loop
     peers, clients, log ──> JobQueue ──────> MemberDocuments, FrontierVoter
@@ -10,7 +9,7 @@ has stored an operation by signing a *receipt*. Each of the two threads has its 
 Only the documents' loop touches documents. Only the main loop touches sockets and the key-value
 store. The main loop never blocks on the documents' loop.
 
-Each job in the queue has an *owner*, usually the member or client that sent the message. If the
+Each job in the queue has an owner, usually the member or client that sent the message. If the
 owner's share of the queue is full, the message is dropped. No edit is lost that way, because a
 client resends its edit until it has enough receipts. Members also resend lost messages.
 
@@ -276,8 +275,8 @@ class DocumentThread:
     def _owner(self, client: bytes) -> Hashable:
         """Return the owner of this client's jobs.
 
-        If independent parties (*sites*) run the cluster, all clients of a site have the same owner.
-        A site therefore cannot get more of the queue by adding clients.
+        If several sites run the cluster, all clients of a site have the same owner. A site
+        therefore cannot get more of the queue by adding clients.
         """
         site = self.member.authors.site_of(client)
         return client if site is None else ("site", site)

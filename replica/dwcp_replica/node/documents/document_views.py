@@ -1,8 +1,7 @@
-"""Renders shared documents (CRDTs) as JSON for HTTP clients, which keep no copy of their own.
+"""Renders shared documents as JSON for HTTP clients, which keep no copy of their own.
 
-If several authors write to the same field concurrently, the document keeps all their values. A
-*strategy* chooses the value to show for such a conflict. The cluster agrees on `rules` that say
-which strategy applies where. Callers pass the current rules, or None if the rules are not known.
+The cluster agrees on `rules` that say which conflict strategy applies where. Callers pass the
+current rules, or None if the rules are not known.
 
 All of this runs on the documents' own thread (`document_thread`).
 """

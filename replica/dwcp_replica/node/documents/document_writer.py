@@ -1,8 +1,8 @@
 """Saves a member's shared documents to a file, and tracks which edits are not on disk yet.
 
-`MemberDocuments` applies an operation (a signed edit) in memory first, and then queues it here. The
-operation is *pending* until it is synced to disk. The member must not confirm a pending operation
-to a client, because a crash could still lose the operation.
+`MemberDocuments` applies an operation in memory first, and then queues it here. The operation is
+*pending* until it is synced to disk. The member must not confirm a pending operation to a client,
+because a crash could still lose the operation.
 
 One extra thread does all writes, in order. If the disk is full, a write is retried until there is
 room. A damaged file is written again from memory. Any other file error raises DiskFailure.

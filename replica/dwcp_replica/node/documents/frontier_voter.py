@@ -1,9 +1,8 @@
 """Votes on deleting the old edits of documents, and deletes them once the members agree.
 
-A shared document is a graph of *operations* (signed edits), which would grow forever. So the
-members agree on a version of the document, the *frontier*. They replace all operations up to the
-frontier with a snapshot, the *image*. A vote contains the digest of the image and the frontier's
-*heads*, which are the hashes of its newest operations.
+A document's graph of operations would grow forever. So the members agree on a frontier, and replace
+all operations up to it with an image. A vote contains the digest of the image and the frontier's
+heads.
 
 Every few seconds, a member runs a *round*:
 

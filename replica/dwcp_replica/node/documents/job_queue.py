@@ -1,6 +1,6 @@
 """A fair queue that passes jobs from a member's main loop to its thread for shared documents.
 
-Each job has an *owner*, such as the client or member that caused it. Two rules keep one owner from
+Each job has an owner, such as the client or member that caused it. Two rules keep one owner from
 crowding out the others:
 
 - Each owner may queue only a limited number of bytes. The caller checks this with `fits`.

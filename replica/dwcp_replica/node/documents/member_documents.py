@@ -1,15 +1,12 @@
-"""Holds a member's shared documents (CRDTs): merges incoming edits, saves and confirms them.
+"""Holds a member's shared documents: merges incoming edits, saves and confirms them.
 
     peers, clients, the log ──> checked and merged ──> file, synced ──> receipts
 
-An *operation* is an edit that its author has signed. Any receiver can verify the signature, so
-operations are forwarded immediately, by gossip. A *receipt* is this member's signed promise that it
-has stored an operation. The receipt is sent only when the operation is on disk. A client asks for
-receipts by sending a `Claim`. The client needs receipts from d+1 members, where d is the number of
-members that may lie or be down.
+Any receiver can verify an operation's signature, so operations are forwarded immediately, by
+gossip. A receipt is sent only when the operation is on disk. A client asks for receipts by sending
+a `Claim`. The client needs receipts from d+1 members.
 
-The replicated log decides which documents exist and when they are compacted. A *compaction*
-replaces a document's old operations with a snapshot, called an *image*.
+The replicated log decides which documents exist and when they are compacted.
 
 A *link* is the number of a connection. Members have numbers below `CLIENTS`, and clients have the
 remaining numbers. All code in this module runs on the documents' own thread (document_thread.py).
@@ -204,8 +201,7 @@ class MemberDocuments:
     def follow(self, name: str, frontier: Frontier | None, newest: int) -> None:
         """Create or delete a document to match the replicated log.
 
-        The log gives each new document a serial number, called its *incarnation*. `newest` is the
-        highest incarnation that the log has given out so far.
+        `newest` is the highest incarnation that the log has given out so far.
 
         `frontier` is what the log says about this document: its incarnation and its last
         compaction. It is None if the document should not exist.

@@ -1,8 +1,8 @@
 """Measures how long log entries stay in each phase of consensus, for the metrics and the status.
 
-The consensus core has no clock and does no I/O. For each input, it returns *effects*, such as
-records to write and entries to execute. runner.py passes the effects to this module, which infers
-from them how far an entry has come:
+The consensus core has no clock and does no I/O. For each input, it returns effects, such as records
+to write and entries to execute. runner.py passes the effects to this module, which infers from them
+how far an entry has come:
 
     effect                               the entry is now    phase
     write the entry to the log           accepted            "prepare" begins

@@ -1,7 +1,7 @@
 """Runs the consensus core, and carries out its effects in order: write, send, execute, answer.
 
 The core (consensus/) does no I/O. In each *step* it takes one event, such as a peer's message, and
-returns *effects*: records to write, messages to send and log entries to execute.
+returns effects: records to write, messages to send and log entries to execute.
 
     inbox ──step──> group being filled ──(one write, one fdatasync)──> send, execute, publish
       ^                                                                      │
@@ -16,9 +16,6 @@ There are two tasks. The stepping task feeds events to the core. The releasing t
 group while the next group fills. As a shortcut, the stepping task releases small groups itself
 (`_is_light`), because switching tasks would cost more than the work. Writes always run on a
 separate thread (disk_writer.py).
-
-An entry is *final* when consensus on it is complete. An *epoch* is a period with fixed members,
-clients and settings, which are listed in an `EpochRecord`.
 """
 
 from __future__ import annotations

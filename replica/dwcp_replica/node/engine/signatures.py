@@ -63,7 +63,7 @@ class SignatureFinder:
         self._clients = frozenset([client.key for client in record.clients] + self._keys)
 
     def envelope(self, envelope: Envelope) -> Check:
-        """The client's signature on an envelope, which is a request for the log."""
+        """The client's signature on an envelope."""
         return envelope_check(self._genesis, envelope)
 
     def query(self, query: Query) -> Check:

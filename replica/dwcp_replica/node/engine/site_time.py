@@ -1,11 +1,9 @@
 """Divides a member's processing time equally among the sites that have active clients.
 
-A *site* is one of several parties that run a cluster together without trusting each other. Each
-site has its own members and clients, and must not be able to slow down the other sites' clients.
-
-Taking turns in a queue is not enough, because one request can cost a thousand times as much as
-another. So the member measures how much time it spends on each site's clients. While a site is over
-its share, the member pauses reading from that site's clients.
+One site must not be able to slow down the other sites' clients. Taking turns in a queue is not
+enough, because one request can cost a thousand times as much as another. So the member measures how
+much time it spends on each site's clients. While a site is over its share, the member pauses
+reading from that site's clients.
 
 Members also time each request, to detect a slow leader. That timer starts only after the request
 has been read, so a pause cannot make the leader look slow.

@@ -2,7 +2,7 @@
 
 The state, the log and the evidence each have a *share* of the volume (dwcp_runtime/wire/volume.py).
 Evidence is the archive of signed log headers, which can prove later that a member has lied. It is
-kept only for the current *epoch*, which is a period with a fixed cluster configuration.
+kept only for the current epoch.
 
 The `VolumeKeeper` runs two tasks. The first syncs the state file after each database commit. The
 second measures the volume regularly, and then does the following as needed:

@@ -1,16 +1,13 @@
 """Writes the documents into a backup, and verifies them in a restore.
 
-A backup contains the cluster's replicated *state*, which a quorum has signed. The documents'
-contents are not part of that state: documents are CRDTs, and members exchange most edits outside
-the log. So the documents need a proof of their own. This module uses these terms:
+A backup contains the cluster's replicated state, which a quorum has signed. The documents' contents
+are not part of that state: documents are CRDTs, and members exchange most edits outside the log. So
+the documents need a proof of their own.
 
-- A document consists of a snapshot, called its *image*, and the signed edits (*operations*) that
-  came after the snapshot.
-- A document's *heads* are the hashes of its newest operations.
-- The state holds only a small summary of each document, called its *frontier*. The frontier has the
-  digest of the image that the members have agreed on.
-- A *witness* is a member that has signed the heads of all its documents for this backup.
-- An *epoch* is a period in which the cluster's members and clients stay the same.
+The state holds only each document's frontier. The frontier has the digest of the image that the
+members have agreed on.
+
+A *witness* is a member that has signed the heads of all its documents for this backup.
 
 Up to f members may lie, and up to d may be down. A restore checks three things:
 
@@ -20,7 +17,7 @@ Up to f members may lie, and up to d may be down. A restore checks three things:
 - *Nothing is missing.* The backup must contain every head that a witness has signed. A head's hash
   covers all earlier operations, so those cannot be missing either.
 - *Deleted documents stay deleted.* The state says which documents exist. If a deleted document is
-  created again, it gets a new *incarnation* number. Copies from other incarnations are ignored.
+  created again, it gets a new incarnation number. Copies from other incarnations are ignored.
 
 An edit counts as confirmed when d+1 members have stored it. So a confirmed edit can be missing from
 the backup only if each of those d+1 members lied or did not answer.

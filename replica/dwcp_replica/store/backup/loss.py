@@ -7,7 +7,7 @@ class Loss(NamedTuple):
     """One kind of missing data, such as documents that no member had.
 
     `reason` is a fixed identifier, and `value` is a count or a log index. Both are stored in the
-    initial configuration of the restored cluster. `text` is the explanation for the user.
+    genesis of the restored cluster. `text` is the explanation for the user.
     """
 
     reason: str

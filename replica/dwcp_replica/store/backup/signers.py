@@ -8,13 +8,13 @@ A backup is *proven* if enough current members have signed each of these parts:
 
 - The log. Its signers are the members that voted for its last entry. The log needs no signers if
   the trusted history has the hash of that entry, or of a later entry in the same hash chain.
-- The state, which is the content of the store. Its signers are the members that voted for its
-  checkpoint, plus the members that signed the state during the backup. The fresh signatures matter
-  in an idle cluster, whose last checkpoint may be so old that its voters have all left.
+- The state. Its signers are the members that voted for its checkpoint, plus the members that signed
+  the state during the backup. The fresh signatures matter in an idle cluster, whose last checkpoint
+  may be so old that its voters have all left.
 - The list of shared documents, which are kept outside the state. The members that supply the
-  documents sign this list, and are called *witnesses*.
-- Each document's snapshot (its *image*). The witnesses are its signers. An image needs no signers
-  if the state contains the image's digest.
+  documents sign this list, and are called witnesses.
+- Each document's image. The witnesses are its signers. An image needs no signers if the state
+  contains the image's digest.
 - The note about omitted commands. Users can plug in their own state machine, and a backup may omit
   commands for that machine. Such a backup has a signed note that says so.
 

@@ -3,18 +3,15 @@
 A backup is a stream of *parts* (dwcp_runtime/wire/backup.py). The writer keeps only one part in
 memory at a time. `Importer` checks the parts in this order:
 
-1. The *head* describes the cluster's *epochs*. An epoch is a period with fixed members and
-   settings, which are listed in an `EpochRecord`. The first `EpochRecord` is called the *genesis*.
-2. The state comes next, as key-value pairs called *records*. They must match the digest that a
-   quorum signed at a checkpoint. The digest is computed over ranges of keys, so the backup also has
-   the *bounds* of those ranges.
+1. The *head* describes the cluster's epochs.
+2. The state records come next. They must match the digest that a quorum signed at a checkpoint. The
+   digest is computed over ranges of keys, so the backup also has the *bounds* of those ranges.
 3. The log entries after the checkpoint must form a hash chain. The importer executes them.
-4. The closing part must prove that the last entry is *final*, which means that the cluster can
-   never replace it.
+4. The closing part must prove that the last entry is final.
 
-A backup also has parts for the shared documents (CRDTs). documents.py checks those parts. A
-snapshot of a document is called an *image*. For each document, the state has a *frontier*, which
-holds the digest of the image that the members have agreed on.
+A backup also has parts for the shared documents. documents.py checks those parts. For each
+document, the state has a frontier, which holds the digest of the image that the members have agreed
+on.
 
 A restored state belongs to a new cluster. It equals the state after the last entry, except:
 

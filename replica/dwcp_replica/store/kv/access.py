@@ -2,9 +2,8 @@
 
 This module defines the access rules, and operations.py assigns a rule to each kind of operation.
 
-An *epoch* is a part of the log in which the cluster's configuration stays the same. Its
-`EpochRecord` lists each client's name, public key and rights. No operation can change that list. A
-client that is not listed has no rights.
+The epoch record lists each client's name, public key and rights. No operation can change that list.
+A client that is not listed has no rights.
 
 Leases need extra rules, because a lease decides how long its attached keys live. To renew a lease,
 revoke it or attach a key to it, a client must meet two conditions:
@@ -16,8 +15,8 @@ Usually the owner is the client that created the lease. Client B may act for own
 A's write permissions. So clients with equal rights can share their leases. Once A is removed from
 the cluster, any client may act for A.
 
-If several organizations (*sites*) run the cluster, the owner is the site whose client created the
-lease. Only that site's clients may act for the owner.
+If several sites run the cluster, the owner is the site whose client created the lease. Only that
+site's clients may act for the owner.
 
 No rights are checked when a lease expires. Otherwise a client that has lost its rights would hold
 its locks forever.

@@ -1,8 +1,7 @@
 """Keeps the hashes of archived audit rows in the replicated state. See dwcp.wire.audit.
 
-The audit trail is a list of rows that say who changed what. When the trail is full, its oldest rows
-are dropped. To keep them, an auditor copies the rows to an *archive* outside the cluster, one
-*part* at a time:
+When the audit trail is full, its oldest rows are dropped. To keep them, an auditor copies the rows
+to an *archive* outside the cluster, one *part* at a time:
 
 1. `prepare` builds the next part.
 2. The auditor stores the part.
@@ -157,10 +156,10 @@ class ArchiveTable:
         if self._access.has_client_named(archive.owner):
             return caller.name == archive.owner
         if self._access.is_outside_sites(archive.holder):
-            # The organization that created the archive (`holder`) has left this shared cluster. A
-            # shared cluster has no admin to clean up. So any auditor may delete the archive, but
-            # only when there is no room for a new archive. Deleting is a last resort, because the
-            # archived rows cannot be verified without the hashes.
+            # The site that created the archive (`holder`) has left this shared cluster. A shared
+            # cluster has no admin to clean up. So any auditor may delete the archive, but only when
+            # there is no room for a new archive. Deleting is a last resort, because the archived
+            # rows cannot be verified without the hashes.
             return len(self.find(audit.ArchiveListRequest()).archives) >= ARCHIVES_MAX
         return caller.rights.admin or caller.owner == archive.holder
 

@@ -1,8 +1,8 @@
 """Deletes old versions of keys automatically, on a schedule or when they take too much space.
 
-The old versions are called the *history*, and are stored as one *event* for each change. A
-*compaction* immediately forbids reads below some revision. The events below that revision are then
-deleted in small portions (*slices*), so that no single log entry takes long to execute.
+The history is stored as one event for each change. A compaction immediately forbids reads below
+some revision. The events below that revision are then deleted in small portions (*slices*), so that
+no single log entry takes long to execute.
 
 The decision to compact depends only on the state, the settings and the timestamps in the log. So
 all members compact at the same entry. There are three triggers:

@@ -3,9 +3,8 @@
 An *event* is one change of one key. Its position is (revision, sub), where `sub` numbers the
 changes within the revision from 0.
 
-The state is stored as key-value pairs, called *records*. Each record must be hashed and written to
-LMDB, and that work is a large part of a put's cost. So up to 32 events share one record, called a
-*block*:
+Each state record must be hashed and written to LMDB, and that work is a large part of a put's cost.
+So up to 32 events share one record, called a *block*:
 
     33 offsets of 2 bytes | the events, one after the other
 

@@ -1,9 +1,8 @@
 """Tracks which shared documents exist, and which of their old edits may be deleted.
 
-Documents are CRDTs, and members exchange their edits outside the log. To delete old edits, all
-members must replace those edits with the same snapshot, called an *image*. A *frontier* describes
-such an image: it holds the version of the document and the image's digest. A document's frontiers
-are numbered consecutively.
+Members exchange the edits of documents outside the log. To delete old edits, all members must
+replace those edits with the same image. A frontier describes such an image: it holds the version of
+the document and the image's digest. A document's frontiers are numbered consecutively.
 
 Members vote for frontiers through the log. A member may vote for several candidates, and the first
 candidate that gets a quorum of votes wins. Only each member's latest FRONTIER_VOTES_MAX votes are
@@ -59,7 +58,7 @@ class Registry(Struct, array_like=True):
 class Agreed(Struct, frozen=True, array_like=True):
     """A document's owner and its agreed frontier.
 
-    If several organizations run the cluster, `owner` is the organization that created the document.
+    If several sites run the cluster, `owner` is the site that created the document.
     """
 
     owner: bytes

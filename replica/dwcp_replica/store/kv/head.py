@@ -1,8 +1,7 @@
 """The key-value store's counters and alarms, such as its revision and its size.
 
-These values are replicated, and are stored together in one record (layout.KEY_HEAD). Two terms come
-from etcd. The NOSPACE alarm makes the store refuse new data. A *compaction* discards the history
-before a revision. That history consists of one *event* for each change of a key.
+These values are replicated, and are stored together in one record (layout.KEY_HEAD). As in etcd,
+the NOSPACE alarm makes the store refuse new data.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Each operation passes through these layers, from the outside in:
 
 1. Undo all changes if the operation fails.
-2. If several organizations (*sites*) run the cluster, enforce the quota of each site.
+2. If several sites run the cluster, enforce the quota of each site.
 3. Enforce the store's quota.
 4. Check the request and the client's rights.
 5. Execute the operation, and count its work.

@@ -32,8 +32,8 @@ key still carries the lease's id, because removing the id from many keys would s
 
 - If one organization runs the cluster, an eighth of the limit is reserved, with an equal share for
   each client. Any client can use the other seven eighths.
-- If several organizations (*sites*) run the cluster, each site gets an equal share of the whole
-  limit. The limit is lowered if leases could fill more than a sixteenth of the storage quota.
+- If several sites run the cluster, each site gets an equal share of the whole limit. The limit is
+  lowered if leases could fill more than a sixteenth of the storage quota.
 """
 
 from __future__ import annotations

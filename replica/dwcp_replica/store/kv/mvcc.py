@@ -8,11 +8,10 @@ revision for all its changes.
 since then. Both are reset if the key is deleted and created again. Old versions can be read until
 they are compacted.
 
-The data is stored in *records*, which layout.py describes. A *record key* is the key under which a
-record is stored, as opposed to a client's key.
+The data is stored in state records, which layout.py describes.
 
 - Each existing key has a *Live record*, which holds its newest version.
-- Each change adds an *event*, which holds the version that was replaced. An event's position is
+- Each change adds an event, which holds the version that was replaced. An event's position is
   (revision, sub), where `sub` numbers the changes within the revision.
 - A deleted key has a *tombstone*, which points to the key's last event.
 - The *head* holds counters, such as the current revision.

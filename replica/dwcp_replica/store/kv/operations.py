@@ -2,8 +2,7 @@
 
 The table is at the end of this module, after the functions that it refers to. It has one
 `OperationRules` row for each kind of request, such as a put. keystore.py uses the table to execute
-a request. trail.py uses it to describe the request in the audit trail, the list of who changed
-what.
+a request. trail.py uses it to describe the request in the audit trail.
 
 `OperationRules` is a generic class over the request type and the response type. This lets mypy
 check that the functions in a row fit together.

@@ -1,13 +1,12 @@
 """Makes large deletes fast: the keys are marked as deleted at once, and are removed later.
 
-The store keeps its data in *records* (layout.py). A *record key* is the key under which a record is
-stored, as opposed to a client's key. A client's key has a *Live record* with its current version.
-If the key belongs to a lease, it also has an *attachment* record.
+A client's key has a Live record with its current version (layout.py). If the key belongs to a
+lease, it also has an *attachment* record.
 
-A normal delete removes these records. It also writes an *event* for the history, and a *tombstone*
-that points to the event. Doing this for many keys would stall every member for seconds, and would
-keep all the deleted values in memory. So a large delete only writes *lists* of its keys. The listed
-keys are *pending*: they count as deleted, but their Live records still exist.
+A normal delete removes these records. It also writes an event for the history, and a tombstone that
+points to the event. Doing this for many keys would stall every member for seconds, and would keep
+all the deleted values in memory. So a large delete only writes *lists* of its keys. The listed keys
+are *pending*: they count as deleted, but their Live records still exist.
 
 Each event has a *position* in the history: its revision, and its index within that revision. A list
 reserves consecutive positions for the events of its keys. The list's record key contains the first

@@ -1,7 +1,7 @@
 """Enforces the quota: measures the size of the store, and refuses writes when it is too large.
 
-Users can plug their own state machine into the store. We call it the *machine*. The store's *size*
-covers the keys, the leases and the machine's state (see `layout.record_bytes`). It has two parts:
+The store's *size* covers the keys, the leases and the state of the user's machine (see
+`layout.record_bytes`). It has two parts:
 
 - *History* is everything that a compaction can delete: old versions and deleted keys.
 - *Data* is the rest.
@@ -19,9 +19,9 @@ A full store refuses only three things: puts, new leases, and commands that make
 Deletes need no free space, because the space for a key's tombstone is reserved when the key is
 written. Internal records, such as sessions and settings, have separate small limits.
 
-Several organizations (*sites*) can run a cluster together. In such a cluster, the store's size
-never triggers the alarm, because one site could then stop the writes of all sites. Instead, each
-key prefix has its own quota, and each site has a limited write rate (site_quota.py).
+In a cluster with sites, the store's size never triggers the alarm, because one site could then stop
+the writes of all sites. Instead, each key prefix has its own quota, and each site has a limited
+write rate (site_quota.py).
 """
 
 from __future__ import annotations

@@ -3,14 +3,11 @@
 `read` implements etcd's Range request, with its sorting and filters. `page` reads a long range in
 parts.
 
-The store keeps a *record* for each key (layout.py). An existing key has a *Live record* with its
-newest version, and a deleted key has a *tombstone*. The record is stored under a *record key*,
-which is the client's key with a one-byte prefix for the kind of record.
-
-Both kinds of records point to the key's *events*. Each change of the key adds one event, which
-holds the key's version from before that change. To read an older revision, we scan both the Live
-records and the tombstones. If a key has changed after that revision, we look up the old version in
-the key's events.
+An existing key has a Live record with its newest version, and a deleted key has a tombstone
+(layout.py). Both kinds of records point to the key's events. Each change of the key adds one event,
+which holds the key's version from before that change. To read an older revision, we scan both the
+Live records and the tombstones. If a key has changed after that revision, we look up the old
+version in the key's events.
 
 All work is charged to a meter, which stops a read that is too expensive (meter.py). All members
 must charge the same amount, so that they refuse the same reads.

@@ -1,8 +1,7 @@
 """Stores the document settings in the replicated state. Only administrators can change them.
 
-Several clients can edit a document at once, so their edits can conflict. The settings have rules
-that choose a *strategy* for such conflicts, such as "last write wins". Only the rules are stored
-here. Each reader applies the strategy itself (dwcp.wire.documents.strategies).
+The settings have rules that choose a strategy for conflicts, such as "last write wins". Only the
+rules are stored here. Each reader applies the strategy itself (dwcp.wire.documents.strategies).
 """
 
 from __future__ import annotations

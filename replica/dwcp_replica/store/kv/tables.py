@@ -1,16 +1,15 @@
 """Brings together all parts of the key-value store: keys, leases, alarms, accounts and more.
 
-Each part keeps its data in the *records*, an ordered map that holds the replicated state. `Tables`
-creates the parts, and can undo the changes to all of them at once. Its subclass in keystore.py
-executes the clients' operations.
+Each part keeps its data in the state records. `Tables` creates the parts, and can undo the changes
+to all of them at once. Its subclass in keystore.py executes the clients' operations.
 
 Compactions and large deletes are spread over many log entries, so that no single entry takes long.
 `advance` does the next piece of that work.
 
-The settings, such as the quota, are not stored in the records. They come from the current *epoch*:
-a part of the log with fixed members, clients and settings.
+The settings, such as the quota, are not stored in the records. They come from the current epoch
+record.
 
-The store reads no clock. It uses the *agreed time*, which comes from the timestamps in the log.
+The store reads no clock. It uses the agreed time.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Finds the events for a watch. A watch can start at any revision that is not compacted.
 
-An *event* is one change of one key. Its *position* in the history is (revision, number of the event
-within that revision). The position (revision, LAST) marks the end of a revision. A client watches
-keys by sending requests called *pulls*. Each pull asks for the events after a given position.
+An event's *position* in the history is (revision, number of the event within that revision). The
+position (revision, LAST) marks the end of a revision. Each pull asks for the events after a given
+position.
 
 Replicas that have executed the same log entries return the same events in the same order. A replica
 that is behind returns only the first part of that sequence.

@@ -1,4 +1,4 @@
-"""Quotas for a cluster that several organizations run together.
+"""Quotas for a cluster with sites.
 
-Each organization is called a *site*. The quotas keep one site from using up the whole store.
+The quotas keep one site from using up the whole store.
 """

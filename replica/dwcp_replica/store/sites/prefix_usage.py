@@ -1,10 +1,10 @@
 """Counts the size of the keys under each prefix, and how much each site has recently written.
 
-A *site* is one of several organizations that run a cluster together. The sites agree on a quota for
-each key prefix. site_quota.py enforces these quotas with the counters from this module.
+The sites agree on a quota for each key prefix. site_quota.py enforces these quotas with the
+counters from this module.
 
-A key's current value is stored in a *Live record*. The key's size is the size of that record. If
-the key has a lease, the size includes the record that attaches the key to the lease.
+A key's current value is stored in a Live record. The key's size is the size of that record. If the
+key has a lease, the size includes the record that attaches the key to the lease.
 
 A delete of many keys does not lower the counters at once. pending_deletes.py later *weighs* the
 deleted keys, a few at a time: it measures each key, and subtracts the size from the counter.

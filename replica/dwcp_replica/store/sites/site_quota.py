@@ -1,7 +1,6 @@
-"""Keeps one site from using up the store. A site is one of several organizations in a cluster.
+"""Keeps one site from using up the store.
 
-The sites agree on a *policy*, which says what each site may write. After each write, the key-value
-store calls `SiteQuota.admit` to check two limits:
+After each write, the key-value store calls `SiteQuota.admit` to check two limits:
 
 1. Each key prefix in the policy has a quota for its current data.
 2. Each site has a maximum write rate. The old versions of all keys form one history, which is
