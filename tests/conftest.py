@@ -1,3 +1,5 @@
+"""Hooks and fixtures for all tests: which tests run, and the checks that follow each one."""
+
 from __future__ import annotations
 
 import gc
@@ -129,25 +131,32 @@ def no_hidden_faults(request: pytest.FixtureRequest) -> Iterator[None]:
     A cluster tolerates one faulty member, so a test could otherwise pass despite crashes. Also fail
     a test in which a member was accused of lying, unless it is marked with `liars`.
     """
-    directory = request.getfixturevalue("tmp_path") if "tmp_path" in request.fixturenames else None
-    handler = FaultHandler()
-    accused = AccusationHandler()
+    has_directory = "tmp_path" in request.fixturenames
+    directory = request.getfixturevalue("tmp_path") if has_directory else None
+    fault_handler = FaultHandler()
+    accusation_handler = AccusationHandler()
     handlers: list[tuple[str, logging.Handler]] = [
-        ("dwcp_replica", handler),
-        ("aiohttp.server", handler),
-        ("dwcp_replica", accused),
-        ("dwcp", accused),
+        ("dwcp_replica", fault_handler),
+        ("aiohttp.server", fault_handler),
+        ("dwcp_replica", accusation_handler),
+        ("dwcp", accusation_handler),
     ]
-    for name, one in handlers:
-        logging.getLogger(name).addHandler(one)
+    for name, handler in handlers:
+        logging.getLogger(name).addHandler(handler)
     yield
-    for name, one in handlers:
-        logging.getLogger(name).removeHandler(one)
+    for name, handler in handlers:
+        logging.getLogger(name).removeHandler(handler)
+
+    # The handlers see replicas in this process. Other replicas log to the test's directory.
     if request.node.get_closest_marker("liars") is None:
-        said = accused.accusations + (list(accusations_in(directory)) if directory else [])
-        assert not said, "a member was accused, in a test without the marker `liars`"
+        accusations = list(accusation_handler.accusations)
+        if directory:
+            accusations += accusations_in(directory)
+        assert not accusations, "a member was accused, in a test without the marker `liars`"
     if request.node.get_closest_marker("faults") is None:
-        faults = handler.faults + (list(faults_in(directory)) if directory else [])
+        faults = list(fault_handler.faults)
+        if directory:
+            faults += faults_in(directory)
         assert not faults, "a replica failed, and the test did not expect it:\n" + "\n".join(faults)
 
 
@@ -176,7 +185,9 @@ def tmp_path_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[pytes
     """Put a space and an accent into the name of every temporary folder, as users do."""
     mktemp = tmp_path_factory.mktemp
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(tmp_path_factory, "mktemp", lambda name, **how: mktemp(f"{name} é", **how))
+        patch.setattr(
+            tmp_path_factory, "mktemp", lambda name, **options: mktemp(f"{name} é", **options)
+        )
         yield tmp_path_factory
 
 
@@ -272,7 +283,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         for name, value in report.user_properties
         if name == "tell"
     ]
-    if skipped := sum(map(lacks_conformance_cases, terminalreporter.getreports("skipped"))):
+    skipped = sum(map(lacks_conformance_cases, terminalreporter.getreports("skipped")))
+    if skipped:
         lines.append(f"not run: {skipped} tests of independent cases ({NO_CASES})")
     if lines:
         terminalreporter.section("independent cases and counts")

@@ -3,6 +3,16 @@
 
 Persisted records are durable immediately, and nothing happens until the test says so. Used by unit
 tests and by the traces in tests/traces (command, `----`, what each replica did).
+
+    talk = Conversation(n=4, protocol="pbft")
+    talk.crash(3)
+    talk.submit(0, "colour", "blue")   # a client's put reaches member 0
+    talk.deliver()                     # until no message is in flight
+    assert talk.values(1) == [b"blue"]
+
+Tests name a replica by its number here, which never changes. An engine numbers its peers by their
+position in the current epoch, so the two differ after a change of members. `known_to` and
+`place_of` translate between them.
 """
 
 from __future__ import annotations
@@ -10,6 +20,7 @@ from __future__ import annotations
 import shlex
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
 from random import Random
 
 import msgspec
@@ -81,6 +92,7 @@ from support.mode_order import mode_order
 
 MODES = ModePolicy()
 WALL_MS = 1_700_000_000_000
+TICK_MS = 50
 
 
 def core_of(engine: Replica) -> Core:
@@ -90,6 +102,14 @@ def core_of(engine: Replica) -> Core:
 
 def manager_of(engine: Replica) -> EpochManager:
     return engine._manager
+
+
+@dataclass
+class ApplyQueue:
+    """The entries that an engine has released, and that its replica has not executed yet."""
+
+    entries: deque[Entry] = field(default_factory=deque)
+    is_executing: bool = False
 
 
 class Conversation:
@@ -104,47 +124,85 @@ class Conversation:
         trust: Trust = "Byzantine",
         modes: ModePolicy = MODES,
     ) -> None:
-        self.n = n
-        self.now_ms = 1000
+        # The client and the admin.
         self.verifier = HashVerifier()
-        self.signers = [HashSigner(digest("member", bytes([i]))) for i in range(n)]
         self.client = HashSigner(digest("client"))
         self.admin = HashSigner(digest("admin"))
-        for signer in (*self.signers, self.client, self.admin):
-            self.verifier.know(signer)
-        settings = Settings(interval, timeout_ms, modes=modes)
-        genesis = genesis_of("talk", self.signers, self.client.public_key, settings, protocol)
-        self.genesis = msgspec.structs.replace(genesis, trust=trust, admin=self.admin.public_key)
-        self.keys = [Keys(signer) for signer in self.signers]
-        self.named = {signer.public_key: i for i, signer in enumerate(self.signers)}
-        """The current or former owner of each key."""
-        self.records: list[list[Record]] = [[] for _ in range(n)]
-        self.executed: list[list[tuple[int, bytes]]] = [[] for _ in range(n)]
-        self.due: list[deque[Entry]] = [deque() for _ in range(n)]
-        self.executing = [False] * n
-        self.bytes_since_checkpoint: dict[int, int] = {}
-        """By index. As in the real store, large entries make a checkpoint due."""
+        self.verifier.know(self.client)
+        self.verifier.know(self.admin)
+        self.sequence = 0
+        """The sequence number of the client's last envelope."""
+
+        # The network, and the time.
         self.inbox: list[tuple[int, int, PeerMessage]] = []
+        """The messages in flight, as (source, target, message)."""
         self.cut: set[tuple[int, int]] = set()
+        """The links that lose all messages, as (source, target)."""
         self.down: set[int] = set()
         self.connected: frozenset[int] = frozenset()
         """The members whose connections are open. One that is also down is frozen."""
+        self.now_ms = 1000
         self.delay_ms = 0
         """How long each member has been delayed recently."""
-        self.wall_shift_ms = [0] * n
+
+        # What a real store would tell the engines.
+        self.bytes_since_checkpoint: dict[int, int] = {}
+        """By index. As in the real store, large entries make a checkpoint due."""
         self.has_garbage: Callable[[int], bool] = lambda _index: False
         """Given an executed index, whether compacted events still wait to be deleted."""
-        self.transcript: list[str] = []
+
+        # What each replica has around its engine, by the replica's number.
+        self.signers: list[HashSigner] = []
+        self.keys: list[Keys] = []
+        self.rng: list[Random] = []
+        self.wall_shift_ms: list[int] = []
+        self.records: list[list[Record]] = []
+        """Its disk."""
+        self.apply_queues: list[ApplyQueue] = []
+        self.executed: list[list[tuple[int, bytes]]] = []
+        """The index and the value of each put."""
+        self.reads: list[list[ReadAnswer]] = []
         self.damaged: dict[int, str] = {}
+        """The reason for which a replica is mute from its next start on."""
         self.supported: dict[int, int] = {}
         """The cluster version that a replica supports from its next start on."""
-        self.sequence = 0
-        self.rng = [Random(f"talk {i}") for i in range(n)]
-        self.reads: list[list[ReadAnswer]] = [[] for _ in range(n)]
-        self.replicas = [self._engine(i) for i in range(n)]
-        for i in range(n):
-            self.feed(i, Tick(self.now_ms, WALL_MS + self.now_ms))
+        self.named: dict[bytes, int] = {}
+        """The replica that has, or once had, each public key."""
+        for _ in range(n):
+            self._add_host()
+
+        settings = Settings(interval, timeout_ms, modes=modes)
+        genesis = genesis_of("talk", self.signers, self.client.public_key, settings, protocol)
+        self.genesis = msgspec.structs.replace(genesis, trust=trust, admin=self.admin.public_key)
+        self.replicas = [self._engine(member) for member in range(n)]
+        self.transcript: list[str] = []
+        for member in range(n):
+            self.feed(member, self._first_tick())
         self.transcript.clear()
+
+    @property
+    def n(self) -> int:
+        """The number of replicas, including those that are not members."""
+        return len(self.apply_queues)
+
+    def _add_host(self) -> int:
+        """Create the key, the disk and the clock of one more replica. Return its number."""
+        me = self.n
+        signer = HashSigner(digest("member", bytes([me])))
+        self.verifier.know(signer)
+        self.named[signer.public_key] = me
+        self.signers.append(signer)
+        self.keys.append(Keys(signer))
+        self.rng.append(Random(f"talk {me}"))
+        self.wall_shift_ms.append(0)
+        self.records.append([])
+        self.apply_queues.append(ApplyQueue())
+        self.executed.append([])
+        self.reads.append([])
+        return me
+
+    def _first_tick(self) -> Tick:
+        return Tick(self.now_ms, WALL_MS + self.now_ms)
 
     def _engine(self, me: int) -> Replica:
         return Replica(
@@ -187,9 +245,9 @@ class Conversation:
 
     def receive(self, member: int, sender: int, message: PeerMessage) -> None:
         """Hand a message to a member, as if `sender` had sent it."""
-        place = self.place_of(member, sender)
-        if place is not None:
-            self.feed(member, FromPeer(place, message))
+        peer_number = self.place_of(member, sender)
+        if peer_number is not None:
+            self.feed(member, FromPeer(peer_number, message))
 
     def known_to(self, me: int) -> list[int]:
         """The replicas that a member knows, in its own numbering."""
@@ -202,41 +260,30 @@ class Conversation:
         """The number by which `member` knows another replica."""
         if other >= len(self.signers):
             return other  # a learner that exists only in the test
-        if len(self.named) > len(self.signers):
+        has_new_keys = len(self.named) > len(self.signers)
+        if has_new_keys:
             record = self.replicas[other].status().record
-            mine = self.keys[other].of(record)[0].public_key
+            public_key = self.keys[other].of(record)[0].public_key
             peers = [peer.identity for peer in self.replicas[member].peers]
-            return peers.index(mine) if mine in peers else None
+            return peers.index(public_key) if public_key in peers else None
         known = self.known_to(member)
         return known.index(other) if other in known else None
 
     def rekey(self, me: int) -> HashSigner:
         """Give a replica a new key, which the next epoch record may list."""
-        before = self.signers[me].public_key
-        following = HashSigner(digest("following", before))
-        self.verifier.know(following)
-        self.named[following.public_key] = me
-        self.keys[me].expect(following)
-        self.signers[me] = following
-        return following
+        old_key = self.signers[me].public_key
+        new_signer = HashSigner(digest("following", old_key))
+        self.verifier.know(new_signer)
+        self.named[new_signer.public_key] = me
+        self.keys[me].expect(new_signer)
+        self.signers[me] = new_signer
+        return new_signer
 
     def join(self) -> int:
         """Add a replica that has the genesis but is not a member yet. Return its number."""
-        me = self.n
-        self.n += 1
-        self.signers.append(HashSigner(digest("member", bytes([me]))))
-        self.verifier.know(self.signers[me])
-        self.keys.append(Keys(self.signers[me]))
-        self.named[self.signers[me].public_key] = me
-        self.records.append([])
-        self.executed.append([])
-        self.due.append(deque())
-        self.executing.append(False)
-        self.rng.append(Random(f"talk {me}"))
-        self.reads.append([])
-        self.wall_shift_ms.append(0)
+        me = self._add_host()
         self.replicas.append(self._engine(me))
-        self.feed(me, Tick(self.now_ms, WALL_MS + self.now_ms))
+        self.feed(me, self._first_tick())
         return me
 
     def member(self, me: int) -> Member:
@@ -280,8 +327,8 @@ class Conversation:
     def deliver_once(self) -> None:
         """Deliver the messages in flight. Messages that they cause stay queued."""
         for source, target, message in self.step():
-            here = target < self.n and (source, target) not in self.cut
-            if here and not self.down & {source, target}:
+            is_reachable = target < self.n and (source, target) not in self.cut
+            if is_reachable and not self.down & {source, target}:
                 self.receive(target, source, message)
 
     def step(self) -> list[tuple[int, int, PeerMessage]]:
@@ -291,13 +338,13 @@ class Conversation:
         return arrived
 
     def wait(self, ms: int) -> None:
-        """Let time pass for everyone, in steps of 50 ms, delivering as it goes."""
-        for _ in range(0, ms, 50):
-            self.now_ms += 50
-            for i in range(self.n):
-                if i not in self.down:
-                    wall_ms = WALL_MS + self.now_ms + self.wall_shift_ms[i]
-                    self.feed(i, Tick(self.now_ms, wall_ms, self.delay_ms, self.connected))
+        """Let time pass for everyone, and deliver the messages after each tick."""
+        for _ in range(0, ms, TICK_MS):
+            self.now_ms += TICK_MS
+            for member in range(self.n):
+                if member not in self.down:
+                    wall_ms = WALL_MS + self.now_ms + self.wall_shift_ms[member]
+                    self.feed(member, Tick(self.now_ms, wall_ms, self.delay_ms, self.connected))
             self.deliver()
 
     def crash(self, member: int) -> None:
@@ -309,7 +356,7 @@ class Conversation:
         self.down.discard(member)
         self.executed[member].clear()
         self.replicas[member] = self._engine(member)
-        self.feed(member, Tick(self.now_ms, WALL_MS + self.now_ms))
+        self.feed(member, self._first_tick())
 
     def status_after_restart(self, member: int, records: int) -> EngineStatus:
         """The status of a second engine that starts from a member's first `records` records."""
@@ -321,7 +368,7 @@ class Conversation:
             records=self.records[member][:records],
             draw=lambda _: 0,
         )
-        engine.step(Tick(self.now_ms, WALL_MS + self.now_ms))
+        engine.step(self._first_tick())
         return engine.status()
 
     def hand_over(self, member: int, to: int | None = None) -> None:
@@ -357,14 +404,14 @@ class Conversation:
 
     def record_status(self) -> None:
         """Add each member's status to the transcript."""
-        for i, replica in enumerate(self.replicas):
-            s = replica.status()
-            state = "active" if s.active else "changing"
-            epoch = f"e{s.epoch} " if s.epoch else ""
-            executed = [value.decode() for value in self.values(i)]
+        for member, replica in enumerate(self.replicas):
+            status = replica.status()
+            state = "active" if status.active else "changing"
+            epoch = f"e{status.epoch} " if status.epoch else ""
+            executed = [value.decode() for value in self.values(member)]
             self.transcript.append(
-                f"{i}: {epoch}v{s.view} {state} last {s.last} final {s.final} stable {s.stable} "
-                f"executed {executed}"
+                f"{member}: {epoch}v{status.view} {state} last {status.last} final {status.final} "
+                f"stable {status.stable} executed {executed}"
             )
 
     # --- effects ---------------------------------------------------------------------------------
@@ -375,38 +422,51 @@ class Conversation:
         self._transcribe(me, ready)
         self.records[me] += ready.persist
         self.reads[me] += ready.reads
-        for out in ready.send:
-            everyone = self.known_to(me)
-            named = everyone[out.to] if out.to < len(everyone) else out.to
-            targets = everyone if out.to == EVERYONE else [named]
-            self.inbox += [(me, target, out.message) for target in targets if target != me]
-        self.due[me] += ready.apply
-        if self.executing[me]:
+        for outbound in ready.send:
+            for target in self._targets(me, outbound.to):
+                if target != me:
+                    self.inbox.append((me, target, outbound.message))
+
+        queue = self.apply_queues[me]
+        queue.entries += ready.apply
+        if queue.is_executing:
             return  # keep the order: the running execution finishes first
-        self.executing[me] = True
-        while self.due[me]:
-            self.feed(me, self.execute(me, self.due[me].popleft()))
-        self.executing[me] = False
+        queue.is_executing = True
+        while queue.entries:
+            applied = self.execute(me, queue.entries.popleft())
+            self.feed(me, applied)
+        queue.is_executing = False
         self.after(me, ready)
+
+    def _targets(self, sender: int, peer_number: int) -> list[int]:
+        """The replicas that an engine means when it sends to this peer."""
+        peers = self.known_to(sender)
+        if peer_number == EVERYONE:
+            return peers
+        if peer_number >= len(peers):
+            return [peer_number]  # a learner that exists only in the test
+        return [peers[peer_number]]
 
     def execute(self, me: int, entry: Entry) -> Applied:
         """Record what a member executes, and return the input that notifies its engine."""
         batch = decode_batch(entry.body)
         for envelope in batch.envelopes:
             body = msgspec.msgpack.decode(envelope.body, type=EnvelopeBody)
-            for op in body.operations:
-                assert isinstance(op, PutRequest)
-                self.executed[me].append((entry.header.index, op.value))
+            for operation in body.operations:
+                assert isinstance(operation, PutRequest)
+                self.executed[me].append((entry.header.index, operation.value))
+
         index = entry.header.index
         settings = self.replicas[me].record.settings
         size_bytes = self.bytes_since_checkpoint.get(index - 1, 0) + len(entry.body)
         is_large = size_bytes >= checkpoint_bytes(settings.quota_bytes)
-        due = is_large or index % settings.checkpoint_interval == 0
-        self.bytes_since_checkpoint[index] = 0 if due else size_bytes
-        return Applied(index, self.state(me) if due else None, has_garbage=self.has_garbage(index))
+        is_checkpoint = is_large or index % settings.checkpoint_interval == 0
+        self.bytes_since_checkpoint[index] = 0 if is_checkpoint else size_bytes
+        state = self.state(me) if is_checkpoint else None
+        return Applied(index, state, has_garbage=self.has_garbage(index))
 
     def after(self, me: int, ready: Ready) -> None:
-        """Handle an engine's other effects."""
+        """A hook for subclasses that handle an engine's other effects."""
 
     def state(self, me: int) -> bytes:
         """The digest of what a member has executed. Only the start of a large value counts."""
@@ -416,16 +476,19 @@ class Conversation:
     def _transcribe(self, me: int, ready: Ready) -> None:
         for record in ready.persist:
             self.transcript.append(f"{me}: persist {describe_record(record)}")
-        for out in ready.send:
-            if not is_heartbeat(out.message):
-                to = "all" if out.to == EVERYONE else str(out.to)
-                self.transcript.append(f"{me}: -> {to} {describe(out.message)}")
+        for outbound in ready.send:
+            if not is_heartbeat(outbound.message):
+                to = "all" if outbound.to == EVERYONE else str(outbound.to)
+                self.transcript.append(f"{me}: -> {to} {describe(outbound.message)}")
         for entry in ready.apply:
             self.transcript.append(f"{me}: execute {describe_header(entry.header)}")
         for read in ready.reads:
             where = "the log" if read.index is None else f"i{read.index}"
             self.transcript.append(f"{me}: read at {where}")
         self.transcript += [f"{me}: {describe_event(event)}" for event in ready.events]
+
+
+# --- the transcript: v is a view or term, i an index, e an epoch ---------------------------------
 
 
 def describe_header(header: EntryHeader) -> str:
@@ -443,8 +506,8 @@ def describe(message: PeerMessage) -> str:
             prepared = describe_header(message.prepared.header) if message.prepared else "none"
             return f"{name} v{message.view} log {len(message.log)} prepared {prepared}"
         case NewView(election, first):
-            by = ",".join(str(change.member) for change in election.changes)
-            return f"{name} by {by} first {describe_header(first.header)}"
+            voters = ",".join(str(change.member) for change in election.changes)
+            return f"{name} by {voters} first {describe_header(first.header)}"
         case Forward(envelopes):
             return f"{name} {len(envelopes)}"
         case Fetch(_, start):
@@ -453,7 +516,7 @@ def describe(message: PeerMessage) -> str:
             return f"{name} {len(entries)} to {certificate.kind} {certificate.header.index}"
         case Equivocation(first, second):
             return f"{name} {describe_header(first)} / {describe_header(second)}"
-    return describe_raft(message) or name + describe_ending(message)
+    return describe_raft(message) or name + describe_epoch_change(message)
 
 
 def describe_raft(message: PeerMessage) -> str:
@@ -474,31 +537,37 @@ def describe_raft(message: PeerMessage) -> str:
     return ""
 
 
-def describe_ending(message: PeerMessage) -> str:
+def describe_epoch_change(message: PeerMessage) -> str:
     match message:
         case Seal():
             return f" e{message.epoch} log {len(message.log)} {type(message.trigger).__name__}"
         case SlotProposal():
-            by = ",".join(str(seal.member) for seal in message.value.seals)
-            return f" v{message.view} {message.value.record.hash().hex()[:4]} from {by}"
+            sealers = ",".join(str(seal.member) for seal in message.value.seals)
+            return f" v{message.view} {message.value.record.hash().hex()[:4]} from {sealers}"
         case SlotVote():
             return f" {message.phase} v{message.view} {message.value.hex()[:4]}"
         case SlotChange():
             return f" v{message.view} {'prepared' if message.prepared else 'nothing'}"
         case RecordsPage(records):
-            return f" {' '.join(describe_epoch(one) for one in records)}"
+            return f" {' '.join(describe_epoch(certified) for certified in records)}"
         case EpochReady() | SwitchRequest() | Panic():
             return f" e{message.epoch} of {message.member}"
     return ""
 
 
 def describe_epoch(certified: CertifiedRecord) -> str:
-    r = certified.record
-    return f"e{r.epoch} {r.protocol} start {r.start_index} leader {r.leader} barred {r.barred}"
+    record = certified.record
+    return (
+        f"e{record.epoch} {record.protocol} start {record.start_index} "
+        f"leader {record.leader} barred {record.barred}"
+    )
 
 
 def describe_append(message: Append) -> str:
-    attachments = [f"{c.kind} {describe_header(c.header)}" for c in message.certificates]
+    attachments = [
+        f"{certificate.kind} {describe_header(certificate.header)}"
+        for certificate in message.certificates
+    ]
     attachments += [f"election v{election.view}" for election in message.elections]
     entries = [describe_header(entry.header) for entry in message.entries]
     words = [f"Append v{message.term}", *entries]
@@ -528,9 +597,12 @@ def describe_event(event: object) -> str:
     name = type(event).__name__
     if isinstance(event, EpochEntered):
         return f"{name} {describe_epoch(event.certified)} me={event.me}"
-    fields = {f: getattr(event, f) for f in event.__slots__ if f not in {"evidence", "state"}}  # type: ignore[attr-defined]
-    details = " ".join(f"{key}={value}" for key, value in fields.items())
+    names = [slot for slot in event.__slots__ if slot not in {"evidence", "state"}]  # type: ignore[attr-defined]
+    details = " ".join(f"{slot}={getattr(event, slot)}" for slot in names)
     return f"{name} {details}"
+
+
+# --- traces --------------------------------------------------------------------------------------
 
 
 def replay(text: str) -> str:
@@ -539,8 +611,8 @@ def replay(text: str) -> str:
     blocks: list[str] = []
     for block in text.strip().split("\n\n"):
         lines = block.split("\n")
-        at = lines.index("----") if "----" in lines else len(lines)
-        commands = lines[:at]
+        separator = lines.index("----") if "----" in lines else len(lines)
+        commands = lines[:separator]
         talk.transcript.clear()
         for command in commands:
             if not command.startswith("#"):
@@ -553,15 +625,15 @@ def run(talk: Conversation, command: str) -> Conversation:
     """Run one command of a trace."""
     name, *words = shlex.split(command)
     options = dict(_options(words))
-    plain = [word for word in words if "=" not in word]
+    arguments = [word for word in words if "=" not in word]
     if name == "cluster":
-        return Conversation(
-            **{key: int(v) if v.isdecimal() else v for key, v in options.items()}  # type: ignore[arg-type]
-        )
+        settings = {key: int(text) if text.isdecimal() else text for key, text in options.items()}
+        return Conversation(**settings)  # type: ignore[arg-type]
     if name == "submit":
         for key, value in options.items():
-            talk.submit(int(plain[0]), key, value)
+            talk.submit(int(arguments[0]), key, value)
         return talk
+
     actions: dict[str, Callable[..., None]] = {
         "deliver": talk.deliver,
         "wait": talk.wait,
@@ -576,7 +648,7 @@ def run(talk: Conversation, command: str) -> Conversation:
         "join": talk.join,
         "alarm": talk.alarm,
     }
-    actions[name](*map(int, plain))
+    actions[name](*map(int, arguments))
     return talk
 
 

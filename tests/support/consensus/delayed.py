@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import NamedTuple
+
 from dwcp_runtime.wire.peer import PeerMessage
 from support.consensus.conversation import Conversation
 
 
-class DelayedConversation(Conversation):
-    """A conversation over links with a one-way delay, in ms."""
+class DelayedMessage(NamedTuple):
+    due_ms: int
+    source: int
+    target: int
+    message: PeerMessage
 
-    delay_ms = 0
+
+class DelayedConversation(Conversation):
+    """A conversation whose links have a one-way delay of `delay_ms`."""
+
+    waiting: Sequence[DelayedMessage] = ()
 
     def deliver(self) -> None:
-        waiting: list[tuple[int, int, int, PeerMessage]] = getattr(self, "waiting", [])
-        waiting += [(self.now_ms + self.delay_ms, s, t, m) for s, t, m in self.step()]
-        due = [item for item in waiting if item[0] <= self.now_ms]
-        self.waiting = [item for item in waiting if item[0] > self.now_ms]
+        in_flight = list(self.waiting)
+        for source, target, message in self.step():
+            in_flight.append(DelayedMessage(self.now_ms + self.delay_ms, source, target, message))
+        due = [delayed for delayed in in_flight if delayed.due_ms <= self.now_ms]
+        self.waiting = [delayed for delayed in in_flight if delayed.due_ms > self.now_ms]
         for _, source, target, message in due:
             if (source, target) not in self.cut:
                 self.receive(target, source, message)

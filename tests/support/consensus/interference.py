@@ -80,14 +80,15 @@ class Interference:
 
     def run(self) -> None:
         """Run until every message kind has had its share of mutated frames."""
-        brings: dict[Script, set[str]] = {script: set(KINDS) for script in SCRIPTS}
+        kinds_by_script: dict[Script, set[str]] = {script: set(KINDS) for script in SCRIPTS}
         for _ in range(RUNS_MAX):
             wanted = {kind for kind in KINDS if self.tally.room(kind) > 0}
             if not wanted:
                 return
             for script in SCRIPTS:
-                if brings[script] & wanted:
-                    self.heard = brings[script] = set()
+                if kinds_by_script[script] & wanted:
+                    self.heard = set()
+                    kinds_by_script[script] = self.heard  # `disturb` fills it
                     script(self.disturb)
             missing = sorted(KINDS - set(self.tally.counts))
             assert not missing, f"{missing} occur in no run: write one in {__name__}"
@@ -111,11 +112,14 @@ class Interference:
             changed = decode_message(frame)
         except msgspec.DecodeError:
             return "undecodable"
-        if has_same_meaning(changed, message) or is_changed_in_vain(engine, changed, message):
+        if has_same_meaning(changed, message) or only_unneeded_parts_changed(
+            engine, changed, message
+        ):
             return "same"
         if is_partly_valid(changed, message):
             check_partly_valid(engine, sender, changed, message)
             return "a part"
+
         before = observed(engine.status())
         ready = engine.step(FromPeer(sender, changed))
         assert observed(engine.status()) == before, changed
@@ -143,22 +147,24 @@ def has_same_meaning(changed: PeerMessage, message: PeerMessage) -> bool:
         return (
             (changed.index, changed.state) == (message.index, message.state)
             and changed.root in (b"", message.root)
-            and some_of(changed.pages, message.pages)
-            and some_of(changed.ranges, message.ranges)
+            and are_genuine(changed.pages, message.pages)
+            and are_genuine(changed.ranges, message.ranges)
         )
     if isinstance(changed, RecordsPage | EpochBound) and isinstance(
         message, RecordsPage | EpochBound
     ):
-        genuine = {one.record.hash() for one in message.records}
-        return any(one.record.hash() in genuine for one in changed.records)
+        genuine = {certified.record.hash() for certified in message.records}
+        return any(certified.record.hash() in genuine for certified in changed.records)
     if isinstance(changed, Fork) and isinstance(message, Fork):  # a prefix is also a valid proof
-        shown = tuple(map(unsigned, changed.other))
-        part = tuple(map(unsigned, message.other[: len(shown)]))
-        return changed.first == message.first and shown == part
-    return meaning(changed) == meaning(message)
+        headers = tuple(map(unsigned, changed.other))
+        genuine_prefix = tuple(map(unsigned, message.other[: len(headers)]))
+        return changed.first == message.first and headers == genuine_prefix
+    return normalized(changed) == normalized(message)
 
 
-def is_changed_in_vain(engine: Replica, changed: PeerMessage, message: PeerMessage) -> bool:
+def only_unneeded_parts_changed(
+    engine: Replica, changed: PeerMessage, message: PeerMessage
+) -> bool:
     """True if an engine needs some parts of a state, and only the others were changed."""
     transfer = core_of(engine).execution.transfer
     if transfer is None or not isinstance(changed, StateChunk):
@@ -167,12 +173,12 @@ def is_changed_in_vain(engine: Replica, changed: PeerMessage, message: PeerMessa
     return bool(needed.root or needed.pages or needed.ranges) and has_same_meaning(needed, message)
 
 
-def some_of(parts: tuple[object, ...], genuine: tuple[object, ...]) -> bool:
+def are_genuine(parts: tuple[object, ...], genuine: tuple[object, ...]) -> bool:
     """True if all parts are genuine and none is repeated."""
     return len(set(parts)) == len(parts) and set(parts) <= set(genuine)
 
 
-def meaning(message: PeerMessage) -> PeerMessage:
+def normalized(message: PeerMessage) -> PeerMessage:
     """Normalize a message. A vote identifies an entry by its hash, which does not cover the
     signature of the echoed header."""
     match message:
@@ -191,19 +197,25 @@ def meaning(message: PeerMessage) -> PeerMessage:
             approvals = sorted(set(message.approvals), key=repr)
             return msgspec.structs.replace(message, approvals=tuple(approvals))
         case SwitchProof():
-            return msgspec.structs.replace(message, certificate=in_order(message.certificate))
+            return msgspec.structs.replace(
+                message, certificate=with_sorted_votes(message.certificate)
+            )
         case History() if message.certificate is not None:
-            return msgspec.structs.replace(message, certificate=in_order(message.certificate))
+            return msgspec.structs.replace(
+                message, certificate=with_sorted_votes(message.certificate)
+            )
         case Entries():  # each election certificate is validated separately
             return msgspec.structs.replace(
-                message, elections=(), certificate=in_order(message.certificate)
+                message, elections=(), certificate=with_sorted_votes(message.certificate)
             )
         case StableCheckpoint():
-            return msgspec.structs.replace(message, certificate=in_order(message.certificate))
+            return msgspec.structs.replace(
+                message, certificate=with_sorted_votes(message.certificate)
+            )
     return message
 
 
-def in_order(certificate: Certificate) -> Certificate:
+def with_sorted_votes(certificate: Certificate) -> Certificate:
     """The order of votes does not matter."""
     votes = sorted(certificate.votes, key=lambda vote: vote.member)
     return msgspec.structs.replace(certificate, votes=tuple(votes))
@@ -241,9 +253,9 @@ def tap(talk: Conversation, hear: Hear) -> None:
     receive = talk.receive
 
     def tapped(member: int, sender: int, message: PeerMessage) -> None:
-        place = talk.place_of(member, sender)
-        if place is not None:
-            hear(talk.replicas[member], place, message)
+        peer_number = talk.place_of(member, sender)
+        if peer_number is not None:
+            hear(talk.replicas[member], peer_number, message)
         receive(member, sender, message)
 
     talk.receive = tapped  # type: ignore[method-assign]
@@ -254,17 +266,20 @@ def silence_and_catch_up(hear: Hear) -> None:
     talk = cluster(hear, 2)
     talk.submit(2, "a", "1")
     talk.deliver()
+
     talk.isolate(0)
     talk.submit(0, "x", "lost")
     talk.submit(1, "d", "2")
     talk.wait(2000)
+
     talk.cut.clear()
     talk.wait(2000)
+
     talk.hand_over(1)
     talk.deliver()
     talk.submit(3, "e", "3")
     talk.wait(3000)
-    all_have(talk, [b"1", b"2", b"lost", b"3"])
+    assert_all_executed(talk, [b"1", b"2", b"lost", b"3"])
 
 
 def a_large_request_is_offered(hear: Hear) -> None:
@@ -272,7 +287,7 @@ def a_large_request_is_offered(hear: Hear) -> None:
     talk = cluster(hear, 2)
     talk.submit(1, "a", "x" * 20_000)
     talk.deliver()
-    all_have(talk, [b"x" * 20_000])
+    assert_all_executed(talk, [b"x" * 20_000])
 
 
 def a_body_is_missing(hear: Hear) -> None:
@@ -280,14 +295,16 @@ def a_body_is_missing(hear: Hear) -> None:
     talk = cluster(hear, 2)
     talk.submit(0, "a", "1")
     talk.deliver()
+
     talk.cut.add((0, 1))
     talk.submit(0, "b", "2")
     talk.deliver_once()
     talk.isolate(0)
     talk.wait(2000)
+
     talk.cut.clear()
     talk.wait(2000)
-    all_have(talk, [b"1", b"2"])
+    assert_all_executed(talk, [b"1", b"2"])
 
 
 def elections_are_missing(hear: Hear) -> None:
@@ -295,6 +312,7 @@ def elections_are_missing(hear: Hear) -> None:
     talk = cluster(hear, 100)
     talk.submit(0, "a", "1")
     talk.deliver()
+
     talk.isolate(3)
     talk.hand_over(0)
     talk.deliver()
@@ -304,12 +322,13 @@ def elections_are_missing(hear: Hear) -> None:
     talk.deliver()
     talk.submit(2, "c", "3")
     talk.deliver()
+
     talk.cut.clear()
     talk.hand_over(2)
     talk.deliver()
     talk.submit(3, "d", "4")
     talk.wait(2000)
-    all_have(talk, [b"1", b"2", b"3", b"4"])
+    assert_all_executed(talk, [b"1", b"2", b"3", b"4"])
 
 
 def a_primary_equivocates(hear: Hear) -> None:
@@ -321,8 +340,8 @@ def a_primary_equivocates(hear: Hear) -> None:
     talk.deliver()
     talk.submit(1, "b", "2")
     talk.wait(3000)
-    all_have(talk, [b"1", b"2"])
-    assert all(0 in {e.member for e in r.status().evidence} for r in talk.replicas[1:])
+    assert_all_executed(talk, [b"1", b"2"])
+    assert all(0 in convicted_by(replica) for replica in talk.replicas[1:])
 
 
 def a_backup_votes_twice(hear: Hear) -> None:
@@ -330,16 +349,19 @@ def a_backup_votes_twice(hear: Hear) -> None:
     talk = cluster(hear, 4)
     talk.submit(0, "a", "1")
     talk.deliver()
+
     first = header_of(talk, 1)
     second = msgspec.structs.replace(first, batch=bytes(32))
     scope = scope_of(talk.genesis, talk.genesis)
-    sigs = [talk.signers[3].sign(vote_signing_bytes(scope, "commit", h)) for h in (first, second)]
-    talk.receive(1, 2, DoubleVote("commit", 3, first, b"", sigs[0], second, b"", sigs[1]))
+    first_sig = talk.signers[3].sign(vote_signing_bytes(scope, "commit", first))
+    second_sig = talk.signers[3].sign(vote_signing_bytes(scope, "commit", second))
+    talk.receive(1, 2, DoubleVote("commit", 3, first, b"", first_sig, second, b"", second_sig))
     talk.deliver()
+
     talk.submit(1, "b", "2")
     talk.wait(1000)
-    all_have(talk, [b"1", b"2"])
-    assert all(3 in {e.member for e in r.status().evidence} for r in talk.replicas[:3])
+    assert_all_executed(talk, [b"1", b"2"])
+    assert all(3 in convicted_by(replica) for replica in talk.replicas[:3])
 
 
 def a_member_forges_an_answer(hear: Hear) -> None:
@@ -348,7 +370,7 @@ def a_member_forges_an_answer(hear: Hear) -> None:
     talk.receive(1, 2, accusation(talk.genesis, talk.signers[3], talk.signers[:2]))
     talk.deliver()
     for replica in talk.replicas:
-        assert [found.member for found in replica.status().evidence] == [3]
+        assert [proof.member for proof in replica.status().evidence] == [3]
 
 
 def a_state_is_fetched(hear: Hear) -> None:
@@ -359,17 +381,17 @@ def a_state_is_fetched(hear: Hear) -> None:
         setting = Setting(4, 60, 2, {}, (cut,), Link(1, 3))
         sim = Simulation(replace(setting.scenario(seed), real=False))
         for host in sim.hosts:
-            heard_by(sim, host, hear, heard)
+            tap_host(sim, host, hear, heard)
         report = sim.run()
         assert report.operations == 60
         for host in sim.hosts:  # the request of a member that has lost its state
             hear(host.core, (host.me + 1) % 4, FetchCheckpoint(0))
         if {"FetchState", "StateChunk", "StableCheckpoint"} <= heard:
             return
-    raise AssertionError(f"no state was fetched in so many runs: {sorted(heard)}")
+    raise AssertionError(f"no state was fetched in any run: {sorted(heard)}")
 
 
-def heard_by(sim: Simulation, host: Host, hear: Hear, heard: set[str]) -> None:
+def tap_host(sim: Simulation, host: Host, hear: Hear, heard: set[str]) -> None:
     """Pass every message that this host receives to `hear`."""
     receive = host.receive
 
@@ -377,9 +399,9 @@ def heard_by(sim: Simulation, host: Host, hear: Hear, heard: set[str]) -> None:
         assert not isinstance(frame, bytes), "only runs with real signatures encode"
         if host.up:
             heard.add(type(frame).__name__)
-            place = host.places.get(sender)
-            assert place is not None
-            hear(host.core, place, frame)
+            peer_number = host.places.get(sender)
+            assert peer_number is not None
+            hear(host.core, peer_number, frame)
         receive(sender, frame)
 
     host.receive = tapped  # type: ignore[method-assign]
@@ -390,12 +412,15 @@ def raft_changes_leaders(hear: Hear) -> None:
     talk = cluster(hear, 100, "raft")
     talk.submit(2, "a", "1")
     talk.deliver()
+
     talk.isolate(0)
     talk.submit(0, "x", "lost")
     talk.submit(1, "d", "2")
     talk.wait(2000)
+
     talk.cut.clear()
     talk.wait(2000)
+
     talk.hand_over(talk.core(1).view.primary)
     talk.deliver()
     talk.submit(3, "e", "3")
@@ -409,25 +434,29 @@ def epochs_follow_each_other(hear: Hear) -> None:
     talk = cluster(hear, 2)
     talk.submit(0, "a", "1")
     talk.wait(200)
+
     talk.order([0, 1, 2, 3])
     deliver_without_proposals(talk, 2, votes=False)
     talk.crash(1)  # so that in the next view, member 2 must propose a value it never saw
     talk.wait(2000)
     talk.restart(1)
     talk.wait(1000)
+
     for member in (2, 3):
         talk.feed(member, Alarm())
     deliver_without_proposals(talk, 0, votes=True)
     talk.wait(300)
+
     talk.crash(3)  # it leads the slot of epoch 3
     talk.order([0, 1, 2, 3])
     talk.wait(3000)
     talk.restart(3)
     talk.wait(1500)
+
     talk.submit(2, "b", "2")
     talk.wait(2000)
-    all_have(talk, [b"1", b"2"])
-    assert {r.status().epoch for r in talk.replicas} == {3}
+    assert_all_executed(talk, [b"1", b"2"])
+    assert {replica.status().epoch for replica in talk.replicas} == {3}
 
 
 def deliver_without_proposals(talk: Conversation, member: int, *, votes: bool) -> None:
@@ -448,12 +477,13 @@ def a_new_member_joins(hear: Hear) -> None:
         talk.wait(200)
         talk.order([0, 1, 2, 3])
         talk.wait(300)
+
     newcomer = talk.join()
     talk.order([0, 1, 2, newcomer])
     talk.wait(2000)
     talk.submit(1, "b", "2")
     talk.wait(1000)
-    all_have(talk, [b"0", b"1", b"2"])
+    assert_all_executed(talk, [b"0", b"1", b"2"])
     assert talk.replicas[newcomer].status().me == 3
 
 
@@ -462,15 +492,18 @@ def the_clients_change(hear: Hear) -> None:
     talk = cluster(hear, 2)
     talk.submit(0, "a", "1")
     talk.deliver()
+
     names = {client.name: client.key for client in talk.genesis.clients}
     chain = RecordChain(talk.genesis, talk.verifier)
     order = clients_order(chain, names | {"guest": bytes(range(32))}, talk.admin)
     talk.feed(0, Order(order))
     talk.wait(1000)
+
     talk.submit(1, "b", "2")
     talk.wait(1000)
-    all_have(talk, [b"1", b"2"])
-    assert all("guest" in {c.name for c in r.record.clients} for r in talk.replicas)
+    assert_all_executed(talk, [b"1", b"2"])
+    for replica in talk.replicas:
+        assert "guest" in {client.name for client in replica.record.clients}
 
 
 def the_settings_change(hear: Hear) -> None:
@@ -478,15 +511,17 @@ def the_settings_change(hear: Hear) -> None:
     talk = cluster(hear, 2)
     talk.submit(0, "a", "1")
     talk.deliver()
+
     names = {client.name: client.key for client in talk.genesis.clients}
     chain = RecordChain(talk.genesis, talk.verifier)
     settings = msgspec.structs.replace(talk.genesis.settings, checkpoint_interval=3)
     talk.feed(0, Order(settings_order(chain, names, talk.admin, settings, "raft")))
     talk.wait(1000)
+
     talk.submit(1, "b", "2")
     talk.wait(1000)
-    all_have(talk, [b"1", b"2"])
-    assert {r.record.protocol for r in talk.replicas} == {"raft"}
+    assert_all_executed(talk, [b"1", b"2"])
+    assert {replica.record.protocol for replica in talk.replicas} == {"raft"}
 
 
 def a_tail_is_lost(hear: Hear) -> None:
@@ -494,14 +529,16 @@ def a_tail_is_lost(hear: Hear) -> None:
     talk = cluster(hear, 2)
     talk.submit(0, "a", "1")
     talk.deliver()
+
     talk.damaged[3] = "damaged tail"
     talk.records[3].pop()
     talk.restart(3)
     talk.wait(2000)
     assert talk.replicas[3].status().mute is None
+
     talk.submit(1, "b", "2")
     talk.wait(1000)
-    all_have(talk, [b"1", b"2"])
+    assert_all_executed(talk, [b"1", b"2"])
 
 
 def a_view_starts_twice(hear: Hear) -> None:
@@ -510,12 +547,13 @@ def a_view_starts_twice(hear: Hear) -> None:
     for value in range(3):
         talk.submit(0, "a", str(value))
         talk.deliver()
+
     chain = tuple(header_of(talk, index) for index in (1, 2, 3))
-    other = signed_again(talk, chain[0], 0, batch=bytes(32))
-    talk.receive(2, 3, Fork(other, chain))
+    conflicting = signed_again(talk, chain[0], 0, batch=bytes(32))
+    talk.receive(2, 3, Fork(conflicting, chain))
     talk.wait(1000)
-    all_have(talk, [b"0", b"1", b"2"])
-    assert {r.status().record.barred for r in talk.replicas} == {(0,)}
+    assert_all_executed(talk, [b"0", b"1", b"2"])
+    assert {replica.status().record.barred for replica in talk.replicas} == {(0,)}
 
 
 def a_site_is_evicted(hear: Hear) -> None:
@@ -535,7 +573,7 @@ def the_version_rises(hear: Hear) -> None:
             talk.supported[member] = CLUSTER_VERSION + 1
             talk.restart(member)
         talk.wait(2000)
-    assert {r.record.version for r in talk.replicas} == {CLUSTER_VERSION + 1}
+    assert {replica.record.version for replica in talk.replicas} == {CLUSTER_VERSION + 1}
 
 
 SCRIPTS = (
@@ -559,12 +597,21 @@ SCRIPTS = (
 )
 
 
+def convicted_by(replica: Replica) -> set[int]:
+    """The members against which a replica has evidence."""
+    return {proof.member for proof in replica.status().evidence}
+
+
 def header_of(talk: Conversation, index: int) -> EntryHeader:
     """A header that the primary has signed, from a member's disk."""
     entries = [getattr(record, "entry", None) for record in talk.records[1]]
-    return next(e.header for e in entries if e is not None and e.header.index == index)
+    return next(
+        entry.header for entry in entries if entry is not None and entry.header.index == index
+    )
 
 
-def all_have(talk: Conversation, values: list[bytes]) -> None:
-    done = [talk.values(member) for member in range(talk.n)]
-    assert done == [values] * talk.n, f"the mutated messages changed what was executed: {done}"
+def assert_all_executed(talk: Conversation, values: list[bytes]) -> None:
+    executed = [talk.values(member) for member in range(talk.n)]
+    assert executed == [values] * talk.n, (
+        f"the mutated messages changed what was executed: {executed}"
+    )

@@ -30,8 +30,8 @@ from support.consensus.stateful import Stateful
 
 FAILURES_MAX = 10
 ROUNDS = 12
-BEATS_MAX = 4
-"""Bursts before one delivery."""
+BURSTS_MAX = 4
+"""How many bursts of messages the liar may send before one delivery."""
 
 
 class FloodedConversation(Stateful):
@@ -48,13 +48,13 @@ class FloodedConversation(Stateful):
         )
         context = Context(self.genesis, self.liar, self.signers[self.liar], self.draw)
         self.improviser = Improvise(context)
-        self.improviser.join(self._speak, lambda _: None, cast(World, _NoWorld()))
+        self.improviser.join(self._send_as_liar, lambda _: None, cast(World, _NoWorld()))
 
     @property
     def honest(self) -> list[int]:
         return [member for member in range(self.n) if member != self.liar]
 
-    def _speak(self, out: Outbound) -> None:
+    def _send_as_liar(self, out: Outbound) -> None:
         targets = self.honest if out.to == EVERYONE else [out.to]
         with suppress(msgspec.DecodeError, OverflowError):  # only messages that the decoder accepts
             message = decode_message(encode_message(out.message))
@@ -67,7 +67,7 @@ class FloodedConversation(Stateful):
             if record != improviser.record:
                 improviser.enter(record)
             if len(self.inbox) < 500:
-                for _ in range(self.draw.randint(0, BEATS_MAX)):
+                for _ in range(self.draw.randint(0, BURSTS_MAX)):
                     improviser.on_timer()
         super().deliver_once()
 
@@ -97,7 +97,7 @@ class FloodedConversation(Stateful):
             case 2 if not self.down:
                 self.crash(member)
             case 3:
-                self._all_up()
+                self._restart_crashed()
             case 4:
                 self.alarm(member)
             case 5:
@@ -111,7 +111,7 @@ class FloodedConversation(Stateful):
             protocol = self.draw.choice(("pbft", "raft"))
             Conversation.order(self, [0, 1, 2, 3], to, protocol)
 
-    def _all_up(self) -> None:
+    def _restart_crashed(self) -> None:
         for member in sorted(self.down):
             self.restart(member)
 
@@ -123,14 +123,16 @@ class FloodedConversation(Stateful):
             self.put(number, number + 3, b"%d" % number)
             self.wait(self.draw.choice((50, 100, 600)))
             self.check()
+
         self.cut.clear()
-        self._all_up()
+        self._restart_crashed()
         for _ in range(100):
             self.wait(1000)
             self.check()
-            if len({self.replicas[m].status().applied for m in self.honest}) == 1:
+            applied = {self.replicas[member].status().applied for member in self.honest}
+            if len(applied) == 1:
                 return
-        raise AssertionError(f"no progress: {[r.status() for r in self.replicas]}")
+        raise AssertionError(f"no progress: {[replica.status() for replica in self.replicas]}")
 
     def check(self) -> None:
         """No honest member has stopped or been convicted."""
@@ -163,15 +165,17 @@ def main(seconds: float, seed: int | None, first: int | None) -> None:
         FloodedConversation(seed).run()
         return
     until_s = time.monotonic() + seconds
-    first = secrets.randbits(32) if first is None else first
-    count = failures = 0
+    if first is None:
+        first = secrets.randbits(32)
+    count = 0
+    failures = 0
     while time.monotonic() < until_s and failures < FAILURES_MAX:
         try:
             FloodedConversation(first + count).run()
-        except Exception as broken:  # noqa: BLE001 - whatever it is, it would stop a process
+        except Exception as error:  # noqa: BLE001 - whatever it is, it would stop a process
             failures += 1
-            where = traceback.extract_tb(broken.__traceback__)[-1]
-            click.echo(f"{type(broken).__name__} {where.name}: {str(broken)[:300]}")
+            frame = traceback.extract_tb(error.__traceback__)[-1]
+            click.echo(f"{type(error).__name__} {frame.name}: {str(error)[:300]}")
             click.echo(f"  replay: {replay(first + count)}")
         count += 1
     click.echo(f"{count} conversations from seed {first} on, {failures} failures")

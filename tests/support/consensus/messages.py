@@ -25,14 +25,14 @@ def final_run(talk: Conversation) -> Entries:
         elif isinstance(record, CertificateRecord) and record.certificate.kind == "commit":
             final = record.certificate
     assert final is not None
-    shown = [entries[index] for index in sorted(entries) if index <= final.header.index]
-    return Entries(tuple(shown), (), final, ())
+    final_entries = [entries[index] for index in sorted(entries) if index <= final.header.index]
+    return Entries(tuple(final_entries), (), final, ())
 
 
 def equivocation(talk: Conversation) -> Equivocation:
     """Two headers of the genesis leader at index 1."""
     entries = [getattr(record, "entry", None) for record in talk.records[1]]
-    first = next(e.header for e in entries if e is not None and e.header.index == 1)
+    first = next(entry.header for entry in entries if entry is not None and entry.header.index == 1)
     return Equivocation(first, signed_again(talk, first, 0, batch=bytes(32)))
 
 

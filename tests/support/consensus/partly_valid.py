@@ -27,7 +27,7 @@ def is_partly_valid(changed: PeerMessage, message: PeerMessage) -> bool:
         elected = {election.digest() for election in changed.elections}
         return (
             bool(set(changed.entries) & set(message.entries))
-            or any(is_part(one, genuine) for one, genuine in certified)
+            or any(is_part(certificate, genuine) for certificate, genuine in certified)
             or any(election.digest() in elected for election in message.elections)
         )
     if isinstance(changed, VoteRequest) and isinstance(message, VoteRequest):
@@ -35,39 +35,38 @@ def is_partly_valid(changed: PeerMessage, message: PeerMessage) -> bool:
     return isinstance(changed, PreVote) and changed.granted
 
 
-def is_part(one: Certificate, genuine: Certificate) -> bool:
+def is_part(certificate: Certificate, genuine: Certificate) -> bool:
     """True if this is the genuine certificate with a subset of its votes."""
-    votes = set(one.votes)
-    return votes <= set(genuine.votes) and msgspec.structs.replace(one, votes=()) == (
-        msgspec.structs.replace(genuine, votes=())
-    )
+    has_genuine_votes = set(certificate.votes) <= set(genuine.votes)
+    with_all_votes = msgspec.structs.replace(certificate, votes=genuine.votes)
+    return has_genuine_votes and with_all_votes == genuine
 
 
 def check_partly_valid(
     engine: Replica, sender: int, changed: PeerMessage, message: PeerMessage
 ) -> None:
     """Assert that a mutated message does not make an engine do anything forbidden."""
-    part = copy.deepcopy(engine)
-    before = part.status()
-    did = part.step(FromPeer(sender, changed))
-    assert part.status().halted is None, changed
+    tested = copy.deepcopy(engine)
+    before = tested.status()
+    effects = tested.step(FromPeer(sender, changed))
+    assert tested.status().halted is None, changed
     if isinstance(changed, Append):
-        whole = copy.deepcopy(engine)
-        would = whole.step(FromPeer(sender, message))
-        assert done(did) <= done(would), changed
-        assert part.status().final <= whole.status().final, changed
-        assert part.status().view in (before.view, whole.status().view), changed
+        reference = copy.deepcopy(engine)
+        genuine_effects = reference.step(FromPeer(sender, message))
+        assert persisted_or_executed(effects) <= persisted_or_executed(genuine_effects), changed
+        assert tested.status().final <= reference.status().final, changed
+        assert tested.status().view in (before.view, reference.status().view), changed
         return
-    assert not did.apply, changed
-    assert all(isinstance(record, TermRecord) for record in did.persist), changed
-    assert (part.status().last, part.status().final) == (before.last, before.final), changed
+    assert not effects.apply, changed
+    assert all(isinstance(record, TermRecord) for record in effects.persist), changed
+    assert (tested.status().last, tested.status().final) == (before.last, before.final), changed
     if isinstance(changed, VoteRequest):
-        for record in did.persist:
+        for record in effects.persist:
             assert isinstance(record, TermRecord), "checked above"
             check_vote_matches_request(engine, changed, record)
     else:
         assert isinstance(changed, PreVote), "no other message can be partly valid"
-        assert not did.persist or changed.term == part.status().view, changed
+        assert not effects.persist or changed.term == tested.status().view, changed
 
 
 def check_vote_matches_request(engine: Replica, request: VoteRequest, record: TermRecord) -> None:
@@ -82,13 +81,13 @@ def check_vote_matches_request(engine: Replica, request: VoteRequest, record: Te
         tip = request.log[-1]
         assert (vote.last_term, vote.last_index) == (tip.term, tip.index), request
         assert vote.last_hash == tip.hash(), request
-    mine = core_of(engine).log.tip
-    assert (vote.last_term, vote.last_index) >= (mine.term, mine.index), request
+    own_tip = core_of(engine).log.tip
+    assert (vote.last_term, vote.last_index) >= (own_tip.term, own_tip.index), request
 
 
-def done(ready: Ready) -> set[bytes]:
+def persisted_or_executed(ready: Ready) -> set[bytes]:
     """The contents of everything that is persisted and executed."""
-    prints = Fingerprints()
-    return {prints.of(record) for record in ready.persist} | {
-        prints.of(entry.header) for entry in ready.apply
-    }
+    fingerprints = Fingerprints()
+    persisted = {fingerprints.of(record) for record in ready.persist}
+    executed = {fingerprints.of(entry.header) for entry in ready.apply}
+    return persisted | executed

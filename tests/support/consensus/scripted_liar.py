@@ -35,11 +35,12 @@ class ScriptedLiar(Conversation):
         self.scope = scope_of(self.genesis, self.genesis)
         self.heard: list[tuple[int, PeerMessage]] = []
         self.bodies: dict[bytes, bytes] = {}
-        self.lost: Callable[[int, int, PeerMessage], bool] = lambda s, t, m: False
+        self.lost: Callable[[int, int, PeerMessage], bool] = lambda *_: False
+        """Given a source, a target and a message, whether the network drops it."""
 
     @property
     def honest(self) -> list[int]:
-        return [m for m in range(self.n) if m != self.liar]
+        return [member for member in range(self.n) if member != self.liar]
 
     def deliver_once(self) -> None:
         for source, target, message in self.step():
@@ -48,9 +49,11 @@ class ScriptedLiar(Conversation):
             if target == self.liar:
                 self.heard.append((source, message))
                 if isinstance(message, FetchBodies):
-                    held = [self.bodies[b] for b in set(message.batches) if b in self.bodies]
-                    if held:
-                        self.receive(source, self.liar, Bodies(tuple(held)))
+                    bodies = [
+                        self.bodies[batch] for batch in set(message.batches) if batch in self.bodies
+                    ]
+                    if bodies:
+                        self.receive(source, self.liar, Bodies(tuple(bodies)))
             elif (source, target) not in self.cut and not self.down & {source, target}:
                 self.receive(target, source, message)
 
@@ -73,7 +76,11 @@ class ScriptedLiar(Conversation):
 
     def changes(self, view: int) -> dict[int, ViewChange]:
         """The other members' VIEW-CHANGEs for a view, as the liar received them."""
-        return {m.member: m for _, m in self.heard if isinstance(m, ViewChange) and m.view == view}
+        return {
+            message.member: message
+            for _, message in self.heard
+            if isinstance(message, ViewChange) and message.view == view
+        }
 
     def tell(self, targets: list[int], message: PeerMessage) -> None:
         for target in targets:
@@ -86,19 +93,18 @@ class ScriptedLiar(Conversation):
     def makes_progress(self, within_ms: int = 30_000) -> bool:
         """True when a request that every honest member has is executed by all of them."""
         envelope: Envelope = self.envelope("later", "later")
-        for member in self.honest:
-            if member not in self.down:
-                self.feed(member, Submit(envelope))
-        up = [m for m in self.honest if m not in self.down]
+        running = [member for member in self.honest if member not in self.down]
+        for member in running:
+            self.feed(member, Submit(envelope))
         for _ in range(0, within_ms, 500):
             self.wait(500)
-            if all(b"later" in self.values(m) for m in up):
+            if all(b"later" in self.values(member) for member in running):
                 return True
         return False
 
 
 def two_starts(stage: ScriptedLiar) -> tuple[NewView, NewView]:
-    """Two NEW-VIEWs for view 2, both valid: one from a short start, one from a longer."""
+    """Two valid NEW-VIEWs for view 2. One starts after a short log, and one after a long log."""
     stage.submit(0, "a", "1")
     stage.deliver()
     for key in "bcd":
@@ -106,13 +112,14 @@ def two_starts(stage: ScriptedLiar) -> tuple[NewView, NewView]:
     stage.step()  # these three proposals are lost
     stage.hand_over(0)
     stage.deliver()
+
     short = stage.log_of(2)
     long = stage.log_of(0)
     assert (len(short), len(long)) == (1, 4)
     changes = {**stage.changes(2), 1: stage.change(2, short)}
     new_views = []
     for members, log in (((1, 2, 3), short), ((0, 1, 2), long)):
-        election = ViewCertificate(0, 2, tuple(changes[m] for m in members))
+        election = ViewCertificate(0, 2, tuple(changes[member] for member in members))
         batch = Batch(stage.now_ms, ())
         new_views.append(NewView(election, stage.entry(2, len(log) + 1, log[-1].hash(), batch)))
     return new_views[0], new_views[1]

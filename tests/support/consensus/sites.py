@@ -50,7 +50,8 @@ class SitesConversation(Conversation):
         return self.replicas[0].clock_ms + VALID_MS
 
     def key(self, name: str) -> HashSigner:
-        self.verifier.know(signer := HashSigner(digest("site", name.encode())))
+        signer = HashSigner(digest("site", name.encode()))
+        self.verifier.know(signer)
         return signer
 
     def policy(self, version: int, names: Iterable[str] = SITES, **fields: Any) -> Policy:
@@ -80,6 +81,7 @@ class SitesConversation(Conversation):
     def listed(
         self, policy: Policy, site: str, replica: int, by: str = "", **fields: Any
     ) -> SiteList:
+        """A site's list with this replica as its member. `by` names another site as the signer."""
         unsigned = SiteList(
             site=site,
             policy=policy.hash(),
@@ -90,6 +92,7 @@ class SitesConversation(Conversation):
         return replace(unsigned, **fields).signed(self.genesis.hash(), self.key(by or site))
 
     def own(self, site: str, replica: int, **fields: Any) -> SitesOrder:
+        """An order in which a site changes only its own list."""
         return SitesOrder(self.current, (), (self.listed(self.current, site, replica, **fields),))
 
     def approved(
@@ -100,6 +103,7 @@ class SitesConversation(Conversation):
         by: str = "",
         **fields: Any,
     ) -> SitesOrder:
+        """An order for a new policy, with the approvals of `sites`."""
         fields = {
             "policy": policy.hash(),
             "current": self.current.hash(),
@@ -113,6 +117,7 @@ class SitesConversation(Conversation):
         return SitesOrder(policy, tuple(approvals), lists)
 
     def handover(self, admin: HashSigner) -> SitesOrder:
+        """The order with which the admin hands the cluster over to the sites."""
         policy = self.policy(1)
         genesis = self.genesis.hash()
         change = AdminChange(self.record.epoch + 1, NO_ADMIN, bytes(64), bytes(64))
@@ -135,5 +140,6 @@ class SitesConversation(Conversation):
         self.wait(wait_ms)
 
     def problem(self, order: SitesOrder, later_ms: int = 0) -> str:
+        """Why a member would refuse this order after `later_ms`. Empty if it would accept it."""
         stamp_ms = self.replicas[0].clock_ms + later_ms
         return order_problem(self.genesis.hash(), self.record, order, stamp_ms, self.verifier) or ""

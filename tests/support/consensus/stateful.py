@@ -40,7 +40,6 @@ class Stateful(Conversation):
         self.events: list[tuple[int, Event]] = []
         self.sent: list[tuple[int, int, PeerMessage]] = []
         super().__init__(n, interval, timeout_ms, protocol)
-        self.sequence = 0
 
     def _engine(self, me: int) -> Replica:
         store = Store(self.genesis, records=MemoryRecords(self.committed[me]))
@@ -90,19 +89,22 @@ class Stateful(Conversation):
 
     def order(self, envelope: Envelope) -> None:
         """Submit an envelope to a connected member, and deliver the resulting messages."""
-        cut = {member for pair in self.cut for member in pair if len(self.cut) > 1}
-        alone = {m for m in cut if all((m, o) in self.cut for o in range(self.n) if o != m)}
-        taker = next(m for m in range(self.n) if m not in self.down | alone)
-        self.feed(taker, Submit(envelope))
+        member = next(filter(self._is_reachable, range(self.n)))
+        self.feed(member, Submit(envelope))
         self.deliver()
+
+    def _is_reachable(self, member: int) -> bool:
+        links = {(member, peer) for peer in range(self.n) if peer != member}
+        is_isolated = bool(links) and links <= self.cut
+        return member not in self.down and not is_isolated
 
     def crash(self, member: int) -> None:
         """Stop a member, but keep its disk and the state that it had committed."""
         super().crash(member)
-        held = self.stores[member].storage
-        assert isinstance(held, MemoryRecords)
-        self.committed[member] = held.committed
-        self.due[member].clear()
+        storage = self.stores[member].storage
+        assert isinstance(storage, MemoryRecords)
+        self.committed[member] = storage.committed
+        self.apply_queues[member].entries.clear()
 
     def newest_checkpoint(self, member: int) -> int:
         """The index of the newest state that a member can serve."""
@@ -113,15 +115,17 @@ class Stateful(Conversation):
 
     def of(self, member: int, kind: type[Event]) -> list[Event]:
         """The events of one kind that a member's engine has emitted."""
-        return [event for who, event in self.events if who == member and isinstance(event, kind)]
+        return [
+            event for source, event in self.events if source == member and isinstance(event, kind)
+        ]
 
     # --- effects ---------------------------------------------------------------------------------
 
     def execute(self, me: int, entry: Entry) -> Applied:
         index = entry.header.index
         self.stores[me].apply(index, decode_batch(entry.body))
-        due = index % self.genesis.settings.checkpoint_interval == 0
-        state = self.checkpoints[me].checkpoint() if due else None
+        is_checkpoint = index % self.genesis.settings.checkpoint_interval == 0
+        state = self.checkpoints[me].checkpoint() if is_checkpoint else None
         return Applied(index, state, self.checkpoints[me].saved, self.stores[me].has_garbage)
 
     def after(self, me: int, ready: Ready) -> None:
@@ -143,7 +147,7 @@ class Stateful(Conversation):
 def left_behind(
     keys: int = 600, entries: int = 12, changed: int = 5, timeout_ms: int = 4000
 ) -> Stateful:
-    """Member 3 is away while the others write a lot and compact their logs. Then it returns."""
+    """A cluster whose member 3 is down, while the others have written and compacted their logs."""
     talk = Stateful(timeout_ms=timeout_ms)
     talk.open()
     for start in range(0, keys, 100):

@@ -31,9 +31,9 @@ async def take(
 ) -> bytes:
     genesis = cluster.running[place.name].genesis()
     assert genesis is not None
-    shown = permit(admin or cluster.operator.admin, genesis)
+    encoded_permit = permit(admin or cluster.operator.admin, genesis)
     url = f"{place.url}/dwcp/v1/backup" + ("" if after is None else f"?after={after}")
-    code, body, _ = await cluster.http.call("GET", url, DWCP_Permit=shown)
+    code, body, _ = await cluster.http.call("GET", url, DWCP_Permit=encoded_permit)
     assert code == 200, body
     return body
 

@@ -38,19 +38,19 @@ class Counts:
         self._count(Replica, "step", "steps", lambda _replica, event: not isinstance(event, Tick))
         check = Ed25519Verifier.check
 
-        def checked(*question: bytes) -> bool:
+        def checked(*arguments: bytes) -> bool:
             self.now["checked"] += 1
-            return check(*question)
+            return check(*arguments)
 
         patches.setattr(Ed25519Verifier, "check", staticmethod(checked))
 
     def _count(
-        self, owner: Any, name: str, what: str, how_many: Callable[..., int] = lambda *_: 1
+        self, owner: Any, name: str, counter: str, how_many: Callable[..., int] = lambda *_: 1
     ) -> None:
-        proper = getattr(owner, name)
+        original = getattr(owner, name)
 
         def counted(*args: Any, **kwargs: Any) -> Any:
-            self.now[what] += how_many(*args)
-            return proper(*args, **kwargs)
+            self.now[counter] += how_many(*args)
+            return original(*args, **kwargs)
 
         self._patches.setattr(owner, name, counted)

@@ -37,13 +37,13 @@ def from_strangers(tally: Tally, seed: int) -> None:
     asyncio.run(run())
 
 
-def table(tallies: dict[str, Tally], seed: int, seconds: float, at: str) -> str:
+def table(tallies: dict[str, Tally], seed: int, seconds: float, commit_id: str) -> str:
     """The results as Markdown."""
     kinds = sum(len(tally.counts) for tally in tallies.values())
     frames = next(iter(tallies.values())).frames
     head = (
         f"{kinds} kinds of messages, {frames:,} changed copies of each: no crash, and no state was "
-        f"changed ({seconds:.0f} s on one core, seed {seed}, at commit {at}; "
+        f"changed ({seconds:.0f} s on one core, seed {seed}, at commit {commit_id}; "
         f"`PYTHONPATH=tests python -m support.replica.fuzz --frames {frames} "
         "--write docs/design/test-results.md`)."
     )
@@ -63,11 +63,11 @@ def table(tallies: dict[str, Tally], seed: int, seconds: float, at: str) -> str:
 def main(frames: int, seed: int, write: Path | None) -> None:
     """Mutate frames of every kind; stop at the first that does harm."""
     began_s = time.monotonic()
-    at = commit()
+    commit_id = commit()
     tallies = {"a member": Tally(frames), "a stranger": Tally(frames)}
     between_members(tallies["a member"], seed)
     from_strangers(tallies["a stranger"], seed)
-    text = table(tallies, seed, time.monotonic() - began_s, at)
+    text = table(tallies, seed, time.monotonic() - began_s, commit_id)
     if write is None:
         click.echo(text)
     else:

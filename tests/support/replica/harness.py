@@ -22,6 +22,7 @@ import time
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Self, get_args
 
@@ -132,6 +133,11 @@ class Place:
     def url(self) -> str:
         return f"https://127.0.0.1:{self.client_proxy_port or self.client_port}"
 
+    def member(self, identity: Identity) -> Member:
+        """The entry for an epoch record, with the addresses that others dial."""
+        peer = f"127.0.0.1:{self.proxy_port or self.peer_port}"
+        return Member(identity.name, identity.identity, identity.certificate, peer, self.url)
+
     def server_context(self) -> ssl.SSLContext:
         """For a server that takes this member's place."""
         return TlsFiles(self.data / "tls.crt", self.data / "tls.key").context()
@@ -190,7 +196,7 @@ def decode_answer(frame: bytes) -> Answer:
 
 
 class Http:
-    """A few calls to replicas."""
+    """Makes HTTP requests to replicas, without verifying their certificates."""
 
     def __init__(self) -> None:
         self._session = aiohttp.ClientSession(
@@ -210,10 +216,10 @@ class Http:
     async def call(
         self, method: str, url: str, body: bytes | None = None, **headers: str
     ) -> tuple[int, bytes, dict[str, str]]:
-        named = {name.replace("_", "-"): value for name, value in headers.items()}
+        dashed_headers = {name.replace("_", "-"): value for name, value in headers.items()}
         data = None if body is None else io.BytesIO(body)
         async with self._session.request(
-            method, url, data=data, headers=named, ssl=False
+            method, url, data=data, headers=dashed_headers, ssl=False
         ) as response:
             return response.status, await response.read(), dict(response.headers)
 
@@ -227,8 +233,9 @@ class Http:
         """A metric's value, named with its labels as Prometheus prints it; 0 when absent."""
         _, body, _ = await self.call("GET", f"{place.url}/metrics")
         for line in body.decode().splitlines():
-            if line.rpartition(" ")[0] == name:
-                return float(line.rpartition(" ")[2])
+            series, _, value = line.rpartition(" ")
+            if series == name:
+                return float(value)
         return 0.0
 
     async def is_up(self, place: Place) -> bool:
@@ -245,11 +252,11 @@ class Http:
 
     async def all_up(self, places: Iterable[Place]) -> None:
         for place in places:
-            await until(lambda p=place: self.is_up(p), what=f"{place.name} is up")
+            await until(partial(self.is_up, place), what=f"{place.name} is up")
 
     async def all_ready(self, places: Iterable[Place]) -> None:
         for place in places:
-            await until(lambda p=place: self.is_ready(p), what=f"{place.name} is ready")
+            await until(partial(self.is_ready, place), what=f"{place.name} is ready")
 
     async def post(
         self, place: Place, envelope: Envelope | Query, timeout_ms: int = 10_000
@@ -270,7 +277,9 @@ class Http:
             return answer
 
         answers = await asyncio.gather(*map(ask, places))
-        unwrapped = [a.reply if isinstance(a, Committed) else a for a in answers]
+        unwrapped = [
+            answer.reply if isinstance(answer, Committed) else answer for answer in answers
+        ]
         replies = [answer for answer in unwrapped if isinstance(answer, Reply)]
         assert len(replies) == len(answers), answers
         return replies
@@ -304,7 +313,12 @@ class Operator:
         self, places: Sequence[Place], settings: Settings = QUICK
     ) -> SignedGenesis:
         """A genesis of these replicas, signed by the admin alone."""
-        identities = [await self.identity(place) for place in places]
+        members = [place.member(await self.identity(place)) for place in places]
+        clients = [
+            ClientIdentity(f"client-{number}", signer.public_key, ALL_RIGHTS)
+            for number, signer in enumerate(self.clients)
+        ]
+        settings = msgspec.structs.replace(settings, modes=self.modes or settings.modes)
         cluster_id = secrets.token_bytes(16)
         record = EpochRecord(
             cluster_id=cluster_id,
@@ -313,24 +327,10 @@ class Operator:
             epoch=0,
             protocol=self.protocol,
             trust=self.trust,
-            members=tuple(
-                Member(
-                    i.name,
-                    i.identity,
-                    i.certificate,
-                    f"127.0.0.1:{p.proxy_port or p.peer_port}",
-                    p.url,
-                )
-                for i, p in zip(identities, places, strict=True)
-            ),
-            clients=tuple(
-                ClientIdentity(f"client-{n}", key.public_key, ALL_RIGHTS)
-                for n, key in enumerate(self.clients)
-            ),
+            members=tuple(members),
+            clients=tuple(clients),
             admin=self.admin.public_key,
-            encoded_settings=msgspec.structs.replace(
-                settings, modes=self.modes or settings.modes
-            ).encoded(),
+            encoded_settings=settings.encoded(),
             start_index=0,
             start_hash=start_hash(cluster_id),
             leader=0,
@@ -377,13 +377,12 @@ class Operator:
     async def invite(self, place: Place, genesis: SignedGenesis, records: RecordChain) -> Member:
         """Invite a waiting replica into a running cluster, and return its description."""
         await until(lambda: self._http.is_up(place), what=place.name)
-        shown = await self.identity(place)
+        identity = await self.identity(place)
         anchor = sign_anchor(records.genesis, records.current, self.admin)
         invitation = Invitation(genesis, PackedRecords.of(records.certified), anchor)
         code, answer = await self.offer_invitation(place, msgspec.msgpack.encode(invitation))
         assert code == 200, answer
-        peer = f"127.0.0.1:{place.proxy_port or place.peer_port}"
-        return Member(shown.name, shown.identity, shown.certificate, peer, place.url)
+        return place.member(identity)
 
     async def offer_invitation(self, place: Place, body: bytes) -> tuple[int, bytes]:
         """PUT an invitation to one replica."""
@@ -501,6 +500,7 @@ class RawClient:
         return self.records.current.epoch
 
     def opening(self) -> Envelope:
+        """An envelope that opens a session. Pass its reply to `opened`."""
         operation = OpenSession(secrets.token_bytes(16), 0)  # valid until a session is forgotten
         return self.sign(msgspec.msgpack.encode(EnvelopeBody(0, 0, 0, (operation,))))
 
@@ -520,7 +520,10 @@ class RawClient:
             assert self._verifier.verify(key, reply_signing_bytes(scope, reply), reply.sig)
             keys.add(key)
         assert len(keys) == len(replies)
-        assert len({(r.request, r.index, r.revision, r.results) for r in replies}) == 1, replies
+        contents = {
+            (reply.request, reply.index, reply.revision, reply.results) for reply in replies
+        }
+        assert len(contents) == 1, replies
         return decode_results(replies[0].results)
 
 
@@ -568,14 +571,14 @@ class Processes:
     ) -> tuple[int, str]:
         """Run a replica until it exits. Return its exit code and output."""
         program, *arguments = place.arguments()
-        done = subprocess.run(
+        result = subprocess.run(
             [program, *options, *arguments, *more],
             check=False,
             capture_output=True,
             timeout=20,
             env={**os.environ, **environment},
         )
-        return done.returncode, done.stderr.decode()
+        return result.returncode, result.stderr.decode()
 
     def start_all(self) -> None:
         for place in self.places:
@@ -672,12 +675,15 @@ class Tasks:
         return await self._tasks.pop(place.name)
 
     def is_meshed(self) -> bool:
-        members = [replica.running for replica in self.running.values()]
-        return all(
-            member is not None
-            and all(member.mesh.connected(n) for n in range(len(members)) if n != member.me)
-            for member in members
-        )
+        """Whether every replica runs, and is connected to all others."""
+        for replica in self.running.values():
+            member = replica.running
+            if member is None:
+                return False
+            peers = [peer for peer in range(len(self.running)) if peer != member.me]
+            if not all(map(member.mesh.connected, peers)):
+                return False
+        return True
 
     async def bootstrap(self, settings: Settings = QUICK) -> RawClient:
         """Form a cluster. Return a client with an open session."""

@@ -46,13 +46,13 @@ class Ended:
 def _ends_a_lease(envelope: Envelope) -> bool:
     """A liar that holds other votes, too, is replaced sooner."""
     operations = decode_body(envelope.body).operations
-    return any(isinstance(one, LeaseVote) and one.expired for one in operations)
+    return any(isinstance(operation, LeaseVote) and operation.expired for operation in operations)
 
 
 def _make_it_lie(liar: RunningReplica, lie: str) -> None:
-    """Change what the member's engine hears."""
+    """Change the inputs of the member's engine."""
     core: Any = liar.engine.core
-    honest: Callable[[object], Ready] = core.step
+    honest_step: Callable[[object], Ready] = core.step
     began_ms = core_of(core).now_ms
     clock_ms = core_of(core).clock.ms
     hold_s = 0.9 * liar.record.settings.request_timeout_ms / 1000
@@ -72,16 +72,18 @@ def _make_it_lie(liar: RunningReplica, lie: str) -> None:
             case Submit(envelope) if b"lease_vote" in envelope.body and lie != "early":
                 return Ready()
             case FromPeer(_, Forward(envelopes)) if lie in ("censor", "delay"):
-                ending = (one.sig for one in envelopes if _ends_a_lease(one))
+                ending = (envelope.sig for envelope in envelopes if _ends_a_lease(envelope))
                 votes = [sig for sig in ending if sig not in released]
                 if votes and lie == "delay":
                     asyncio.get_running_loop().call_later(hold_s, release, event, votes)
                 if votes:
                     return Ready()
-        return honest(event)
+        return honest_step(event)
 
     def vote_for_all(_now_ms: int, signer: Any) -> Envelope:
-        renewals = tuple((one.renewal, id_) for id_, one in liar.store.key_store.leases.items())
+        renewals = tuple(
+            (lease.renewal, lease_id) for lease_id, lease in liar.store.key_store.leases.items()
+        )
         vote = LeaseVote(next(sequences), 1, 0, renewals)
         return member_envelope(liar.genesis.hash(), signer, vote)
 

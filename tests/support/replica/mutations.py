@@ -19,16 +19,16 @@ def mutated(frame: bytes, draw: Random) -> bytes:
     """A frame with one to five small changes: bits, bytes, gaps, insertions."""
     data = bytearray(frame)
     for _ in range(draw.choice((1, 1, 2, 5))):
-        at = draw.randrange(len(data))
+        offset = draw.randrange(len(data))
         match draw.randrange(4):
             case 0:
-                data[at] ^= 1 << draw.randrange(8)
+                data[offset] ^= 1 << draw.randrange(8)
             case 1:
-                data[at] = draw.choice((0, 1, 0x7F, 0x80, 0xC0, 0xCF, 0xFF))
+                data[offset] = draw.choice((0, 1, 0x7F, 0x80, 0xC0, 0xCF, 0xFF))
             case 2:
-                del data[at : at + draw.randint(1, 8)]
+                del data[offset : offset + draw.randint(1, 8)]
             case _:
-                data[at:at] = draw.randbytes(draw.randint(1, 8))
+                data[offset:offset] = draw.randbytes(draw.randint(1, 8))
         if not data:
             return b"\x00"
     return bytes(data)
@@ -83,7 +83,10 @@ class Tally:
 
     def lines(self) -> list[str]:
         """A line for each kind."""
-        return [f"{kind}: {dict(sorted(c.items()))}" for kind, c in sorted(self.counts.items())]
+        return [
+            f"{kind}: {dict(sorted(outcomes.items()))}"
+            for kind, outcomes in sorted(self.counts.items())
+        ]
 
 
 @dataclass

@@ -11,12 +11,12 @@ from dwcp.wire.constants import CLUSTER_VERSION
 def with_new_setting(source: str) -> str:
     """The source of `wire/records.py` in the next cluster version, which adds `lease_ms_max`."""
     version = CLUSTER_VERSION + 1
-    for place, added in {
+    for anchor, added in {
         "ADDED_IN: Final[dict[str, int]] = {": f'"lease_ms_max": {version}, ',
         "    keep_revisions: Count = 0\n": "    lease_ms_max: Count = 0\n",
     }.items():
-        assert source.count(place) == 1, place
-        source = source.replace(place, place + added)
+        assert source.count(anchor) == 1, anchor
+        source = source.replace(anchor, anchor + added)
     return source
 
 
@@ -25,7 +25,7 @@ def add_resource_fields(package: Path) -> None:
     field = "    is_later: bool = True\n"
     paths = ("spec.isLater", "spec.storage.isLater", "spec.clients.isLater", "spec.policy.isLater")
     rows = "".join(f'    "{path}": (),\n' for path in paths)
-    for module, place, added in (
+    for module, pattern, added in (
         ("cluster", r'class ClusterSpec\(.*?"""\n', field),
         ("cluster", r'class Storage\(.*?"""\n', field),
         ("cluster", r'class MemberStatus\(.*?"""\n', field),
@@ -34,13 +34,13 @@ def add_resource_fields(package: Path) -> None:
         ("applicability", r"\nFIELDS: .*?\n", rows),
     ):
         file = package / "resource" / f"{module}.py"
-        source, count = re.subn(place, rf"\g<0>{added}", file.read_text(), flags=re.DOTALL)
-        assert count == 1, place
+        source, count = re.subn(pattern, rf"\g<0>{added}", file.read_text(), flags=re.DOTALL)
+        assert count == 1, pattern
         file.write_text(source)
 
 
 def with_next_version(source: str) -> str:
     """The source of `wire/constants.py` with the next cluster version."""
-    place = f"CLUSTER_VERSION: Final = {CLUSTER_VERSION}"
-    assert source.count(place) == 1, place
-    return source.replace(place, f"{place} + 1")
+    line = f"CLUSTER_VERSION: Final = {CLUSTER_VERSION}"
+    assert source.count(line) == 1, line
+    return source.replace(line, f"{line} + 1")

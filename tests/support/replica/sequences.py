@@ -12,7 +12,6 @@ from __future__ import annotations
 import secrets
 import sys
 import time
-from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
@@ -74,16 +73,13 @@ def main(seconds: float, first: int | None, seed: int | None) -> None:
         click.echo(Simulation(scenario_of(seed)).run())
         return
     seeds_run: list[int] = []
-    kinds: Counter[str] = Counter()
+    failure_count = 0
     first = secrets.randbits(32) if first is None else first
-    for failed, what in failures(counted(first, seconds, seeds_run)):
-        kinds[what[:60]] += 1
-        click.echo(
-            f"{what}\n  replay: "
-            f"PYTHONPATH=tests python -m support.replica.sequences --seed {failed}"
-        )
-    click.echo(f"{len(seeds_run)} runs from seed {first} on, {kinds.total()} failures")
-    sys.exit(1 if kinds else 0)
+    for failed_seed, violation in failures(counted(first, seconds, seeds_run)):
+        failure_count += 1
+        click.echo(f"{violation}\n  replay: {replay(failed_seed)}")
+    click.echo(f"{len(seeds_run)} runs from seed {first} on, {failure_count} failures")
+    sys.exit(1 if failure_count else 0)
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ def policy_of(names: Sequence[str]) -> Policy:
 
 
 def list_of(policy: Policy, site: str, member: SiteMember) -> SiteList:
-    """Not signed yet."""
+    """A site's list with this member and as many clients as are allowed. It is not signed yet."""
     clients = tuple(
         SiteClient(
             f"c{number}", key.public_key, key.sign(client_claim(site, f"c{number}")), ALL_RIGHTS

@@ -40,9 +40,9 @@ class Downlinks(Links):
     async def _carry(
         self, source: asyncio.StreamReader, target: asyncio.StreamWriter, pair: Pair
     ) -> None:
-        is_inbound = (
-            target.get_extra_info("sockname") != self._servers[pair[1]].sockets[0].getsockname()
-        )
+        _, member = pair
+        proxy_address = self._servers[member].sockets[0].getsockname()
+        is_inbound = target.get_extra_info("sockname") != proxy_address
         waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
 
         async def deliver() -> None:
@@ -73,12 +73,13 @@ async def measure(
 ) -> tuple[Cost, Cost]:
     """The cost of `puts` values of 1 MB: written at once, and fetched by a new member."""
     with Processes(root, 5) as processes:
-        *places, new = processes.places
+        *places, newcomer = processes.places
         async with Downlinks() as links, Http() as http:
             for place in processes.places:
                 place.proxy_port = free_port()
                 await links.add(place.name, place.proxy_port, place.peer_port)
             processes.start_all()
+
             operator = Operator(http, [processes.client])
             operator.protocol = protocol
             modes = ModePolicy(detect=False, probe_bytes=0)
@@ -86,23 +87,24 @@ async def measure(
             (root / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
             processes.client.save(root / "client.key")
             await http.all_ready(places)
-            await http.all_up([new])
+            await http.all_up([newcomer])
 
             async def reported(*fields: str) -> set[tuple[object, ...]]:
                 statuses = [await http.status(place) for place in places]
                 return {tuple(status.get(field) for field in fields) for status in statuses}
 
             async def cost(began_s: float, copies: int, *learners: Place) -> Cost:
-                async def are_level() -> bool:
+                async def have_all_values() -> bool:
                     await asyncio.sleep(0.05)  # a status costs the members time
                     statuses = [await http.status(place) for place in learners or places]
                     return {status.get("revision") for status in statuses} == {puts + 2}
 
-                await until(are_level, what="all members have the values", timeout_s=90)
-                took = (time.monotonic() - began_s) / (8 * puts / mbit)
+                await until(have_all_values, what="all members have the values", timeout_s=90)
+                ideal_s = 8 * puts / mbit
+                time_ratio = (time.monotonic() - began_s) / ideal_s
                 await asyncio.sleep(1)  # needless copies count, also if they come late
-                size = links.carried_bytes / (copies * puts * MB)
-                return Cost(took, size, await reported("epoch", "view") == views)
+                size_ratio = links.carried_bytes / (copies * puts * MB)
+                return Cost(time_ratio, size_ratio, await reported("epoch", "view") == views)
 
             async with Client.from_directory(root, deadline_ms=90_000) as client:
                 links.rate_bps = mbit * MB
@@ -114,9 +116,13 @@ async def measure(
                 assert views == {(0, 1)}
                 await asyncio.gather(*(client.put(f"k{n}", os.urandom(MB)) for n in range(puts)))
                 burst = await cost(began_s, 3)
+
             records = RecordChain(genesis.record, Ed25519Verifier())
-            members = (*records.current.members[:3], await operator.invite(new, genesis, records))
+            members = (
+                *records.current.members[:3],
+                await operator.invite(newcomer, genesis, records),
+            )
             links.carried_bytes = 0
             began_s = time.monotonic()
             await operator.post(places, operator.order(records, members, is_learning=True))
-            return burst, await cost(began_s, 1, new)
+            return burst, await cost(began_s, 1, newcomer)

@@ -33,8 +33,8 @@ def _genesis() -> EpochRecord:
         protocol="pbft",
         trust="Byzantine",
         members=tuple(
-            Member(f"m-{n}", signer.public_key, bytes(32), "", "")
-            for n, signer in enumerate(SIGNERS)
+            Member(f"m-{number}", signer.public_key, bytes(32), "", "")
+            for number, signer in enumerate(SIGNERS)
         ),
         clients=(ClientIdentity("c", CLIENT.public_key, ALL_RIGHTS),),
         admin=bytes(32),

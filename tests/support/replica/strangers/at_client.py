@@ -80,11 +80,13 @@ class Answers:
         self.world.connect()
         self.world.submit(PutRequest(b"k", b"v"))
         self._execute()  # the session opens
-        (self.envelope,) = {e.digest(): e for _, e in self.world.poll()}.values()
+        (self.envelope,) = {
+            envelope.digest(): envelope for _, envelope in self.world.poll()
+        }.values()
         self.world.order(self.envelope)
         self.genuine: dict[bytes, int] = {}
         if kind == "Reply":
-            self.genuine = {encode(self.world.apply(m)[0]): m for m in range(4)}
+            self.genuine = {encode(self.world.apply(member)[0]): member for member in range(4)}
         elif kind == "BusyReply":
             self.genuine = {encode(self.world.members.busy(0, self.envelope, 100)): 0}
         else:
@@ -93,7 +95,7 @@ class Answers:
         self._decode = decoder_of(ReplicaMessage)
 
     def _execute(self) -> None:
-        for envelope in {e.digest(): e for _, e in self.world.poll()}.values():
+        for envelope in {sent.digest(): sent for _, sent in self.world.poll()}.values():
             self.world.order(envelope)
         for member in range(4):
             for reply in self.world.apply(member):
@@ -115,9 +117,9 @@ class Answers:
         core = self.world.core
         before = core.refused.total()
         core.received(member, message, self.world.now_ms)
-        out = core.poll(self.world.now_ms)
-        assert not out.outcomes, message
-        assert not out.lies, message
+        output = core.poll(self.world.now_ms)
+        assert not output.outcomes, message
+        assert not output.lies, message
         return "refused" if core.refused.total() > before else "of no consequence"
 
     def answered(self) -> bool:
@@ -132,7 +134,8 @@ class SharedAnswers:
     """Like Answers, for replies that share a signature and a frame."""
 
     def __init__(self) -> None:
-        self._answers = answers = Answers("Reply")
+        answers = Answers("Reply")
+        self._answers = answers
         replies = [decoder_of(Reply)(frame) for frame in answers.genuine]
         shared = [answers.world.members.shared(reply) for reply in replies]
         answers.genuine = {encode(reply): reply.member for reply in shared}
@@ -143,7 +146,8 @@ class SharedAnswers:
         return Target("SharedReplies", self._frames, judged)
 
     def judge(self, frame: SharedReplies) -> str:
-        return [self._answers.judge(reply) for reply in frame.replies][-1]
+        outcomes = [self._answers.judge(reply) for reply in frame.replies]
+        return outcomes[-1]
 
 
 class HashedAnswers:
@@ -183,22 +187,25 @@ def proven_answers() -> Target:
         answer = collector.answer
         assert (answer.index, answer.revision, answer.results) == truth, message
         assert isinstance(message, Committed), message
-        assert any(proves_no_more(message, one) for one in genuine), message
+        assert any(proves_no_more(message, original) for original in genuine), message
         return "same"
 
     genuine = [cluster.answer(member) for member in range(3)]
-    frames = [encode(one) for one in genuine]
+    frames = [encode(original) for original in genuine]
     return Target("Committed", frames, taken_or_not(decoder_of(ReplicaMessage), take))
 
 
 def proves_no_more(changed: Committed, genuine: Committed) -> bool:
     """The same chain and certificate, with some of its votes in any order."""
-    one = changed.certificate
-    other = genuine.certificate
+    hashes = [header.hash() for header in changed.headers]
+    genuine_hashes = [header.hash() for header in genuine.headers]
+    certificate = changed.certificate
     return (
-        [header.hash() for header in changed.headers] == [h.hash() for h in genuine.headers]
-        and (one.kind, one.header, one.state) == (other.kind, other.header, other.state)
-        and set(one.votes) <= set(other.votes)
+        hashes == genuine_hashes
+        and certificate.kind == genuine.certificate.kind
+        and certificate.header == genuine.certificate.header
+        and certificate.state == genuine.certificate.state
+        and set(certificate.votes) <= set(genuine.certificate.votes)
     )
 
 
@@ -209,7 +216,7 @@ class QueryAnswers:
         self.asking = Asking()
         self.ticket, query = self.asking.ask(RangeRequest(b"key"))
         content = results(RangeResponse())
-        replies = [self.asking.members.query_reply(m, query, content) for m in range(4)]
+        replies = [self.asking.members.query_reply(member, query, content) for member in range(4)]
         self.genuine = [encode(reply) for reply in replies]
         self._decode = decoder_of(ReplicaMessage)
 
@@ -240,10 +247,10 @@ class WatchAnswers:
         self._core.add(b"k", b"", 1)
         kv = KeyValue(b"k", 2, 2, 1, b"v")
         events = encode_events((WatchEvent("PUT", kv),))
-        self.genuine = [
-            encode(members.sign_page(Page(pull.digest(), (3, LAST), events, 0, 0, m, bytes(64))))
-            for m, pull in self._core.poll().send
-        ]
+        self.genuine = []
+        for member, pull in self._core.poll().send:
+            page = Page(pull.digest(), (3, LAST), events, 0, 0, member, bytes(64))
+            self.genuine.append(encode(members.sign_page(page)))
 
     def target(self) -> Target:
         return Target("Page", self.genuine, taken_or_not(decoder_of(Incoming), self.judge))
@@ -255,7 +262,7 @@ class WatchAnswers:
             return "same"
         before = self._core.refused.total()
         self._core.received(min(message.member, 3), message)
-        out = self._core.poll()
-        assert out == WatchOutput(), out
+        output = self._core.poll()
+        assert output == WatchOutput(), output
         assert self._core.refused.total() == before + 1
         return "refused"

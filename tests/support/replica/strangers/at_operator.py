@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Callable, Coroutine
 from typing import Any
+from urllib.parse import parse_qs, urlsplit
 
 import msgspec
 
@@ -32,22 +34,22 @@ class Canned(Probe):
     async def request(self, _method: str, path: str, *_data: Any, **_ignored: Any) -> HttpResponse:
         headers = {}
         if self._sign is not None:
-            nonce = bytes.fromhex(path.partition("nonce=")[2].partition("&")[0])
+            query = parse_qs(urlsplit(path).query)
+            nonce = bytes.fromhex(query["nonce"][0])
             headers["DWCP-Signature"] = self._sign(nonce + self._body)
         return HttpResponse(200, headers, self._body)
 
 
-def at_once(work: Coroutine[Any, Any, Any]) -> Any:
+def run_without_loop(work: Coroutine[Any, Any, Any]) -> Any:
     """The result of a coroutine that never suspends."""
     try:
         work.send(None)
     except StopIteration as end:
         return end.value
-    raise AssertionError("it waits")
+    raise AssertionError("the coroutine has suspended")
 
 
 def shown_to_the_operator() -> list[Target]:
-    from base64 import b64encode
 
     genesis = MEMBERS.genesis
     signer = MEMBERS.signers[1]
@@ -59,54 +61,55 @@ def shown_to_the_operator() -> list[Target]:
     def sign(message: bytes) -> str:
         return b64encode(signer.sign(scope.signing_bytes("status", message))).decode()
 
-    def identified(body: bytes) -> str:
-        shown = at_once(Canned(body).identity(TOKEN, None))
+    def take_identity(body: bytes) -> str:
+        decoded = run_without_loop(Canned(body).identity(TOKEN, None))
         genuine = msgspec.json.decode(identity, type=Identity)
-        if shown == genuine:
+        if decoded == genuine:
             return "same"
         # With neither a version nor its proof, the report is that of version 0.2.0.
-        assert shown == msgspec.structs.replace(genuine, cluster_version=1, version_proof=None)
+        assert decoded == msgspec.structs.replace(genuine, cluster_version=1, version_proof=None)
         return "of no consequence"
 
-    def reported(body: bytes) -> str:
-        at_once(Canned(body, sign).report(genesis, "now"))
+    def take_status(body: bytes) -> str:
+        run_without_loop(Canned(body, sign).report(genesis, "now"))
         return "of no consequence"  # a member may sign any claim about itself
 
-    def forged(signature: bytes) -> str:
+    def take_signature(signature: bytes) -> str:
         text = signature.decode("utf-8", "surrogateescape")
-        at_once(Canned(status, lambda _message: text).report(genesis, "now"))
-        raise AssertionError("a false signature was believed")
+        run_without_loop(Canned(status, lambda _message: text).report(genesis, "now"))
+        raise AssertionError("a forged signature was accepted")
 
-    def shown(body: bytes) -> str:
+    def take_genesis(body: bytes) -> str:
         assert checked_genesis("test-1", body).record == genesis
         return "same"
 
     request = request_key(genesis, scope, "test-1", MEMBERS.admin)
     next_key = encode(sign_next_key(request, scope, signer, MEMBERS.client))
 
-    def keyed(offered: NextKey) -> str:
+    def take_next_key(offered: NextKey) -> str:
         if encode(offered) == next_key:
             return "same"
-        assert next_key_fault(genesis, scope, request, offered, MEMBERS.verifier) is not None, (
-            offered
-        )
+        fault = next_key_fault(genesis, scope, request, offered, MEMBERS.verifier)
+        assert fault is not None, offered
         return "refused"
 
-    def asked(message: KeyRequest) -> str:
+    def take_key_request(message: KeyRequest) -> str:
         if message == request:
             return "same"
         refusal = key_refusal(message, (genesis, genesis), 1, settling=False, mute=None)
         assert refusal is not None, message
         return "refused"
 
-    whole = encode(MEMBERS.signed_genesis())
+    signed_genesis = encode(MEMBERS.signed_genesis())
     return [
-        Target("Identity", [identity], refused_or(identified)),
-        Target("Status (signed)", [status], refused_or(reported)),
-        Target("DWCP-Signature", [sign(b"another").encode()], refused_or(forged)),
-        Target("KeyRequest", [encode(request)], taken_or_not(decoder_of(KeyRequest), asked)),
-        Target("NextKey", [next_key], taken_or_not(decoder_of(NextKey), keyed)),
-        Target("SignedGenesis (shown)", [whole], refused_or(shown)),
+        Target("Identity", [identity], refused_or(take_identity)),
+        Target("Status (signed)", [status], refused_or(take_status)),
+        Target("DWCP-Signature", [sign(b"another").encode()], refused_or(take_signature)),
+        Target(
+            "KeyRequest", [encode(request)], taken_or_not(decoder_of(KeyRequest), take_key_request)
+        ),
+        Target("NextKey", [next_key], taken_or_not(decoder_of(NextKey), take_next_key)),
+        Target("SignedGenesis (shown)", [signed_genesis], refused_or(take_genesis)),
     ]
 
 

@@ -38,7 +38,7 @@ from dwcp.wire.watch import Pull
 from dwcp_replica.api import connect
 from dwcp_replica.api.envelopes import decode_frame, decode_request
 from dwcp_replica.api.problems import RequestError
-from dwcp_replica.consensus.effects import FromPeer, MessageRefused
+from dwcp_replica.consensus.effects import FromPeer, MessageRefused, Tick
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.net import hello as peer_hello
 from dwcp_replica.net.hello import Challenge, Hello
@@ -54,7 +54,7 @@ from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.peer import PrePrepare
 from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
-from support.consensus.conversation import Conversation
+from support.consensus.conversation import WALL_MS, Conversation
 from support.replica.mutations import Target
 from support.replica.stalled import CLIENT, stalled_replica
 from support.replica.strangers.common import MEMBERS, TOKEN, encode, taken_or_not
@@ -71,12 +71,12 @@ def client_side(path: Path) -> list[Target]:
         encode(EnvelopeBody(2**40, 9, 1, (PutRequest(b"k", bytes(200)),) * 3)),
         encode(EnvelopeBody(1, 2, 0, (TXN, LeaseGrantRequest(9, 7), CompactionRequest(3)))),
     ]
-    frames = [encode(signed(replica.genesis, body)) for body in bodies]
+    frames = [encode(signed_envelope(replica.genesis, body)) for body in bodies]
     reads = [
         encode(QueryBody(bytes(16), (RangeRequest(b"a", b"b"), RangeRequest(b"c", limit=3)))),
         encode(QueryBody(bytes(range(16)), (RangeRequest(b"key", keys_only=True),))),
     ]
-    queries = [encode(asked(replica.genesis, body)) for body in reads]
+    queries = [encode(signed_query(replica.genesis, body)) for body in reads]
     return [
         Target("Envelope", frames, Requests(replica, frames).take),
         Target("Query", queries, Requests(replica, queries).take),
@@ -86,12 +86,12 @@ def client_side(path: Path) -> list[Target]:
     ]
 
 
-def signed(genesis: EpochRecord, body: bytes) -> Envelope:
+def signed_envelope(genesis: EpochRecord, body: bytes) -> Envelope:
     sig = CLIENT.sign(envelope_signing_bytes(genesis.hash(), body))
     return Envelope(CLIENT.public_key, body, sig)
 
 
-def asked(genesis: EpochRecord, body: bytes) -> Query:
+def signed_query(genesis: EpochRecord, body: bytes) -> Query:
     sig = CLIENT.sign(query_signing_bytes(genesis.hash(), body))
     return Query(CLIENT.public_key, body, sig)
 
@@ -104,19 +104,19 @@ class Requests:
     genuine: list[bytes]
 
     def take(self, frame: bytes) -> str:
-        asked = decode_request(frame)
-        if not isinstance(asked, Envelope | Query):
+        request = decode_request(frame)
+        if not isinstance(request, Envelope | Query):
             return "undecodable"
-        if isinstance(asked, Query):  # its flags are not signed
-            asked = Query(asked.client, asked.body, asked.sig)
-        if encode(asked) in self.genuine:
+        if isinstance(request, Query):  # its flags are not signed
+            request = Query(request.client, request.body, request.sig)
+        if encode(request) in self.genuine:
             return "same"
         answers: list[object] = []
         before = self._refused()
-        if isinstance(asked, Envelope):
-            self.replica.admission.admit(asked, answers.append)
+        if isinstance(request, Envelope):
+            self.replica.admission.admit(request, answers.append)
         else:
-            self.replica.admission.ask(asked, answers.append)
+            self.replica.admission.ask(request, answers.append)
         assert isinstance(answers[0], Rejected), answers
         assert self._refused() == before + 1, "a refusal was not counted"
         assert not len(self.replica.engine.inbox), "the engine must not hear of it"
@@ -124,7 +124,7 @@ class Requests:
 
     def _refused(self) -> float:
         (metric,) = self.replica.admission._metrics._invalid.collect()
-        return sum(s.value for s in metric.samples if s.name.endswith("_total"))
+        return sum(sample.value for sample in metric.samples if sample.name.endswith("_total"))
 
 
 class SignedBodies:
@@ -132,11 +132,11 @@ class SignedBodies:
 
     def __init__(self, genesis: EpochRecord) -> None:
         self._genesis = genesis
-        self._stores = [_strict(genesis), _strict(genesis)]
+        self._stores = [_raising_store(genesis), _raising_store(genesis)]
         self._index = 0
 
     def take(self, body: bytes) -> str:
-        envelope = signed(self._genesis, body)
+        envelope = signed_envelope(self._genesis, body)
         self._index += 1
         batch = Batch(1_700_000_000_000 + self._index, (envelope,))
         outcomes = [store.apply(self._index, batch) for store in self._stores]
@@ -163,15 +163,15 @@ class Watching:
         self._stores = [KeyStore(MemoryRecords()), KeyStore(MemoryRecords())]
         for store in self._stores:
             for i in range(9):
-                store.execute(PutRequest(b"%c" % (97 + i % 3), b"%d" % i), 1000)
+                store.execute(PutRequest(b"%c" % (ord("a") + i % 3), b"%d" % i), 1000)
             store.execute(CompactionRequest(4), 1000)
 
-    def judge(self, asked: object) -> str:
-        if not isinstance(asked, Pull):
+    def judge(self, pull: object) -> str:
+        if not isinstance(pull, Pull):
             return "undecodable"
-        seen = {read_page(store.keys, asked, bytes_max=200, events_max=5) for store in self._stores}
-        assert len(seen) == 1
-        assert seen.pop().upto >= asked.after
+        pages = {read_page(store.keys, pull, bytes_max=200, events_max=5) for store in self._stores}
+        assert len(pages) == 1
+        assert pages.pop().upto >= pull.after
         return "a request"
 
 
@@ -180,15 +180,16 @@ class SignedQueries:
 
     def __init__(self, genesis: EpochRecord) -> None:
         self._genesis = genesis
-        self._stores = [_strict(genesis), _strict(genesis)]
+        self._stores = [_raising_store(genesis), _raising_store(genesis)]
         self._digest = self._stores[0].digest()
 
     def take(self, body: bytes) -> str:
-        parsed = read_query(asked(self._genesis, body))
+        parsed = read_query(signed_query(self._genesis, body))
         if not isinstance(parsed, QueryBody):
-            return "undecodable" if parsed[0] == RefusalReason.MALFORMED else "refused"
-        shown = {store.read(CLIENT.public_key, parsed.operations) for store in self._stores}
-        assert len(shown) == 1
+            reason, *_ = parsed
+            return "undecodable" if reason == RefusalReason.MALFORMED else "refused"
+        results = {store.read(CLIENT.public_key, parsed.operations) for store in self._stores}
+        assert len(results) == 1
         assert self._stores[0].digest() == self._digest
         return "a request"
 
@@ -207,23 +208,17 @@ def batches() -> Target:
         sig = talk.signers[0].sign(header.signing_bytes(scope))
         entry = Entry(msgspec.structs.replace(header, sig=sig), body)
         ready = engine.step(FromPeer(0, PrePrepare(entry)))
-        reasons = [e.reason for e in ready.events if isinstance(e, MessageRefused)]
+        reasons = [event.reason for event in ready.events if isinstance(event, MessageRefused)]
         if not reasons:  # still valid: only its timestamp or skipped fields were changed
             assert decoder_of(Batch)(body).envelopes == envelopes
             talk.replicas[1] = talk._engine(1)
-            talk.feed(1, talk_tick(talk))
+            talk.feed(1, Tick(talk.now_ms, WALL_MS + talk.now_ms))
             return "same"
         assert engine.status() == before
         assert not ready.persist
         return "undecodable" if reasons == ["body"] else "refused"
 
     return Target("Batch", [genuine], take)
-
-
-def talk_tick(talk: Conversation) -> Any:
-    from dwcp_replica.consensus.effects import Tick
-
-    return Tick(talk.now_ms, 1_700_000_000_000 + talk.now_ms)
 
 
 @dataclass
@@ -239,45 +234,46 @@ class Service:
 
 def greetings() -> list[Target]:
     genesis = MEMBERS.genesis
-    locals_ = [
+    members = [
         peer_hello.LocalMember(genesis.hash(), 0, signer, member.certificate)
         for signer, member in zip(MEMBERS.signers, genesis.members, strict=True)
     ]
     challenge = encode(Challenge(NONCE))
-    dialed = peer_hello.answer(locals_[2], genesis.members[0].certificate, challenge)
+    peer_frame = peer_hello.answer(members[2], genesis.members[0].certificate, challenge)
     greeting = ServerHello(NONCE, genesis.members[0].identity)
-    answered = encode(client_hello(genesis.hash(), MEMBERS.client, greeting))
+    client_frame = encode(client_hello(genesis.hash(), MEMBERS.client, greeting))
     service: Any = Service(genesis, MEMBERS.verifier)
-    shown = connect.ServerHello(NONCE, genesis.members[0].identity)
+    server_hello = connect.ServerHello(NONCE, genesis.members[0].identity)
 
-    checked = (locals_[0], genesis.member_with, MEMBERS.verifier)
-
-    def to_a_challenge(frame: bytes) -> str:
-        peer_hello.answer(locals_[2], genesis.members[0].certificate, frame)
+    def take_challenge(frame: bytes) -> str:
+        peer_hello.answer(members[2], genesis.members[0].certificate, frame)
         return "of no consequence"
 
-    def to_a_peer(frame: bytes) -> str:
-        return (
-            "same"
-            if hello_of(frame) == hello_of(dialed)
-            else reason_of(lambda: peer_hello.check(*checked, NONCE, frame))
+    def take_peer_hello(frame: bytes) -> str:
+        if hello_of(frame) == hello_of(peer_frame):
+            return "same"
+        return reason_of(
+            lambda: peer_hello.check(
+                members[0], genesis.member_with, MEMBERS.verifier, NONCE, frame
+            )
         )
 
-    def to_a_client(frame: bytes) -> str:
-        same = client_hello_of(frame) == client_hello_of(answered)
-        return "same" if same else reason_of(lambda: connect.check_hello(service, shown, frame))
+    def take_client_hello(frame: bytes) -> str:
+        if client_hello_of(frame) == client_hello_of(client_frame):
+            return "same"
+        return reason_of(lambda: connect.check_hello(service, server_hello, frame))
 
     hello_of = decoder_of(Hello)
     client_hello_of = decoder_of(ClientHello)
     decode_greeting = decoder_of(ServerHello)
     return [
-        Target("Challenge", [challenge], undecodable_or(to_a_challenge)),
-        Target("Hello", [dialed], undecodable_or(to_a_peer)),
-        Target("ClientHello", [answered], undecodable_or(to_a_client)),
+        Target("Challenge", [challenge], undecodable_or(take_challenge)),
+        Target("Hello", [peer_frame], undecodable_or(take_peer_hello)),
+        Target("ClientHello", [client_frame], undecodable_or(take_client_hello)),
         Target(
             "ServerHello",
             [encode(greeting)],
-            taken_or_not(decode_greeting, lambda g: greeted(genesis, g)),
+            taken_or_not(decode_greeting, lambda hello: greeted(genesis, hello)),
         ),
     ]
 
@@ -304,7 +300,7 @@ def reason_of(check: Callable[[], object]) -> str:
         check()
     except FrameError as refused:
         return "undecodable" if refused.reason == "hello-malformed" else "refused"
-    raise AssertionError("a changed hello was taken")
+    raise AssertionError("a changed hello was accepted")
 
 
 def bootstrap(path: Path) -> list[Target]:
@@ -312,7 +308,7 @@ def bootstrap(path: Path) -> list[Target]:
     directory = DataDirectory.open(path, name="test-0", cluster="test")
     nowhere = Address("127.0.0.1", 0)
     config = NodeConfig(path, "test-0", "test", "default", nowhere, nowhere, TOKEN)
-    keeper = MemberGenesis(config, directory)
+    member_genesis = MemberGenesis(config, directory)
     me = msgspec.structs.replace(
         MEMBERS.genesis.members[0],
         identity=directory.signer.public_key,
@@ -320,30 +316,30 @@ def bootstrap(path: Path) -> list[Target]:
     )
     record = msgspec.structs.replace(MEMBERS.genesis, members=(me, *MEMBERS.genesis.members[1:]))
     message = genesis_signing_bytes(record)
-    sigs = tuple(s.sign(message) for s in MEMBERS.signers)
-    admin = MEMBERS.admin.sign(message)
+    sigs = tuple(signer.sign(message) for signer in MEMBERS.signers)
+    admin_sig = MEMBERS.admin.sign(message)
     offers = [
-        SignedGenesis(record, admin, (b"", *sigs[1:])),
-        SignedGenesis(record, admin, (b"", b"", b"", b"")),
+        SignedGenesis(record, admin_sig, (b"", *sigs[1:])),
+        SignedGenesis(record, admin_sig, (b"", b"", b"", b"")),
     ]
 
     def offered(offer: SignedGenesis) -> str:
         known = all(sig in (b"", *sigs[1:]) for sig in offer.member_sigs)
-        if (offer.record, offer.admin_sig) == (record, admin) and known:
+        if (offer.record, offer.admin_sig) == (record, admin_sig) and known:
             return "same"  # signatures may be missing
         mac = hmac.digest(TOKEN, b"genesis" + offer.record.hash(), hashlib.sha256)
         try:
-            keeper.offer(offer, mac)
+            member_genesis.offer(offer, mac)
         except RequestError:
             assert directory.genesis is None
             return "refused"
-        raise AssertionError(f"taken: {offer}")
+        raise AssertionError(f"a changed genesis was accepted: {offer}")
 
     frames = [encode(offer) for offer in offers]
     return [Target("SignedGenesis", frames, taken_or_not(decoder_of(SignedGenesis), offered))]
 
 
-def _strict(genesis: EpochRecord) -> Store:
+def _raising_store(genesis: EpochRecord) -> Store:
     store = Store(genesis, records=MemoryRecords())
     store.on_error(reraise)
     return store
