@@ -1,4 +1,3 @@
-# ruff: noqa: SLF001
 """A small fake Kubernetes API server: resource versions, conflicts, label selectors.
 
 Other features (garbage collection, admission, server-side apply of lists) are tested in the
@@ -15,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from aiohttp import web
 from kubernetes.aio.client import Configuration
@@ -30,6 +29,14 @@ _PATH = re.compile(
     r"^(?P<root>/api/v1|/apis/[^/]+/[^/]+)(?:/namespaces/(?P<namespace>[^/]+))?"
     r"/(?P<plural>[a-z]+)(?:/(?P<name>[^/]+))?(?:/(?P<sub>status|eviction))?$"
 )
+
+
+class ObjectKey(NamedTuple):
+    """Identifies an object. An empty name or namespace means all of them."""
+
+    plural: str
+    namespace: str
+    name: str
 
 
 class ApiServer:
@@ -73,7 +80,7 @@ class ApiServer:
             return web.json_response(self.documents[request.path])
         matched = _PATH.match(request.path)
         if matched is None and request.path.removeprefix("/apis/") in self.apis:
-            kinds = [{"kind": k} for k in ("PodMonitor", "PrometheusRule", "Certificate")]
+            kinds = [{"kind": kind} for kind in ("PodMonitor", "PrometheusRule", "Certificate")]
             return web.json_response({"resources": kinds})
         if matched is None:
             return status(404, "NotFound", request.path)
@@ -85,58 +92,52 @@ class ApiServer:
             return web.json_response(body, status=201)
         if request.method != "GET":
             self.writes.append(f"{request.method} {request.path}")
-        place = (matched["plural"], matched["namespace"] or "", matched["name"] or "")
-        if not matched["name"]:
-            return (
-                self._create(place, body)
-                if request.method == "POST"
-                else self._list(place, request.query)
-            )
-        return self._one(request, place, body, matched["sub"])
+        key = ObjectKey(matched["plural"], matched["namespace"] or "", matched["name"] or "")
+        if key.name:
+            return self._handle_object(request, key, body, matched["sub"])
+        if request.method == "POST":
+            return self._create(key, body)
+        return self._list(key, request.query)
 
-    def _list(self, place: tuple[str, str, str], query: Mapping[str, str]) -> web.Response:
-        wanted, fields = (
-            dict(pair.split("=") for pair in query[name].split(",")) if query.get(name) else {}
-            for name in ("labelSelector", "fieldSelector")
-        )
+    def _list(self, key: ObjectKey, query: Mapping[str, str]) -> web.Response:
+        labels = _parse_selector(query.get("labelSelector"))
+        fields = _parse_selector(query.get("fieldSelector"))
         items = [
             existing
             for (plural, namespace, _), existing in sorted(self.objects.items())
-            if plural == place[0]
-            and place[1] in ("", namespace)
-            and wanted.items() <= existing["metadata"].get("labels", {}).items()
+            if plural == key.plural
+            and key.namespace in ("", namespace)
+            and labels.items() <= existing["metadata"].get("labels", {}).items()
             and all(_field(existing, path) == value for path, value in fields.items())
         ]
         return web.json_response({"kind": "List", "items": items})
 
-    def _create(self, place: tuple[str, str, str], body: Object) -> web.Response:
-        if (place[0], place[1], body["metadata"]["name"]) in self.objects:
+    def _create(self, key: ObjectKey, body: Object) -> web.Response:
+        if (key.plural, key.namespace, body["metadata"]["name"]) in self.objects:
             return status(409, "AlreadyExists", body["metadata"]["name"])
         body["metadata"]["creationTimestamp"] = now()
-        return web.json_response(self.put(place[0], body), status=201)
+        return web.json_response(self.put(key.plural, body), status=201)
 
-    def _evict(
-        self, place: tuple[str, str, str], existing: Object, preconditions: Object
-    ) -> web.Response:
+    def _evict(self, key: ObjectKey, existing: Object, preconditions: Object) -> web.Response:
         if self.evictions == 0:
             message = "Cannot evict pod as it would violate the pod's disruption budget."
             return status(429, "TooManyRequests", message)
         if not preconditions.items() <= existing["metadata"].items():
             return status(409, "Conflict", "the object has been modified")
         self.evictions -= 1
-        del self.objects[place]
+        del self.objects[key]
         return web.json_response({"kind": "Status", "status": "Success"}, status=201)
 
-    def _one(
-        self, request: web.Request, place: tuple[str, str, str], body: Object, sub: str | None
+    def _handle_object(
+        self, request: web.Request, key: ObjectKey, body: Object, subresource: str | None
     ) -> web.Response:
-        existing = self.objects.get(place)
+        existing = self.objects.get(key)
         if request.method == "PATCH" and "apply" in request.headers["Content-Type"]:
-            return web.json_response(self.put(place[0], merged(existing or {}, body)))
+            return web.json_response(self.put(key.plural, merged(existing or {}, body)))
         if existing is None:
-            return status(404, "NotFound", place[2])
-        if sub == "eviction":
-            return self._evict(place, existing, body["deleteOptions"]["preconditions"])
+            return status(404, "NotFound", key.name)
+        if subresource == "eviction":
+            return self._evict(key, existing, body["deleteOptions"]["preconditions"])
         if request.method == "GET":
             return web.json_response(existing)
         if request.method == "DELETE":
@@ -145,11 +146,15 @@ class ApiServer:
         if version not in (None, existing["metadata"]["resourceVersion"]):
             return status(409, "Conflict", "the object has been modified")
         if request.method == "DELETE":
-            return web.json_response(self.objects.pop(place))
+            return web.json_response(self.objects.pop(key))
         after = body if request.method == "PUT" else merged(existing, body)
-        if sub == "status":
+        if subresource == "status":
             after = {**existing, "metadata": dict(existing["metadata"]), "status": body["status"]}
-        return web.json_response(self.put(place[0], after))
+        return web.json_response(self.put(key.plural, after))
+
+
+def _parse_selector(selector: str | None) -> dict[str, str]:
+    return dict(pair.split("=") for pair in selector.split(",")) if selector else {}
 
 
 def _field(body: Any, path: str) -> Any:
@@ -190,8 +195,7 @@ async def serving() -> AsyncIterator[tuple[ApiServer, KubeApi]]:
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
-    assert site._server is not None
-    port = site._server.sockets[0].getsockname()[1]  # type: ignore[attr-defined]
+    _, port = runner.addresses[0]
     configuration = Configuration()
     configuration.host = f"http://127.0.0.1:{port}"
     try:
@@ -220,40 +224,48 @@ class WatchedApiServer(ApiServer):
         if not self.away and (document := self._discovery(request.path)) is not None:
             return web.json_response(document)
         if request.path.endswith("/selfsubjectaccessreviews"):
-            where = (await request.json())["spec"]["resourceAttributes"]["namespace"]
-            return web.json_response({"status": {"allowed": where not in self.forbidden}})
-        if any(f"/namespaces/{where}/" in request.path for where in self.forbidden):
+            namespace = (await request.json())["spec"]["resourceAttributes"]["namespace"]
+            return web.json_response({"status": {"allowed": namespace not in self.forbidden}})
+        if any(f"/namespaces/{namespace}/" in request.path for namespace in self.forbidden):
             return web.json_response({"kind": "Status", "code": 403}, status=403)
-        return await (self._watch(request) if "watch" in request.query else self.handle(request))
+        if "watch" in request.query:
+            return await self._watch(request)
+        return await self.handle(request)
 
     def _discovery(self, path: str) -> Object | None:
         if path == "/api":
             return {"versions": ["v1"]}
         if path == "/apis":
-            pairs = {tuple(k.api_version.split("/")) for k in self.kinds if "/" in k.api_version}
+            pairs = {
+                tuple(kind.api_version.split("/")) for kind in self.kinds if "/" in kind.api_version
+            }
             groups = [
-                {"name": g, "versions": [{"version": v}], "preferredVersion": {"version": v}}
-                for g, v in pairs
+                {
+                    "name": group,
+                    "versions": [{"version": version}],
+                    "preferredVersion": {"version": version},
+                }
+                for group, version in pairs
             ]
             return {"groups": groups}
         common = {"singularName": "", "namespaced": True, "verbs": ["list", "watch", "patch"]}
-        here = [k for k in self.kinds if k.path(None) == f"{path}/{k.plural}"]
-        resources = [{"name": k.plural, "kind": k.kind, **common} for k in here]
-        return {"resources": resources} if here else None
+        served = [kind for kind in self.kinds if kind.path(None) == f"{path}/{kind.plural}"]
+        resources = [{"name": kind.plural, "kind": kind.kind, **common} for kind in served]
+        return {"resources": resources} if served else None
 
     async def _watch(self, request: web.Request) -> web.StreamResponse:
         """Send the differences between lists. An object that loses its label counts as deleted."""
-        *_, where, plural = request.path.split("/")
-        place = (plural, where if "/namespaces/" in request.path else "", "")
+        *_, namespace, plural = request.path.split("/")
+        key = ObjectKey(plural, namespace if "/namespaces/" in request.path else "", "")
         self.selectors[request.path] = request.query.get("labelSelector", "")
         stream = web.StreamResponse()
         before = dict[str, Object]()
         await stream.prepare(request)
         while request.transport is not None:
-            items = json.loads(self._list(place, request.query).text or "")["items"]
+            items = json.loads(self._list(key, request.query).text or "")["items"]
             after = {item["metadata"]["uid"]: item for item in items}
-            events = [("DELETED", o) for uid, o in before.items() if uid not in after]
-            events += [("MODIFIED", o) for uid, o in after.items() if before.get(uid) != o]
+            events = [("DELETED", item) for uid, item in before.items() if uid not in after]
+            events += [("MODIFIED", item) for uid, item in after.items() if before.get(uid) != item]
             for kind, item in events:
                 await stream.write(json.dumps({"type": kind, "object": item}).encode() + b"\n")
             before = after
@@ -270,7 +282,8 @@ async def serving_watches(kubeconfig: Path) -> AsyncIterator[WatchedApiServer]:
     runner = web.AppRunner(app, shutdown_timeout=0.1, access_log=None)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
-    cluster = {"server": f"http://127.0.0.1:{runner.addresses[0][1]}"}
+    _, port = runner.addresses[0]
+    cluster = {"server": f"http://127.0.0.1:{port}"}
     config = {
         "current-context": "test",
         "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],

@@ -27,7 +27,7 @@ NODE_LOST: Final = frozenset({"Unknown", "ContainerStatusUnknown"})
 """Reasons that the kubelet reports for containers that exited while the kubelet was down."""
 _SELECTOR: Final = "app.kubernetes.io/component=member"
 _PODS: Final = f"/api/v1/pods?watch=1&labelSelector={quote(_SELECTOR)}"
-_AGAIN_S: Final = 0.5
+_RETRY_S: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class ExitWatch:
         with suppress(SandboxError):  # without an API server the watch reports them later
             words = ("pods", "--all-namespaces", f"--selector={_SELECTOR}")
             for pod in self.sandbox.get(*words)["items"]:
-                self._take(pod)
+                self._inspect_pod(pod)
         new = [
             (key, container_exit)
             for key, container_exit in list(self.exits.items())
@@ -136,24 +136,27 @@ class ExitWatch:
                 for line in self._process.stdout:
                     event = json.loads(line)
                     if event["type"] in {"ADDED", "MODIFIED", "DELETED"}:
-                        self._take(event["object"])
-            time.sleep(_AGAIN_S)  # the API server is down, or has closed the watch
+                        self._inspect_pod(event["object"])
+            time.sleep(_RETRY_S)  # the API server is down, or has closed the watch
 
-    def _take(self, pod: dict[str, Any]) -> None:
+    def _inspect_pod(self, pod: dict[str, Any]) -> None:
         metadata = pod["metadata"]
         for container in pod.get("status", {}).get("containerStatuses", ()):
             if container["name"] != "replica":
                 continue
-            count = container["restartCount"]
-            log = self._keep_log(metadata, container["name"], count)
-            last = container.get("lastState", {}).get("terminated")
-            if last is not None:
-                earlier = self._keep_log(metadata, container["name"], count - 1)
-                self._note(metadata, last, earlier)
-            if (ended := container["state"].get("terminated")) is not None:
-                self._note(metadata, ended, log)
+            restarts = container["restartCount"]
+            log = self._keep_log(metadata, container["name"], restarts)
+            previous_exit = container.get("lastState", {}).get("terminated")
+            if previous_exit is not None:
+                previous_log = self._keep_log(metadata, container["name"], restarts - 1)
+                self._record_exit(metadata, previous_exit, previous_log)
+            current_exit = container["state"].get("terminated")
+            if current_exit is not None:
+                self._record_exit(metadata, current_exit, log)
 
-    def _note(self, metadata: dict[str, Any], ended: dict[str, Any], log: Path | None) -> None:
+    def _record_exit(
+        self, metadata: dict[str, Any], ended: dict[str, Any], log: Path | None
+    ) -> None:
         key = ended.get("containerID") or f"{metadata['uid']} {ended.get('finishedAt')}"
         if key in self.exits:
             return

@@ -42,7 +42,7 @@ NO_HTTP = cast(aiohttp.ClientSession, None)
 
 
 def always() -> None:
-    """The lease is held."""
+    """A lease check that always passes."""
 
 
 def platform_of(
@@ -90,7 +90,7 @@ async def refreshed(platform: KubePlatform) -> Genesis:
 
 def signed_by_all(genesis: SignedGenesis) -> SignedGenesis:
     message = genesis_signing_bytes(genesis.record)
-    sigs = tuple(SIGNERS[m.name].sign(message) for m in genesis.record.members)
+    sigs = tuple(SIGNERS[member.name].sign(message) for member in genesis.record.members)
     return msgspec.structs.replace(genesis, member_sigs=sigs)
 
 
@@ -106,7 +106,7 @@ async def published(server: ApiServer, api: KubeApi) -> tuple[Genesis, KubePlatf
 
 
 def followed(chain: RecordChain, members: tuple[Member, ...]) -> None:
-    """The next epoch with these members, decided by the members of the previous epoch."""
+    """Add an epoch with these members, certified by the members of the previous epoch."""
     before = chain.current
     record = successor(before, members=members)
     signed = slot_signing_bytes(
@@ -114,12 +114,13 @@ def followed(chain: RecordChain, members: tuple[Member, ...]) -> None:
     )
     keys = {signer.public_key: signer for signer in SIGNERS.values()}
     votes = tuple(
-        VoteSig(i, keys[m.identity].sign(signed)) for i, m in enumerate(before.members[:3])
+        VoteSig(number, keys[member.identity].sign(signed))
+        for number, member in enumerate(before.members[:3])
     )
     assert chain.extend([CertifiedRecord(record, 1, votes)]) is None
 
 
 def with_key(record: EpochRecord, number: int, **changes: object) -> tuple[Member, ...]:
     """The members of a record, one of them changed."""
-    other = msgspec.structs.replace(record.members[number], **changes)
-    return (*record.members[:number], other, *record.members[number + 1 :])
+    changed = msgspec.structs.replace(record.members[number], **changes)
+    return (*record.members[:number], changed, *record.members[number + 1 :])

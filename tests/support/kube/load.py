@@ -26,7 +26,9 @@ FOLDER = sys.argv[1]
 
 async def main():
     stop = asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
-    written, pauses, since = 0, [], None
+    written = 0
+    pauses = []
+    last_write = None
     async with Client.from_directory("/etc/dwcp") as client:
         while not stop.done():
             try:
@@ -34,16 +36,21 @@ async def main():
             except DWCPError:
                 continue
             now = time.monotonic()
-            pauses.append((round(1000 * (now - (since or now))), time.time()))
-            since, written = now, written + 1
+            pause_ms = round(1000 * (now - (last_write or now)))
+            pauses.append((pause_ms, time.time()))
+            last_write = now
+            written += 1
             if written == 1:
                 print("writing", flush=True)
             await asyncio.sleep(REST_S)  # so that the writes leave time to the restarts
-        stored, start, more = set(), f"{FOLDER}/".encode(), True
+        stored = set()
+        start = f"{FOLDER}/".encode()
+        more = True
         while more:
             page = await client.range(start, f"{FOLDER}0".encode(), limit=500, timeout_ms=30000)
             stored |= {kv.value.decode() for kv in page.kvs}
-            more, start = page.more, page.kvs[-1].key + b"\\0" if page.kvs else b""
+            more = page.more
+            start = page.kvs[-1].key + b"\\0" if page.kvs else b""
         lost = len({str(i) for i in range(written)} - stored)
     pauses = heapq.nlargest(50, pauses)
     print(json.dumps({"writes": written, "lost": lost, "pause_ms": pauses[0][0], "pauses": pauses}))
@@ -55,11 +62,11 @@ asyncio.run(main())
 def start_in_pod(cluster: Cluster, program: str, *arguments: str) -> subprocess.Popen[str]:
     """Start a Python program in the client's pod, with pipes."""
     pod = cluster.sandbox.get("pod", f"{cluster.name}-app", cluster.where)
-    waiting = victims.in_pod(pod["metadata"]["uid"], "sleep", "infinity")
-    enter = ["nsenter", f"--target={waiting.pid}", "--mount", "--net", "--pid", "--"]
+    main_process = victims.in_pod(pod["metadata"]["uid"], "sleep", "infinity")
+    enter = ["nsenter", f"--target={main_process.pid}", "--mount", "--net", "--pid", "--"]
     return subprocess.Popen(
         [*enter, "/opt/dwcp/bin/python", "-c", program, *arguments],
-        env=waiting.environ(),
+        env=main_process.environ(),
         text=True,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -90,8 +97,8 @@ class Load:
     def __enter__(self) -> Self:
         self._process = start_in_pod(self._cluster, _PROGRAM, self._folder)
         assert self._process.stdout is not None
-        first = self._process.stdout.readline()
-        if first.strip() != "writing":
+        first_line = self._process.stdout.readline()
+        if first_line.strip() != "writing":
             self._process.kill()
             raise AssertionError(f"the load did not begin: {self._process.communicate()[1]}")
         return self

@@ -21,6 +21,8 @@ from support.sandbox.cluster import Sandbox
 from support.sandbox.shell import wait_until
 
 WAIT_S = 150
+TCP_LISTEN = "0A"
+"""A socket's state in /proc/net/tcp."""
 
 
 def shell_environment(sandbox: Sandbox, namespace: str, folder: Path) -> dict[str, str]:
@@ -51,7 +53,8 @@ class User:
     """
 
     def __init__(self, cluster: Cluster, kubeconfig: Path, home: Path) -> None:
-        self._sandbox = sandbox = cluster.sandbox
+        sandbox = cluster.sandbox
+        self._sandbox = sandbox
         self.home = home
         self.folder = home / "work"
         self.folder.mkdir()
@@ -114,7 +117,8 @@ class User:
         with closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
             connection.sock = self._sandbox.connect("127.0.0.1", port)
             connection.sock.settimeout(60)
-            method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
+            method = "GET" if body is None else "POST"
+            data = None if body is None else json.dumps(body)
             connection.request(method, path, data, {"DWCP-Console": "1"})
             with connection.getresponse() as response:
                 return response, response.readline().decode()
@@ -150,5 +154,11 @@ class Running:
         }
         tables = (Path(f"/proc/{own.pid}/net/{name}").read_text() for name in ("tcp", "tcp6"))
         rows = [line.split() for table in tables for line in table.splitlines()[1:]]
-        listening = (row[1] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in inodes)
-        return {".".join(map(str, bytes.fromhex(one.split(":")[0])[::-1])) for one in listening}
+        addresses = set()
+        for row in rows:
+            _slot, local, _remote, state, _queues, _timer, _retries, _uid, _probes, inode, *_ = row
+            if state == TCP_LISTEN and f"socket:[{inode}]" in inodes:
+                host, _, _port = local.partition(":")
+                octets = reversed(bytes.fromhex(host))  # the kernel prints them little-endian
+                addresses.add(".".join(map(str, octets)))
+        return addresses

@@ -42,7 +42,7 @@ def build(sandbox: Sandbox) -> tuple[str, Path]:
         for old in archive.parent.glob("localhost-dwcp-*.tar"):
             old.unlink()
         built = Images(sandbox.cache).build(tag, ROOT / "Dockerfile", ROOT, REQUIREMENTS, {})
-        assert built == archive, f"{built} is not where it is looked for"
+        assert built == archive, f"the image was built as {built}, not as {archive}"
     return tag, archive
 
 
@@ -101,15 +101,18 @@ def remove_namespace(sandbox: Sandbox, name: str, *, wait: bool = True) -> None:
     where = f"--namespace={name}"
     sandbox.kubectl("delete", "dwcpcluster", "--all", where, "--timeout=60s", timeout_s=70)
     sandbox.kubectl("delete", "pod,pvc", "--all", where, "--timeout=60s", timeout_s=70)
-    how = "--timeout=60s" if wait else "--wait=false"
-    sandbox.kubectl("delete", "namespace", name, how, timeout_s=70)
+    wait_option = "--timeout=60s" if wait else "--wait=false"
+    sandbox.kubectl("delete", "namespace", name, wait_option, timeout_s=70)
     sandbox.recycle_volumes()
 
 
 def unhealthy(sandbox: Sandbox, namespace: str) -> Iterator[str]:
     """Describe each condition of the namespace's clusters that lacks its healthy value."""
     for cluster in sandbox.get("dwcpclusters", f"--namespace={namespace}")["items"]:
-        conditions = {c["type"]: c for c in cluster.get("status", {}).get("conditions", [])}
+        conditions = {
+            condition["type"]: condition
+            for condition in cluster.get("status", {}).get("conditions", [])
+        }
         for kind in {*HEALTHY, *conditions} - {"ZonesSpread", "NodesSpread", "SitesIndependent"}:
             healthy = HEALTHY.get(kind, "False")
             if conditions.get(kind, {}).get("status") != healthy:
@@ -118,7 +121,10 @@ def unhealthy(sandbox: Sandbox, namespace: str) -> Iterator[str]:
 
 
 class Cluster:
-    """One DWCPCluster, as a user sees it."""
+    """One DWCPCluster, as a user sees it.
+
+    A wait condition returns what is still missing, or an empty string when the wait is over.
+    """
 
     def __init__(self, sandbox: Sandbox, namespace: str, name: str) -> None:
         self.sandbox = sandbox
@@ -139,7 +145,10 @@ class Cluster:
 
     def condition(self, kind: str) -> dict[str, Any]:
         conditions = self.status().get("conditions", [])
-        return next((c for c in conditions if c["type"] == kind), {"status": "absent"})
+        return next(
+            (condition for condition in conditions if condition["type"] == kind),
+            {"status": "absent"},
+        )
 
     def pods(self) -> dict[str, dict[str, Any]]:
         items = self.sandbox.get("pods", self.where, f"--selector=dwcp.dev/cluster={self.name}")
@@ -162,11 +171,11 @@ class Cluster:
         """Wait condition: every member votes in the same term, without lag."""
         status = self.status()
         members = status.get("members", [])
-        n = len(members)
-        if not members or status.get("ready") != f"{n}/{n}":
+        count = len(members)
+        if not members or status.get("ready") != f"{count}/{count}":
             return f"members that vote: {status.get('ready')}"
         term = status.get("term")
-        if term is None or any(m.get("lag") for m in members):
+        if term is None or any(member.get("lag") for member in members):
             return f"members in term {term} without lag"
         return ""
 
@@ -181,21 +190,21 @@ class Cluster:
 
     def wait_members(self, names: list[str], timeout_s: float) -> float:
         """Wait until exactly these members run and vote. Returns the elapsed seconds."""
-        began = time.monotonic()
+        started_s = time.monotonic()
 
         def missing() -> str:
             status = self.status()
-            now = [m["name"] for m in status.get("members", [])]
-            if now != names:
+            current = [member["name"] for member in status.get("members", [])]
+            if current != names:
                 progress = self.condition("Progressing")
-                return f"members {names}; they are {now}: {progress.get('message')}"
+                return f"members {names}; they are {current}: {progress.get('message')}"
             if status.get("ready") != f"{len(names)}/{len(names)}":
                 return f"all ready, not {status.get('ready')}"
-            left = set(self.pods()) - set(names)
-            return f"the end of {sorted(left)}" if left else ""
+            extra_pods = set(self.pods()) - set(names)
+            return f"the end of {sorted(extra_pods)}" if extra_pods else ""
 
         self.sandbox.wait_until(missing, timeout_s)
-        return time.monotonic() - began
+        return time.monotonic() - started_s
 
     def patch(self, **spec: Any) -> None:
         """Change fields of the spec. None removes a field."""
@@ -231,7 +240,9 @@ class Cluster:
     def schemes(self) -> dict[str, set[str]]:
         """The schemes with which each member's client port answers."""
         return {
-            pod: {s for s in ("http", "https") if self.answers(pod, s, 7420, "healthz")}
+            pod: {
+                scheme for scheme in ("http", "https") if self.answers(pod, scheme, 7420, "healthz")
+            }
             for pod in self.pods()
         }
 
@@ -242,9 +253,9 @@ class Cluster:
     def history(self) -> list[tuple[str, str]]:
         """The reasons and notes of the Events on this resource, in order."""
         items = self.sandbox.get("events.events.k8s.io", self.where)["items"]
-        mine = [e for e in items if e["regarding"].get("name") == self.name]
-        mine.sort(key=lambda e: e["eventTime"] or "")
-        return [(e["reason"], e.get("note", "")) for e in mine]
+        events = [event for event in items if event["regarding"].get("name") == self.name]
+        events.sort(key=lambda event: event["eventTime"] or "")
+        return [(event["reason"], event.get("note", "")) for event in events]
 
     # --- a client ------------------------------------------------------------------------------
 
@@ -275,12 +286,11 @@ class Cluster:
             status = raw.get("status", {})
             if status.get("observedGeneration") != raw["metadata"]["generation"]:
                 return "a status for the newest spec"
-            reasons = {c["reason"] for c in status["conditions"]}
-            done = status.get("mode") == mode and not reasons & {
-                "SwitchingMode",
-                "ChangingSettings",
-            }
-            return "" if done else f"mode {mode}; {status.get('modeReason')}"
+            reasons = {condition["reason"] for condition in status["conditions"]}
+            is_changing = "SwitchingMode" in reasons or "ChangingSettings" in reasons
+            if status.get("mode") == mode and not is_changing:
+                return ""
+            return f"mode {mode}; {status.get('modeReason')}"
 
         self.sandbox.wait_until(missing, timeout_s)
 

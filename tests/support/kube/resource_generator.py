@@ -85,7 +85,7 @@ def objects(schema: Schema, fields_max: int = 3) -> st.SearchStrategy[dict[str, 
         return st.dictionaries(key, values(schema["additionalProperties"]), max_size=2)
     required = set(schema.get("required", ()))
     fields = {name: values(child, name) for name, child in schema["properties"].items()}
-    others = st.lists(
+    optional = st.lists(
         st.sampled_from(sorted(fields.keys() - required) or sorted(fields)),
         max_size=fields_max,
         unique=True,
@@ -93,7 +93,7 @@ def objects(schema: Schema, fields_max: int = 3) -> st.SearchStrategy[dict[str, 
 
     @st.composite
     def written(draw: st.DrawFn) -> dict[str, Any]:
-        return {name: draw(fields[name]) for name in sorted(required | set(draw(others)))}
+        return {name: draw(fields[name]) for name in sorted(required | set(draw(optional)))}
 
     return written()
 

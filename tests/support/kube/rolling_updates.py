@@ -32,8 +32,11 @@ class Rolled:
 
     def report(self) -> str:
         """Pauses with their causes, crashes, and the totals."""
-        long = (pause for pause in self.written.pauses if pause[0] >= PAUSE_MS_SHOWN)
-        lines = [explain(*pause, self.moments) for pause in long]
+        lines = [
+            explain(pause_ms, ended_s, self.moments)
+            for pause_ms, ended_s in self.written.pauses
+            if pause_ms >= PAUSE_MS_SHOWN
+        ]
         lines += self.crashes
         written = self.written
         lines.append(
@@ -71,20 +74,20 @@ def _resources(number: int) -> dict[str, object]:
 def roll(cluster: Cluster, watch: ExitWatch, updates: int) -> Rolled:
     """Change the memory limit `updates` times, waiting each time until all members use it."""
     watch.unplanned()
-    began = time.monotonic()
+    started_s = time.monotonic()
     with Load(cluster) as load:
         for number in range(1, updates + 1):
             update(cluster, number)
-            print(f"update {number} of {updates}: {time.monotonic() - began:.0f} s", flush=True)
-    seconds = time.monotonic() - began
+            print(f"update {number} of {updates}: {time.monotonic() - started_s:.0f} s", flush=True)
+    seconds = time.monotonic() - started_s
     assert load.result is not None
-    here = cluster.namespace
+    namespace = cluster.namespace
     crashes = [
         container_exit.describe()
         for container_exit in watch.unplanned()
-        if container_exit.namespace == here
+        if container_exit.namespace == namespace
     ]
-    return Rolled(updates, seconds, load.result, crashes, list(moments(watch.logs(here))))
+    return Rolled(updates, seconds, load.result, crashes, list(moments(watch.logs(namespace))))
 
 
 def update(cluster: Cluster, number: int) -> None:
@@ -94,7 +97,7 @@ def update(cluster: Cluster, number: int) -> None:
 
     def missing() -> str:
         status = cluster.status()
-        conditions = {c["type"]: c for c in status["conditions"]}
+        conditions = {condition["type"]: condition for condition in status["conditions"]}
         updated = status["upgrade"]["updated"]
         if status["observedGeneration"] < generation or updated != MEMBERS:
             return f"members that are updated: {updated}"

@@ -38,7 +38,9 @@ class KubeSite(Cluster):
 
     def apply(self, **fields: Any) -> None:
         """Change the spec. None removes a field."""
-        self.spec = {k: v for k, v in (self.spec | fields).items() if v is not None}
+        self.spec = {
+            name: value for name, value in (self.spec | fields).items() if value is not None
+        }
         head = {"apiVersion": "dwcp.dev/v1alpha1", "kind": "DWCPCluster"}
         metadata = {"name": self.name, "namespace": self.namespace}
         self.sandbox.apply(head | {"metadata": metadata, "spec": self.spec})
@@ -108,8 +110,8 @@ def kube_sites(sandbox: Sandbox, *names: str) -> Iterator[list[KubeSite]]:
     try:
         yield sites
     finally:
-        spaces = (site.namespace for site in sites)
-        sandbox.kubectl("delete", "namespace", *spaces, "--timeout=120s", timeout_s=130)
+        namespaces = (site.namespace for site in sites)
+        sandbox.kubectl("delete", "namespace", *namespaces, "--timeout=120s", timeout_s=130)
 
 
 @contextmanager
@@ -117,8 +119,8 @@ def own_operators(sandbox: Sandbox, sites: list[KubeSite], image: str) -> Iterat
     """Stop the shared operator, and give each site one with rights only in its namespace."""
 
     def install(site: KubeSite) -> None:
-        space = site.namespace
-        product.install(sandbox, image, space, namespaces=[space], crds={"enabled": False})
+        namespace = site.namespace
+        product.install(sandbox, image, namespace, namespaces=[namespace], crds={"enabled": False})
 
     where = f"--namespace={product.SYSTEM}"
     sandbox.kubectl("delete", "deployment", product.RELEASE, where, "--cascade=foreground")

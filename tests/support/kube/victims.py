@@ -17,7 +17,7 @@ def _find(*words: str) -> list[psutil.Process]:
     A local cluster or another sandbox with the same names may be running next to this one.
     """
     processes = []
-    ours = f"/{Sandbox().layout.name}/"
+    sandbox_cgroup = f"/{Sandbox().layout.name}/"
     for process in psutil.process_iter():
         try:
             line = process.cmdline()
@@ -25,11 +25,8 @@ def _find(*words: str) -> list[psutil.Process]:
         except (psutil.Error, OSError):
             continue
         spans = (line[i : i + len(words)] for i in range(len(line)))
-        if (
-            ours in cgroups
-            and "/kubepods/" in cgroups
-            and any(tuple(span) == words for span in spans)
-        ):
+        is_in_pod = sandbox_cgroup in cgroups and "/kubepods/" in cgroups
+        if is_in_pod and any(tuple(span) == words for span in spans):
             processes.append(process)
     return processes
 
@@ -40,8 +37,10 @@ def _cgroups(process: psutil.Process) -> str:
 
 def replica(namespace: str, name: str) -> psutil.Process:
     """The process of a member in a pod."""
-    mine = [p for p in _find("-m", "dwcp_replica") if _argument(p, "--name") == name]
-    (only,) = (p for p in mine if _argument(p, "--namespace") == namespace)
+    namesakes = [
+        process for process in _find("-m", "dwcp_replica") if _argument(process, "--name") == name
+    ]
+    (only,) = (process for process in namesakes if _argument(process, "--namespace") == namespace)
     return only
 
 
@@ -52,7 +51,7 @@ def operators() -> list[psutil.Process]:
 
 def in_pod(uid: str, *words: str) -> psutil.Process:
     """The process with these words in the Pod with this UID, which appears in its cgroup name."""
-    (only,) = (p for p in _find(*words) if uid in _cgroups(p))
+    (only,) = (process for process in _find(*words) if uid in _cgroups(process))
     return only
 
 

@@ -49,9 +49,14 @@ def _forwarded(cluster: Cluster, address: str) -> Iterator[int]:
     class Forward(socketserver.BaseRequestHandler):
         def handle(self) -> None:
             with suppress(OSError), cluster.sandbox.connect(address, 8090) as inside:
-                other = {inside: self.request, self.request: inside}
-                while data := (ready := select.select(list(other), [], [])[0][0]).recv(65536):
-                    other[ready].sendall(data)
+                opposite = {inside: self.request, self.request: inside}
+                while True:
+                    readable, _, _ = select.select(list(opposite), [], [])
+                    source = readable[0]
+                    data = source.recv(65536)
+                    if not data:
+                        return
+                    opposite[source].sendall(data)
 
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Forward) as server:
         server.daemon_threads = True

@@ -32,11 +32,12 @@ def _status(sandbox: Sandbox, _: argparse.Namespace) -> None:
     nodes = sandbox.nodes
     print(diagnostics.process_summary(sandbox))
     print(sandbox.kubectl("get", "nodes,pv", "--output=wide"), end="")
-    for each in nodes:
-        if sandbox.processes.alive(node.process_names(each)[0]):
-            print(f"images of {each.name}: {' '.join(sorted(_named(node.image_names(each))))}")
+    for machine in nodes:
+        if sandbox.processes.alive(node.process_names(machine).containerd):
+            images = sorted(_named(node.image_names(machine)))
+            print(f"images of {machine.name}: {' '.join(images)}")
         else:
-            print(f"{each.name} is stopped")
+            print(f"{machine.name} is stopped")
 
 
 def _named(images: set[str]) -> set[str]:
@@ -165,7 +166,7 @@ def parser() -> argparse.ArgumentParser:
     def add(name: str, command: Command, text: str) -> argparse.ArgumentParser:
         subparser = commands.add_parser(name, help=text, description=text)
         subparser.set_defaults(call=command)
-        # SUPPRESS: given here it counts, absent here the one before the command does.
+        # With SUPPRESS, a missing option does not override the one before the command.
         subparser.add_argument(
             "--state", type=Path, default=argparse.SUPPRESS, help=argparse.SUPPRESS
         )

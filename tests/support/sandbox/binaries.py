@@ -156,8 +156,8 @@ def find_go(cache: Path) -> Path:
 def _download_go(target: Path) -> None:
     """Fetch a toolchain as the module `golang.org/toolchain` and make it executable.
 
-    What a newer Go does by itself, an older one leaves undone: a module has no executable files
-    and may hold no other module, so go.mod files in it are called _go.mod.
+    A module has no executable files, and its go.mod files are renamed to _go.mod. A newer Go
+    repairs both by itself, but an older one does not.
     """
     machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
     module = f"golang.org/toolchain@v0.0.1-go{GO_TOOLCHAIN}.linux-{machine}"

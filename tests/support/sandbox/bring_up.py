@@ -19,7 +19,7 @@ from support.sandbox.layout import DNS_DOMAIN, NODES_MAX, VOLUMES_MAX, Node
 from support.sandbox.shell import CommandError, SandboxError, say, step, wait_until, write_file
 
 DNS_REPLICAS_MAX = 2
-ASKED_EACH = 4
+QUERIES_PER_DNS_POD = 4
 API_TIMEOUT_S = 60.0
 READY_TIMEOUT_S = 90.0
 PROBE_NAME = f"kubernetes.default.svc.{DNS_DOMAIN}"
@@ -105,7 +105,10 @@ def _healthy(sandbox: Sandbox, nodes: int) -> bool:
     if stored is None or stored.nodes != nodes:
         return False
     wanted = sandbox.layout.nodes(nodes)
-    names = [*control_plane.ORDER, *(name for n in wanted for name in node.process_names(n))]
+    names = [
+        *control_plane.ORDER,
+        *(name for machine in wanted for name in node.process_names(machine)),
+    ]
     if not all(sandbox.processes.alive(name) for name in (*names, disks.PROCESS)):
         return False
     try:
@@ -129,7 +132,7 @@ def _start(
     _unpack_once(sandbox, nodes, [*images, *archives])
     outage = _stop_watchers(sandbox, nodes)
     with ThreadPoolExecutor(max_workers=len(nodes)) as pool:
-        runtimes = [pool.submit(_start_runtime, sandbox, n, images) for n in nodes]
+        runtimes = [pool.submit(_start_runtime, sandbox, machine, images) for machine in nodes]
         with step("API server"):
             _start_components(sandbox, ("etcd", "kube-apiserver"))
             wait_until(lambda: _api_missing(sandbox), timeout_s=API_TIMEOUT_S)
@@ -138,10 +141,10 @@ def _start(
         with step("containerd and the sandbox's images"):
             for runtime in runtimes:
                 runtime.result()
-    for n in nodes:
-        node.start_kubelet(layout, n, sandbox.programs, sandbox.processes)
+    for machine in nodes:
+        node.start_kubelet(layout, machine, sandbox.programs, sandbox.processes)
         # All kubelets replace the same socket for device plugins, and fail if two do so at once.
-        wait_until(partial(_nodes_missing, sandbox, [n]), timeout_s=READY_TIMEOUT_S)
+        wait_until(partial(_nodes_missing, sandbox, [machine]), timeout_s=READY_TIMEOUT_S)
     with step("volumes and cluster DNS objects"):
         sandbox.apply(disks.manifest())
         sandbox.apply(storage.manifest(nodes, wanted.volumes))
@@ -158,7 +161,7 @@ def _start(
 
 def _unpack_once(sandbox: Sandbox, nodes: list[Node], archives: Sequence[Path]) -> None:
     """Let new nodes share their images. Unpacking them on each node would take minutes."""
-    new_nodes = [n for n in nodes if not n.containerd_root.exists()]
+    new_nodes = [machine for machine in nodes if not machine.containerd_root.exists()]
     if len(new_nodes) < 2:
         return
     first, *others = new_nodes
@@ -178,7 +181,8 @@ def _stop_watchers(sandbox: Sandbox, nodes: list[Node]) -> bool:
     name unknown for two minutes. Restarting a kubelet stops no pod.
     """
     alive = sandbox.processes.alive
-    watchers = [*control_plane.ORDER[2:], *(node.process_names(n)[1] for n in nodes)]
+    kubelets = [node.process_names(machine).kubelet for machine in nodes]
+    watchers = [*control_plane.ORDER[2:], *kubelets]
     outage = not alive("kube-apiserver") and any(alive(name) for name in watchers)
     if outage:
         for name in watchers:
@@ -214,7 +218,7 @@ def _api_missing(sandbox: Sandbox) -> str:
 
 
 def _nodes_missing(sandbox: Sandbox, nodes: list[Node]) -> str:
-    names = [name for n in nodes for name in node.process_names(n)]
+    names = [name for machine in nodes for name in node.process_names(machine)]
     sandbox.processes.require(*control_plane.ORDER, disks.PROCESS, *names)
     return sandbox.unready(nodes)
 
@@ -234,7 +238,7 @@ def _wait_for_new_name(sandbox: Sandbox) -> None:
 
 def _name_missing(sandbox: Sandbox, service: str) -> str:
     name = f"{service}.{dns.NAMESPACE}.svc.{DNS_DOMAIN}"
-    for _ in range(ASKED_EACH * DNS_REPLICAS_MAX):  # any of its pods may answer
+    for _ in range(QUERIES_PER_DNS_POD * DNS_REPLICAS_MAX):  # any of its pods may answer
         try:
             if not sandbox.resolve(name):
                 return f"{name} is not known yet"
@@ -245,14 +249,15 @@ def _name_missing(sandbox: Sandbox, service: str) -> str:
 
 def _dns_missing(sandbox: Sandbox) -> str:
     """Cluster DNS must know the API server's Service; this also proves kube-proxy's rules."""
-    wanted = sandbox.get("deployment", "coredns", f"--namespace={dns.NAMESPACE}")
-    ready = wanted.get("status", {}).get("readyReplicas", 0)
-    if ready < wanted["spec"]["replicas"]:
-        return f"pods of CoreDNS: {ready} of {wanted['spec']['replicas']} are ready"
+    deployment = sandbox.get("deployment", "coredns", f"--namespace={dns.NAMESPACE}")
+    ready = deployment.get("status", {}).get("readyReplicas", 0)
+    if ready < deployment["spec"]["replicas"]:
+        return f"pods of CoreDNS: {ready} of {deployment['spec']['replicas']} are ready"
     try:
         addresses = sandbox.resolve(PROBE_NAME)
     except SandboxError as error:
         return str(error)
-    if addresses != [address := sandbox.layout.primary.api_service_address]:
+    address = sandbox.layout.primary.api_service_address
+    if addresses != [address]:
         return f"{PROBE_NAME} resolves to {addresses}, not to {address}"
     return ""

@@ -33,8 +33,11 @@ class Sandbox:
         cache_dir: Path | None = None,
         stack: str | None = None,
     ) -> None:
-        place = Layout((state_dir or default_state()).resolve())
-        self.layout = Layout(place.state, stack or (record.read(place) or place).stack)
+        default = Layout((state_dir or default_state()).resolve())
+        if not stack:
+            stored = record.read(default)
+            stack = stored.stack if stored else default.stack
+        self.layout = Layout(default.state, stack)
         self.cache = (cache_dir or default_cache()).resolve()
         self.processes = Processes(self.layout.processes, self.layout.logs)
 
@@ -127,10 +130,14 @@ class Sandbox:
         """Import an OCI archive into every node that runs."""
         if not archive.exists():
             raise SandboxError(f"there is no {archive}: `build-image` prints the path of one")
-        running = [n for n in self.nodes if self.processes.alive(node.process_names(n)[0])]
+        running = [
+            machine
+            for machine in self.nodes
+            if self.processes.alive(node.process_names(machine).containerd)
+        ]
         # Each import keeps a core busy, and has a time limit.
         with ThreadPoolExecutor(os.cpu_count()) as pool:
-            list(pool.map(lambda n: node.load_image(n, archive), running))
+            list(pool.map(lambda machine: node.load_image(machine, archive), running))
 
     def stop_node(self, name: str) -> None:
         """Simulate a power failure: the node's kubelet, containerd and pods end at once."""
@@ -166,7 +173,7 @@ class Sandbox:
             for condition in item.get("status", {}).get("conditions", [])
             if condition["type"] == "Ready" and condition["status"] == "True"
         }
-        waiting = [n.name for n in nodes if n.name not in ready]
+        waiting = [machine.name for machine in nodes if machine.name not in ready]
         return f"Ready of {', '.join(waiting)}" if waiting else ""
 
     def volume_directory(self, name: str) -> Path:

@@ -24,7 +24,9 @@ class Containers(ExitStack):
         self._folder = folder
         self._runc = ["runc", f"--root={folder}/runc"]
         self._running: dict[str, subprocess.Popen[bytes]] = {}
-        self.addresses = {name: f"192.0.2.{at}" for at, name in enumerate(("host", *names), 1)}
+        self.addresses = {
+            name: f"192.0.2.{number}" for number, name in enumerate(("host", *names), 1)
+        }
 
     def connect(self) -> None:
         """Create the network. The namespace `host` has the bridge."""
@@ -38,7 +40,8 @@ class Containers(ExitStack):
             _ip(name, f"address add {address}/24 dev eth0", "link set eth0 up", "link set lo up")
 
     def tmpfs(self, volume: str, options: str) -> None:
-        (path := self._folder / f"volume-{volume}").mkdir()
+        path = self._folder / f"volume-{volume}"
+        path.mkdir()
         run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", path])
         self.callback(run, ["umount", path])
 
@@ -47,20 +50,26 @@ class Containers(ExitStack):
         root, image = self.enter_context(self._images.mounted(self._tag))
         hosts = self.addresses | {"localhost": "127.0.0.1"}
         (root / "etc/hosts").write_text("".join(f"{ip} {host}\n" for host, ip in hosts.items()))
-        (bundle := self._folder / name).mkdir(exist_ok=True)
-        (file := bundle / "config.json").unlink(missing_ok=True)
+
+        bundle = self._folder / name
+        bundle.mkdir(exist_ok=True)
+        file = bundle / "config.json"
+        file.unlink(missing_ok=True)
         run(["runc", "spec", "--bundle", bundle])
         spec = json.loads(file.read_text())
         spec |= {"root": {"path": str(root)}, "hostname": service.get("hostname", "unnamed")}
+        uid, gid = image["User"].split(":")
         spec["process"] |= {
             "terminal": False,
-            "user": dict(zip(("uid", "gid"), map(int, image["User"].split(":")), strict=True)),
+            "user": {"uid": int(uid), "gid": int(gid)},
             "args": [word.replace("$$", "$") for word in service.get("command", image["Cmd"])],
             "env": [*image["Env"], *map("=".join, service.get("environment", {}).items())],
             "cwd": image["WorkingDir"],
             "rlimits": [],
         }
-        (network,) = (one for one in spec["linux"]["namespaces"] if one["type"] == "network")
+
+        namespaces = spec["linux"]["namespaces"]
+        (network,) = (namespace for namespace in namespaces if namespace["type"] == "network")
         network["path"] = f"/run/netns/{_id(name)}"
         for volume in service.get("volumes", ()):
             source = self._folder / f"volume-{volume['source']}"
@@ -70,6 +79,7 @@ class Containers(ExitStack):
             mount = {"source": str(source), "destination": target, "options": ["bind"]}
             spec["mounts"].append(mount)
         file.write_text(json.dumps(spec))
+
         command = [*self._runc, "run", f"--bundle={bundle}", _id(name)]
         self._running[name] = self.enter_context(
             subprocess.Popen(command, stdin=subprocess.DEVNULL)
@@ -83,7 +93,8 @@ class Containers(ExitStack):
 
     def exec(self, name: str, *command: str) -> str:
         """Run a command in a container, or on the `host`. Raises CommandError."""
-        assert all(one.poll() is None for one in self._running.values()), "a container has ended"
+        for process in self._running.values():
+            assert process.poll() is None, "a container has ended"
         runtime = ["ip", "netns"] if name == "host" else self._runc
         return run([*runtime, "exec", _id(name), *command])
 

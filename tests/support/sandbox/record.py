@@ -23,8 +23,8 @@ TUNABLES = (
     "kernel/keys/root_maxbytes",
 )
 
-# Fixed places outside the state directory in which a kubelet, containerd or CNI makes files,
-# each after what it holds.
+# Fixed directories outside the state directory, in which a kubelet, containerd or CNI creates
+# files. Subdirectories come before their parents.
 HOST_DIRECTORIES = (
     "/var/lib/kubelet/device-plugins",
     "/var/lib/kubelet",

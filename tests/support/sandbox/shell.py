@@ -44,7 +44,7 @@ def run(
     """
     words = [str(word) for word in command]
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             words,
             input=stdin,
             stdin=subprocess.DEVNULL if stdin is None else None,
@@ -62,10 +62,10 @@ def run(
         # If PATH has an unreadable folder, a missing program raises PermissionError.
         why = str(error) if shutil.which(words[0]) else f"there is no program {words[0]}"
         raise CommandError(words, why, "") from error
-    if done.returncode != 0:
-        output = done.stderr.strip() or done.stdout.strip()
-        raise CommandError(words, f"ended with code {done.returncode}", output)
-    return done.stdout
+    if result.returncode != 0:
+        output = result.stderr.strip() or result.stdout.strip()
+        raise CommandError(words, f"ended with code {result.returncode}", output)
+    return result.stdout
 
 
 @contextmanager

@@ -1,8 +1,8 @@
 """`down`: stop and remove everything, in any state, and then check for leftovers.
 
-It pulls the plug rather than asking the API server to delete pods: nothing in a sandbox is worth
-an orderly end, and the server may be the part that does not work. Names of the namespace and the
-control group follow from the state directory, so it works without a record too.
+It kills the processes instead of asking the API server to delete pods. Nothing in a sandbox needs a
+clean shutdown, and the server may be broken. The names of the namespace and the cgroup follow
+from the state directory, so this also works without a record.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ def leftovers(layout: Layout) -> list[str]:
 def _processes_naming(layout: Layout) -> list[int]:
     """Processes with a path of the state directory among their arguments, but not this one.
 
-    They are only reported, never ended: an editor or a `tail -f` is somebody's own.
+    They are only reported, never killed: they may be a user's editor or `tail -f`.
     """
     path = f"{layout.state}/".encode()
     pids = []

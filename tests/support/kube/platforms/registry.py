@@ -44,7 +44,11 @@ class Registry(ThreadingHTTPServer):
 
     def _load(self, archive: Path) -> str:
         with tarfile.open(archive) as tar:
-            digests = {m.name: self.add(file.read()) for m in tar if (file := tar.extractfile(m))}
+            digests = {}
+            for entry in tar:
+                file = tar.extractfile(entry)
+                if file:
+                    digests[entry.name] = self.add(file.read())
         (manifest,) = json.loads(self.blobs[digests["index.json"]])["manifests"]
         return str(manifest["digest"])
 

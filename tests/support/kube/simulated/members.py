@@ -1,6 +1,6 @@
 """A model of the replicas in the simulated Pods. They sign their answers, but run no consensus.
 
-An order takes effect at the second tick with a quorum, so the operator can change its mind between.
+An order takes effect at the second tick with a quorum, so the operator has time to replace it.
 """
 
 from __future__ import annotations
@@ -79,8 +79,10 @@ class Members:
     @property
     def current(self) -> list[Disk]:
         """The members' volumes, whether or not they still exist."""
+        if not self.chain:
+            return []
         by_key = {disk.key.public_key: disk for disk in self.disks.values()}
-        return [by_key[m.identity] for m in self.chain.current.members] if self.chain else []
+        return [by_key[member.identity] for member in self.chain.current.members]
 
     @property
     def voters(self) -> list[Disk]:
@@ -95,17 +97,23 @@ class Members:
         pods = self._kube.all("pods")
         self._running = {}
         for name, pod in pods.items():
-            if self._kube.runs(pod) and (claim := self._kube.claim_of(pod)):
-                if (uid := claim["metadata"]["uid"]) not in self.disks:
-                    self.disks[uid] = Disk(name, uid)
-                if not self.disks[uid].is_broken:
-                    self._running[name] = self.disks[uid]
+            claim = self._kube.claim_of(pod) if self._kube.runs(pod) else None
+            if not claim:
+                continue
+            uid = claim["metadata"]["uid"]
+            if uid not in self.disks:
+                self.disks[uid] = Disk(name, uid)
+            if not self.disks[uid].is_broken:
+                self._running[name] = self.disks[uid]
+
         if self.is_quorum(self.voters):
             for disk in self._running.values():
-                disk.has_data |= bool(disk.genesis) and disk.key.public_key in self.announced
+                if disk.genesis and disk.key.public_key in self.announced:
+                    disk.has_data = True
             if self._proposed:
                 self._decide(self._proposed)
             self._proposed = self._order
+
         ready = {disk.name for disk in self.voters}
         for name, pod in pods.items():
             self._kube.set_condition("pods", pod, "Ready", holds=name in ready)
@@ -119,7 +127,9 @@ class Members:
         record = successor(before, **{name: new for name, new in changes.items() if new})
         scope = scope_of(self.chain.genesis, before)
         signed = slot_signing_bytes(scope, "slot-commit", before.epoch, 1, record.hash())
-        votes = tuple(VoteSig(self.current.index(d), d.key.sign(signed)) for d in self.voters)
+        votes = tuple(
+            VoteSig(self.current.index(disk), disk.key.sign(signed)) for disk in self.voters
+        )
         self.chain.add(CertifiedRecord(record, 1, votes))
         self._order = None
         self.announced = set()
@@ -139,16 +149,14 @@ class Members:
         parts = urlsplit(url)
         pods = {pod["metadata"]["uid"]: pod for pod in self._kube.all("pods").values()}
         pod = pods.get(parts.hostname)
-        what = parts.path.rpartition("/")[2]
+        endpoint = parts.path.rpartition("/")[2]
         if not pod or not self._kube.runs(pod):
             raise ConnectionRefusedError
-        if (
-            what not in ("origin", "loss", "version")
-            and pod["metadata"]["name"] not in self._running
-        ):
+        is_for_restore_pod = endpoint in ("origin", "loss", "version")
+        if not is_for_restore_pod and pod["metadata"]["name"] not in self._running:
             raise ConnectionRefusedError
         try:
-            code, body, headers = self._answer(pod, f"{method} {what}", parts.query, data)
+            code, body, headers = self._answer(pod, f"{method} {endpoint}", parts.query, data)
         except Exception as error:
             self.bugs.append(error)
             raise
@@ -160,19 +168,19 @@ class Members:
         content = SimpleNamespace(readany=readany)
         return nullcontext(SimpleNamespace(status=code, headers=headers, content=content))
 
-    def _answer(self, pod: Object, what: str, query: str, data: bytes) -> Answer:
-        if what == "GET origin":
+    def _answer(self, pod: Object, route: str, query: str, data: bytes) -> Answer:
+        if route == "GET origin":
             return 200, msgspec.msgpack.encode(self.origin), {}
-        if what == "GET version":
+        if route == "GET version":
             return 404, b"", {}  # like the server of 0.2.0
-        if what == "GET loss":
+        if route == "GET loss":
             return 200, f"writes after entry {self.origin.index} are lost".encode(), {}
         disk = self._running[pod["metadata"]["name"]]
         first_parameter = query.partition("&")[0]
         value = first_parameter.partition("=")[2]
         chain = self.chain if disk.genesis and is_complete(disk.genesis) else None
         answer: object = None
-        match what:
+        match route:
             case "GET identity":
                 return 200, msgspec.json.encode(self._identity(pod, disk)), {}
             case "GET status":
@@ -196,16 +204,23 @@ class Members:
         return 200, msgspec.msgpack.encode(answer), {}
 
     def _identity(self, pod: Object, disk: Disk) -> Identity:
-        names = [v["secret"]["secretName"] for v in pod["spec"]["volumes"] if v["name"] == "token"]
+        names = [
+            volume["secret"]["secretName"]
+            for volume in pod["spec"]["volumes"]
+            if volume["name"] == "token"
+        ]
         secret = self._kube.all("secrets").get("".join(names))
         token = data_of(secret)["token"] if secret else b""
         return Identity.signed(disk.name, disk.key.public_key, disk.key, token)
 
     def _sign(self, pod: Object, disk: Disk, given: SignedGenesis) -> SignedGenesis:
-        own = disk.key.sign(genesis_signing_bytes(given.record))
-        places = zip(given.record.members, given.member_sigs, strict=True)
-        sigs = tuple(own if m.identity == disk.key.public_key else sig for m, sig in places)
+        own_sig = disk.key.sign(genesis_signing_bytes(given.record))
+        signatures = zip(given.record.members, given.member_sigs, strict=True)
+        sigs = tuple(
+            own_sig if member.identity == disk.key.public_key else sig for member, sig in signatures
+        )
         disk.genesis = replace(given, member_sigs=sigs)
+
         if self.chain and given.origin and given.record.cluster_id != self.chain.genesis.cluster_id:
             assert not self.voters, "an old member runs beside the recovered cluster"
             self.chain = None
@@ -219,7 +234,7 @@ class Members:
 
     def _status(self, chain: RecordChain, disk: Disk, nonce: bytes) -> Answer:
         voters = self.voters
-        index = 1000 * disk.has_data
+        index = 1000 if disk.has_data else 0
         status = StatusView(
             clock_ms=0,
             name=disk.name,

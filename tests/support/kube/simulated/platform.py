@@ -17,7 +17,7 @@ from kubernetes.aio.client.exceptions import ApiException
 
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.resource.rules import amount
-from support.kube.apiserver import ApiServer, Object, status
+from support.kube.apiserver import ApiServer, Object, ObjectKey, status
 
 ZONE = "topology.kubernetes.io/zone"
 HOST = "kubernetes.io/hostname"
@@ -25,7 +25,6 @@ KARPENTER = "karpenter.sh/disrupted"
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 CLAIMS = "persistentvolumeclaims"
 TIES = {"local": (HOST,), "zonal": (ZONE,), "shared": ()}
-Key = tuple[str, str, str]
 
 
 class Clock:
@@ -79,7 +78,9 @@ class DirectApi(KubeApi):
 
 def is_true(resource: Object, kind: str) -> bool:
     conditions = resource.get("status", {}).get("conditions", ())
-    return any((one["type"], one["status"]) == (kind, "True") for one in conditions)
+    return any(
+        condition["type"] == kind and condition["status"] == "True" for condition in conditions
+    )
 
 
 def is_deleted(resource: Object) -> bool:
@@ -96,6 +97,10 @@ def _meets(rule: Object, labels: Object) -> bool:
     return {"In": is_in, "NotIn": not is_in, "DoesNotExist": value is None}[rule["operator"]]
 
 
+def _meets_all(rules: list[Object], labels: Object) -> bool:
+    return all(_meets(rule, labels) for rule in rules)
+
+
 class Kubernetes(ApiServer):
     """`tick` lets each controller act once. `ties` has the node labels of each bound claim."""
 
@@ -109,7 +114,7 @@ class Kubernetes(ApiServer):
         self.documents[f"/api/v1/namespaces/shop/{CLAIMS}/backups"] = {"metadata": {}}
 
     def all(self, plural: str) -> dict[str, Object]:
-        return {key[2]: body for key, body in self.objects.items() if key[0] == plural}
+        return {name: body for (kind, _, name), body in self.objects.items() if kind == plural}
 
     def claim_of(self, pod: Object) -> Object | None:
         name = pod["spec"]["volumes"][0].get("persistentVolumeClaim", {}).get("claimName", "")
@@ -129,7 +134,10 @@ class Kubernetes(ApiServer):
     def set_condition(
         self, plural: str, body: Object, kind: str, *, holds: bool, message: str = ""
     ) -> None:
-        known = {one["type"]: one for one in body.get("status", {}).get("conditions", ())}
+        known = {
+            condition["type"]: condition
+            for condition in body.get("status", {}).get("conditions", ())
+        }
         new = {"type": kind, "status": str(holds), "message": message}
         if not new.items() <= known.get(kind, {}).items():
             known[kind] = new | {"lastTransitionTime": self.clock.stamp()}
@@ -146,9 +154,10 @@ class Kubernetes(ApiServer):
 
     def evict(self, pod: Object) -> bool:
         """Delete the Pod if its disruption budget allows that."""
-        ready = [p for p in self.all("pods").values() if is_true(p, "Ready") and not is_deleted(p)]
+        pods = self.all("pods").values()
+        ready = [peer for peer in pods if is_true(peer, "Ready") and not is_deleted(peer)]
         budgets = self.all("poddisruptionbudgets").values()
-        if pod in ready and any(len(ready) <= one["spec"]["minAvailable"] for one in budgets):
+        if pod in ready and any(len(ready) <= budget["spec"]["minAvailable"] for budget in budgets):
             return False
         self.delete("pods", pod)
         return True
@@ -161,53 +170,58 @@ class Kubernetes(ApiServer):
 
     # --- requests --------------------------------------------------------------------------------
 
-    def _create(self, place: Key, body: Object) -> web.Response:
-        if place[0] == "events":  # each list would have to skip them
+    def _create(self, key: ObjectKey, body: Object) -> web.Response:
+        if key.plural == "events":  # each list would have to skip them
             self.writes[-1] += f" {body['note']}"
             return web.json_response(body)
-        if place[0] == CLAIMS:
+        if key.plural == CLAIMS:
             body["spec"].setdefault("storageClassName", "local")
-        if place[0] in (CLAIMS, "pods"):
+        if key.plural in (CLAIMS, "pods"):
             body["status"] = {"phase": "Pending"}
-        answer = super()._create(place, body)
+        answer = super()._create(key, body)
         body["metadata"]["creationTimestamp"] = self.clock.stamp()
         return web.json_response(body) if answer.status == 201 else answer
 
-    def _evict(self, _place: Key, existing: Object, _preconditions: Object) -> web.Response:
+    def _evict(self, _key: ObjectKey, existing: Object, _preconditions: Object) -> web.Response:
         if self.evict(existing):
             return web.json_response({})
         return status(429, "TooManyRequests", "it would violate the pod's disruption budget")
 
-    def _one(self, request: web.Request, place: Key, body: Object, sub: str | None) -> web.Response:
-        before = self.objects.get(place, {})
+    def _handle_object(
+        self, request: web.Request, key: ObjectKey, body: Object, subresource: str | None
+    ) -> web.Response:
+        before = self.objects.get(key, {})
         assert "gracePeriodSeconds" not in body, "the old process may still use the volume"
-        if place[0] == CLAIMS and before and "spec" in body:
-            how = (before["spec"]["storageClassName"], before["status"]["phase"])
-            if how != ("zonal", "Bound"):
+        if key.plural == CLAIMS and before and "spec" in body:
+            is_zonal = before["spec"]["storageClassName"] == "zonal"
+            if not is_zonal or before["status"]["phase"] != "Bound":
                 return status(403, "Forbidden", "the storageclass must support resize")
-        answer = super()._one(request, place, body, sub)
-        if request.method == "DELETE" and answer.status == 200 and place[0] in (CLAIMS, "pods"):
-            self.delete(place[0], before)  # it stays until a controller lets it go
-            self.deleted_claims += [before["metadata"]["uid"]] if place[0] == CLAIMS else []
+        answer = super()._handle_object(request, key, body, subresource)
+        if request.method == "DELETE" and answer.status == 200 and key.plural in (CLAIMS, "pods"):
+            self.delete(key.plural, before)  # it stays until a controller lets it go
+            if key.plural == CLAIMS:
+                self.deleted_claims.append(before["metadata"]["uid"])
         return answer
 
     # --- controllers -----------------------------------------------------------------------------
 
     def tick(self) -> None:
-        mounted = [self.claim_of(p) for p in self.all("pods").values() if "nodeName" in p["spec"]]
+        scheduled = [pod for pod in self.all("pods").values() if "nodeName" in pod["spec"]]
+        mounted = [self.claim_of(pod) for pod in scheduled]
         for name, claim in self.all(CLAIMS).items():
             if is_deleted(claim) and claim not in mounted:
                 del self.objects[CLAIMS, "shop", name]
             elif claim["status"]["phase"] == "Bound" and amount(size_of(claim)) <= amount("100Gi"):
                 self._set_status(CLAIMS, claim, capacity={"storage": size_of(claim)})
+
         for name, pod in self.all("pods").items():
             node = pod["spec"].get("nodeName")
             is_orphan = node and (node not in self.names("nodes") or self._is_out_of_service(node))
             if is_orphan or (is_deleted(pod) and (not node or self.is_up(node))):
                 del self.objects["pods", "shop", name]
             elif not node:
-                why = self._schedule(pod)
-                self.set_condition("pods", pod, "PodScheduled", holds=not why, message=why)
+                problem = self._schedule(pod)
+                self.set_condition("pods", pod, "PodScheduled", holds=not problem, message=problem)
             elif self.is_up(node) and pod["status"]["phase"] == "Pending":
                 self._start(pod)
 
@@ -220,7 +234,9 @@ class Kubernetes(ApiServer):
         spec = pod["spec"]
         claim = self.claim_of(pod)
         tie = self.ties.get(claim["metadata"]["uid"], {}) if claim else {}
-        if is_deleted(claim) if claim else spec["volumes"][0]["name"] == "data":
+        needs_claim = spec["volumes"][0]["name"] == "data"
+        lacks_claim = is_deleted(claim) if claim else needs_claim
+        if lacks_claim:
             return "persistentvolumeclaim not found"
         if claim and claim["spec"]["storageClassName"] not in TIES:
             return "pod has unbound immediate PersistentVolumeClaims"
@@ -228,9 +244,12 @@ class Kubernetes(ApiServer):
             return "node(s) did not have enough free storage"
         if amount(spec["containers"][0]["resources"]["requests"]["memory"]) > amount("64Gi"):
             return "Insufficient memory"
-        if not (nodes := self._selected(spec)):
+
+        nodes = self._selected(spec)
+        if not nodes:
             return "node(s) didn't match Pod's node affinity/selector"
-        if not (nodes := [labels for labels in nodes if tie.items() <= labels.items()]):
+        nodes = [labels for labels in nodes if tie.items() <= labels.items()]
+        if not nodes:
             return "node(s) had volume node affinity conflict"
         taken = [other["spec"].get("nodeName") for other in self.all("pods").values()]
         best = min(nodes, key=lambda labels: taken.count(labels[HOST]))
@@ -251,31 +270,39 @@ class Kubernetes(ApiServer):
         self._set_status(CLAIMS, claim, phase="Bound", capacity={"storage": size_of(claim)})
 
     def _selected(self, spec: Object) -> list[Object]:
+        """The labels of each node that accepts Pods, and fits this Pod's selector and affinity."""
         affinity = spec.get("affinity", {}).get("nodeAffinity", {})
         required = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {})
         terms = required.get("nodeSelectorTerms", [{}])
         choices = [[rule for rules in term.values() for rule in rules] for term in terms]
-        return [
-            labels
-            for name, node in self.all("nodes").items()
-            if self.is_up(name) and not node["spec"].get("unschedulable")
-            if not node["spec"].get("taints") and name not in self.full_nodes
-            if spec.get("nodeSelector", {}).items()
-            <= (labels := node["metadata"]["labels"]).items()
-            if any(all(_meets(rule, labels) for rule in rules) for rules in choices)
-        ]
+        selected = []
+        for name, node in self.all("nodes").items():
+            is_closed = node["spec"].get("unschedulable") or node["spec"].get("taints")
+            if is_closed or not self.is_up(name) or name in self.full_nodes:
+                continue
+            labels = node["metadata"]["labels"]
+            fits_selector = spec.get("nodeSelector", {}).items() <= labels.items()
+            if fits_selector and any(_meets_all(rules, labels) for rules in choices):
+                selected.append(labels)
+        return selected
 
     def _start(self, pod: Object) -> None:
         container = pod["spec"]["containers"][0]
-        secrets = {v["secret"]["secretName"] for v in pod["spec"]["volumes"] if "secret" in v}
-        shown = {"name": container["name"], "restartCount": 0}
+        secrets = {
+            volume["secret"]["secretName"]
+            for volume in pod["spec"]["volumes"]
+            if "secret" in volume
+        }
+        container_status = {"name": container["name"], "restartCount": 0}
         if "typo" in container["image"]:
-            shown["state"] = {"waiting": {"reason": "ImagePullBackOff"}}
+            container_status["state"] = {"waiting": {"reason": "ImagePullBackOff"}}
         elif "/backup/typo" in container["args"]:
-            shown["state"] = {"waiting": {"reason": "CrashLoopBackOff"}}
-            shown["lastState"] = {"terminated": {"exitCode": 1, "message": "no file /backup/typo"}}
+            container_status["state"] = {"waiting": {"reason": "CrashLoopBackOff"}}
+            container_status["lastState"] = {
+                "terminated": {"exitCode": 1, "message": "no file /backup/typo"}
+            }
         elif secrets <= self.names("secrets"):
             self._set_status("pods", pod, phase="Running", podIP=pod["metadata"]["uid"])
             if container["name"] == "backup":
-                shown["ready"] = True
-        self._set_status("pods", pod, containerStatuses=[shown])
+                container_status["ready"] = True
+        self._set_status("pods", pod, containerStatuses=[container_status])

@@ -90,11 +90,16 @@ class World:
     @property
     def messages(self) -> str:
         conditions = self.status.get("conditions", ())
-        return "\n".join(f"{c['type']}={c['status']}: {c['message']}" for c in conditions)
+        return "\n".join(
+            f"{condition['type']}={condition['status']}: {condition['message']}"
+            for condition in conditions
+        )
 
     def describe(self) -> str:
         pods = {name: pod["spec"].get("nodeName") for name, pod in self.kube.all("pods").items()}
-        events = [w.partition("/events ")[2] for w in self.kube.writes if "/events " in w]
+        events = [
+            write.partition("/events ")[2] for write in self.kube.writes if "/events " in write
+        ]
         last = "\n".join([*dict.fromkeys(events)][-12:])
         return f"\nspec: {self.raw['spec']}\nPods: {pods}\n{self.messages}\nEvents:\n{last}"
 
@@ -110,9 +115,11 @@ class World:
             return False
         sizes = (self.spec.storage.size, self.status.get("storageSize", "1Ei"))
         old["storage"] = {"size": min(sizes, key=rules.amount)}
-        if {"genesisHash", "membership"} & self.status.keys() and rules.forbidden_changes(old, new):
+        is_formed = "genesisHash" in self.status or "membership" in self.status
+        if is_formed and rules.forbidden_changes(old, new):
             return False
-        self.raw["metadata"]["generation"] += spec != self.raw["spec"]
+        if spec != self.raw["spec"]:
+            self.raw["metadata"]["generation"] += 1
         self.kube.put("dwcpclusters", self.raw | {"spec": spec})
         return True
 
@@ -162,20 +169,29 @@ class World:
         known = map(subject().token_secret, {*self.kube.names("pods"), *claimed})
         self._forgotten |= self.kube.names("secrets") - {*known}
 
+    def _watched_versions(self) -> list[str]:
+        """A value that changes whenever a watch would wake the real operator."""
+        versions = [
+            body["metadata"]["resourceVersion"]
+            for (plural, _, _), body in self.kube.objects.items()
+            if plural not in ("nodes", "secrets") and body is not self.raw
+        ]
+        metadata = self.raw["metadata"]
+        return [*versions, str(metadata.get("generation")), str(metadata.get("annotations"))]
+
     def run(self, rounds: int) -> None:
-        """Rounds are a second apart, and further and further while no object changes."""
+        """Run rounds one second apart. The pause doubles for as long as no object changes."""
         for _ in range(rounds):
             self.kube.tick()
             self.members.tick()
-            owned = (o for k, o in self.kube.objects.items() if k[0] not in ("nodes", "secrets"))
-            versions = [o["metadata"]["resourceVersion"] for o in owned if o is not self.raw]
-            versions += [str(self.raw["metadata"].get(f)) for f in ("generation", "annotations")]
+            versions = self._watched_versions()
             self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
             if versions != self._versions:
                 self._versions = versions
                 self._pause_s = 1
                 self._operator.touch()
             self.clock.now_s += self._pause_s
+
             try:
                 if self._loop.run_until_complete(self._operator.round()) is None:
                     self.restart_operator()  # a recovery ends the loop
@@ -189,13 +205,13 @@ class World:
     def settle(self, patience_s: int = PATIENCE_S) -> list[str]:
         """Run until the cluster is flawless, or for this long. Returns the flaws."""
         until_s = self.clock.now_s + patience_s
-        flawless = 0
+        flawless_rounds = 0
         for _ in range(ROUNDS_MAX):
             self.run(1)
-            flawless = 0 if any(self.flaws()) else flawless + 1
-            if flawless == 3 or self.clock.now_s > until_s:  # an order may be under way
+            flawless_rounds = 0 if any(self.flaws()) else flawless_rounds + 1
+            if flawless_rounds == 3 or self.clock.now_s > until_s:  # an order may be under way
                 return [*self.flaws()]
-        raise AssertionError(f"the operator never rests{self.describe()}")
+        raise AssertionError(f"the operator keeps changing objects{self.describe()}")
 
     def converge(self) -> None:
         flaws = self.settle()
@@ -208,6 +224,7 @@ class World:
         claims = filter(None, map(self.kube.claim_of, self.kube.all("pods").values()))
         mounted = [claim["metadata"]["uid"] for claim in claims]
         assert len(mounted) == len(set(mounted)), "two Pods use one volume"
+
         records = self.members.chain.records if self.members.chain else ()
         keys = {member.identity for record in records for member in record.members}
         for disk in filter(None, map(self.members.disks.get, self.kube.deleted_claims)):
@@ -226,7 +243,8 @@ class World:
         if names != pods.keys() or not len(names) == len(record.members) == spec.replicas:
             yield f"the voters are {sorted(names)}"
             return
-        if (record.trust, {c.name for c in record.clients}) != (spec.trust, {*spec.client_names}):
+        client_names = {client.name for client in record.clients}
+        if record.trust != spec.trust or client_names != set(spec.client_names):
             yield "the record differs from the spec"
         for name, pod in pods.items():
             claim = self.kube.claim_of(pod) or {}
@@ -242,18 +260,20 @@ class World:
     def _leftovers(self, names: set[str]) -> Iterator[str]:
         assert self.members.chain is not None
         claims = self.kube.all(CLAIMS)
-        named = subject()
-        others = claims.keys() - map(named.claim, names)
-        if others != {*self.status.get("retainedVolumes", ())}:
-            yield f"the status does not list the claims {sorted(others)}"
-        joined = {m.name for record in self.members.chain.records for m in record.members}
+        naming = subject()
+        unused_claims = claims.keys() - map(naming.claim, names)
+        if unused_claims != {*self.status.get("retainedVolumes", ())}:
+            yield f"the status does not list the claims {sorted(unused_claims)}"
+
+        joined = {member.name for record in self.members.chain.records for member in record.members}
         newest = max(int(name.split("-")[1]) for name in joined)
-        for name in others - {*map(named.claim, joined)}:
+        for name in unused_claims - {*map(naming.claim, joined)}:
             # An order may still name a learner, until a later one has joined.
             is_blank = "dwcp.dev/blank" in claims[name]["metadata"]["annotations"]
             if is_blank or int(name.split("-")[1]) < newest:
                 yield f"leftover claim {name}"
-        tokens = {*map(named.token_secret, names), *self._forgotten}
+
+        tokens = {*map(naming.token_secret, names), *self._forgotten}
         for plural, _, name in self.kube.objects:
             is_token = name.endswith("-token") and name not in tokens
             if is_token or (name.endswith("-restore") and not self.spec.restore):
@@ -264,19 +284,22 @@ class World:
         spec = self.spec
         nodes = self.kube.all("nodes")
         zones = {name: node["metadata"]["labels"][ZONE] for name, node in nodes.items()}
-        allowed = {one.node_selector[ZONE] for one in spec.placement.zones} or {*zones.values()}
-        on = Counter(used)
-        within = Counter(zones[name] for name in used)
+        allowed = {zone.node_selector[ZONE] for zone in spec.placement.zones} or set(zones.values())
+        on_node = Counter(used)
+        in_zone = Counter(zones[name] for name in used)
         limit = down_max(spec.replicas, spec.trust)
-        for to, zone in zones.items():
-            if zone not in allowed or not self.kube.is_up(to) or nodes[to]["spec"]:
+        for target, target_zone in zones.items():
+            if target_zone not in allowed or not self.kube.is_up(target) or nodes[target]["spec"]:
                 continue
-            for at in on:
-                evens_zones = within[zones[at]] > within[zone] + 1 and on[to] < max(limit, on[at])
-                may_leave_zone = on[at] > limit and not self._has_zonal_volumes(at)
-                evens_nodes = on[at] > on[to] + 1 and (zones[at] == zone or may_leave_zone)
-                if evens_zones or evens_nodes or zones[at] not in allowed:
-                    yield f"badly spread: a member on {at} belongs on {to}"
+            for source in on_node:
+                source_zone = zones[source]
+                has_room = on_node[target] < max(limit, on_node[source])
+                evens_zones = has_room and in_zone[source_zone] > in_zone[target_zone] + 1
+                may_leave_zone = on_node[source] > limit and not self._has_zonal_volumes(source)
+                may_move = source_zone == target_zone or may_leave_zone
+                evens_nodes = may_move and on_node[source] > on_node[target] + 1
+                if evens_zones or evens_nodes or source_zone not in allowed:
+                    yield f"badly spread: a member on {source} belongs on {target}"
 
     def _has_zonal_volumes(self, node: str) -> bool:
         claims = filter(None, map(self.kube.claim_of, self.kube.pods_on(node)))
@@ -285,7 +308,11 @@ class World:
     def is_beyond_repair(self) -> bool:
         """True if faults have destroyed a quorum, or a founder before it could sign."""
         nodes = [node["metadata"]["labels"] for node in self.kube.all("nodes").values()]
-        claims = {c["metadata"]["uid"] for c in self.kube.all(CLAIMS).values() if not is_deleted(c)}
+        claims = {
+            claim["metadata"]["uid"]
+            for claim in self.kube.all(CLAIMS).values()
+            if not is_deleted(claim)
+        }
         intact = [
             disk
             for disk in self.members.current or self.members.disks.values()
@@ -293,7 +320,11 @@ class World:
             if any(self.kube.ties[disk.claim].items() <= labels.items() for labels in nodes)
         ]
         if self.members.genesis is None:
-            kept = self.kube.all("configmaps").get(subject().genesis_map)
-            keys = {m.identity for record in records_in(kept) or () for m in record.members}
+            config_map = self.kube.all("configmaps").get(subject().genesis_map)
+            keys = {
+                member.identity
+                for record in records_in(config_map) or ()
+                for member in record.members
+            }
             return not keys <= {disk.key.public_key for disk in intact}
         return not self.members.is_quorum(intact)

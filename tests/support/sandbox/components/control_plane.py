@@ -38,11 +38,12 @@ def etcd(layout: Layout) -> list[str]:
 
 def api_server(layout: Layout) -> list[str]:
     """The API server with RBAC, the Node authorizer and the default admission plugins."""
+    service_ranges = ",".join(str(family.services) for family in layout.families)
     pki = layout.pki
     return [
         "kube-apiserver",
         "--etcd-servers=http://127.0.0.1:2379",
-        f"--service-cluster-ip-range={','.join(str(one.services) for one in layout.families)}",
+        f"--service-cluster-ip-range={service_ranges}",
         f"--advertise-address={layout.primary.control_address}",
         "--bind-address=0.0.0.0",
         f"--secure-port={API_PORT}",

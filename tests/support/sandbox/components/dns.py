@@ -17,7 +17,7 @@ IMAGE = f"localhost/sandbox/coredns:{COREDNS}"
 NAMESPACE = "kube-system"
 LABELS = {"k8s-app": "kube-dns"}
 SELECTOR = ",".join(f"{label}={value}" for label, value in LABELS.items())
-PORT = 1053  # not 53: CoreDNS runs without any right
+PORT = 1053  # not 53: CoreDNS runs without privileges
 READY_PORT = 8181
 A = 1
 AAAA = 28

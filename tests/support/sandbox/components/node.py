@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import NamedTuple
 
 from support.sandbox.host import cgroups, mounts
 from support.sandbox.host.packages import cni_directory
@@ -25,7 +26,7 @@ MACHINE_LABEL = "sandbox.dwcp.dev/machine"
 def containerd_config(layout: Layout, node: Node, cni_plugins: Path) -> str:
     """containerd's TOML: all of its directories inside the node's own.
 
-    restrict_oom_score_adj and netns_mounts_under_state_dir make it a guest of the machine;
+    restrict_oom_score_adj and netns_mounts_under_state_dir keep it from changing the host;
     /opt/containerd is disabled because it is a fixed path.
     """
     cri = 'plugins."io.containerd.grpc.v1.cri"'
@@ -113,7 +114,7 @@ def kubelet_config(layout: Layout, node: Node) -> dict[str, object]:
         # Tests kill the same container again and again; nobody needs to wait minutes for that.
         "featureGates": {"KubeletCrashLoopBackOffMax": True},
         "crashLoopBackOff": {"maxContainerRestartPeriod": "4s"},
-        # Images are brought in by hand, so none may be collected; a full disk is the machine's.
+        # Never collect images, because a node cannot pull them again.
         "imageGCHighThresholdPercent": 100,
         "evictionHard": {"memory.available": "50Mi", "nodefs.available": "1%"},
         "maxPods": 110,
@@ -129,9 +130,14 @@ def runtime_group(layout: Layout, node: Node) -> str:
     return f"{layout.name}/{node.machine}-runtime"
 
 
-def process_names(node: Node) -> tuple[str, str]:
+class ProcessNames(NamedTuple):
+    containerd: str
+    kubelet: str
+
+
+def process_names(node: Node) -> ProcessNames:
     """containerd's and the kubelet's names among the sandbox's processes."""
-    return f"{node.machine}-containerd", f"{node.machine}-kubelet"
+    return ProcessNames(f"{node.machine}-containerd", f"{node.machine}-kubelet")
 
 
 def start_runtime(layout: Layout, node: Node, processes: Processes) -> None:
@@ -145,7 +151,7 @@ def start_runtime(layout: Layout, node: Node, processes: Processes) -> None:
     write_file(config, containerd_config(layout, node, plugins))
     cni = json.dumps(cni_config(layout, node), indent=1)
     write_file(node.root / "cni" / "10-bridge.conflist", cni)
-    name, _ = process_names(node)
+    name = process_names(node).containerd
     command: list[str | Path] = [*layout.enter, "containerd", "--config", config]
     processes.start(name, [*command, "--log-level", "warn"], runtime_group(layout, node))
 
@@ -212,7 +218,7 @@ def start_kubelet(layout: Layout, node: Node, programs: Path, processes: Process
         f"--node-labels={','.join(labels)}",
         "--v=1",
     ]
-    _, name = process_names(node)
+    name = process_names(node).kubelet
     processes.start(name, command, runtime_group(layout, node))
 
 

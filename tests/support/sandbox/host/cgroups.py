@@ -68,7 +68,8 @@ def set_weight(group: str, factor: float) -> None:
     """On a busy machine, give `group` this many times the processor time of an ordinary sibling."""
     for root in hierarchies():
         for name, default in (("cpu.shares", 1024), ("cpu.weight", 100)):
-            if (file := root / group / name).exists():
+            file = root / group / name
+            if file.exists():
                 file.write_text(str(round(factor * default)))
 
 
@@ -86,7 +87,7 @@ def pids(group: str) -> set[int]:
             text = (directory / "cgroup.procs").read_text()
         except OSError:  # the group was removed meanwhile
             continue
-        members.update(pid for word in text.split() if (pid := int(word)) > 0)
+        members.update(pid for pid in map(int, text.split()) if pid > 0)
     return members
 
 

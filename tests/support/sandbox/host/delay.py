@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import NamedTuple
 
 from support.sandbox.host import network
 from support.sandbox.layout import Layout
@@ -32,6 +33,11 @@ SO_RCVBUFFORCE = 33
 ACCEPT = struct.pack("=HH", 12, 2) + struct.pack("!I", 1)
 PACKET_ID = slice(24, 28)
 IDLE_S = 0.1
+
+
+class HeldPacket(NamedTuple):
+    due_s: float
+    id: bytes
 
 
 def delayed(
@@ -98,14 +104,17 @@ def _send(queue: socket.socket, kind: int, attributes: bytes) -> None:
 def _release(
     queue: socket.socket, one_way_s: Callable[[], float], pause_s: float, stop: threading.Event
 ) -> None:
-    held: deque[tuple[float, bytes]] = deque()
+    held: deque[HeldPacket] = deque()
     count = 0
     while held or not stop.is_set():
-        wait_s = held[0][0] - time.monotonic() if held else IDLE_S
+        wait_s = held[0].due_s - time.monotonic() if held else IDLE_S
         if wait_s <= 0:
-            _send(queue, VERDICT_UP_TO, ACCEPT + held.popleft()[1])
-        elif select.select([queue], [], [], wait_s)[0] and (newest := _newest_packet(queue)):
-            held.append((time.monotonic() + one_way_s(), newest))
+            _send(queue, VERDICT_UP_TO, ACCEPT + held.popleft().id)
+            continue
+        readable, _, _ = select.select([queue], [], [], wait_s)
+        newest = _newest_packet(queue) if readable else b""
+        if newest:
+            held.append(HeldPacket(time.monotonic() + one_way_s(), newest))
             count += 1
             stop.wait(pause_s)
     if not count:

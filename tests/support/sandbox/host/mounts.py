@@ -75,7 +75,7 @@ def remove_tree(path: Path) -> None:
 def shim_sockets(runtime_state: Path) -> list[Path]:
     """The sockets of containerd's shims, which are outside its state directory.
 
-    A shim that ends orderly removes its own; one that was killed leaves it in /run/containerd/s.
+    A shim that exits cleanly removes its own; one that was killed leaves it in /run/containerd/s.
     """
     sockets = []
     for address in runtime_state.glob("io.containerd.runtime.v2.task/*/*/address"):

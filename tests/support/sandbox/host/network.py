@@ -50,7 +50,7 @@ def ip_batch(nodes: Sequence[Node], family: Family) -> str:
     return "\n".join(
         [
             "link set lo up",
-            *(f"address replace {a}/{prefix} dev {NODE_BRIDGE}" for a in addresses),
+            *(f"address replace {address}/{prefix} dev {NODE_BRIDGE}" for address in addresses),
             f"link set {NODE_BRIDGE} up",
             # A connection to a Service needs a route before its address is translated.
             f"route replace {family.services} dev {NODE_BRIDGE}",
@@ -64,9 +64,8 @@ def create(layout: Layout, nodes: Sequence[Node]) -> None:
     """Make the namespace, the node bridge and the nodes' addresses, or complete them."""
     if not layout.namespace_file.exists():
         run(["ip", "netns", "add", layout.name])
-    inside(
-        layout, lambda: _set_sysctls(SYSCTLS | (IPV6_SYSCTLS if IPV6 in layout.families else {}))
-    )
+    sysctls = SYSCTLS | (IPV6_SYSCTLS if IPV6 in layout.families else {})
+    inside(layout, lambda: _set_sysctls(sysctls))
     try:
         run(["ip", "-n", layout.name, "link", "show", NODE_BRIDGE])
     except CommandError:
@@ -108,8 +107,8 @@ def inside(layout: Layout, action: Callable[[], T]) -> T:
             _setns(file.fileno())
         return action()
 
-    with ThreadPoolExecutor(max_workers=1) as once:
-        return once.submit(enter_and_call).result()
+    with ThreadPoolExecutor(max_workers=1) as pool:
+        return pool.submit(enter_and_call).result()
 
 
 def _setns(descriptor: int) -> None:

@@ -77,8 +77,8 @@ def ensure() -> None:
         )
     if wanted := missing():
         install(wanted)
-    if still := missing():
-        raise SandboxError(f"install the programs of these Debian packages: {' '.join(still)}")
+    if absent := missing():
+        raise SandboxError(f"install the programs of these Debian packages: {' '.join(absent)}")
 
 
 def install(names: Iterable[str]) -> None:
