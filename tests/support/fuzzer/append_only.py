@@ -60,7 +60,7 @@ class _Round(store.Round):
     def expire(self) -> None:
         """Let all leases expire. Random votes rarely name a real renewal."""
         leases = self.store.key_store.leases
-        expired = tuple((one.renewal, id_) for id_, one in leases.items())[:32]
+        expired = tuple((lease.renewal, lease_id) for lease_id, lease in leases.items())[:32]
         for member in self.store.record.members:
             voter = leases.voters().get(member.identity)
             vote = LeaseVote(voter.sequence + 1 if voter else 1, 1, 0, expired, ())
@@ -70,13 +70,16 @@ class _Round(store.Round):
         before = self.protected()
         results = super().apply(*envelopes)
         after = self.protected()
-        if changed := [kv for key, kv in before.items() if after.pop(key, None) != kv]:
+        changed = [kv for key, kv in before.items() if after.get(key) != kv]
+        if changed:
             self.report.find("an append-only key has changed", brief((changed, envelopes)))
-        if wrong := [kv for kv in after.values() if kv.lease or kv.version != 1]:
+        added = [kv for key, kv in after.items() if key not in before]
+        wrong = [kv for kv in added if kv.lease or kv.version != 1]
+        if wrong:
             self.report.find("a new append-only key is not permanent", brief((wrong, envelopes)))
-        self.report.accepted["a new append-only key"] += len(after)
+        self.report.accepted["a new append-only key"] += len(added)
         return results
 
     def protected(self) -> dict[bytes, wire.KeyValue]:
-        spans = (key_range(None, b"", one) for one in self.store.record.settings.append_only)
+        spans = (key_range(None, b"", prefix) for prefix in self.store.record.settings.append_only)
         return {kv.key: kv for span in spans for kv in self.store.key_store.keys.current(*span)}

@@ -26,7 +26,7 @@ class Error:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Only one gives an error, or they give different ones.
+    """Only one of the two servers gives an error, or they give different errors.
 
     The other fields are patterns for their beginnings. An answer without an error is "ok".
     Without `theirs`, etcd might accept the request. It isn't sent there, so that both stay equal.
@@ -41,11 +41,15 @@ class Refusal:
 
     def covers(self, method: str, user: str, request: Message, *answers: object) -> bool:
         """True if this allows DWCP's answer. etcd's answer follows, once it was asked."""
-        ours, theirs, *_ = ("ok" if isinstance(one, Message) else one for one in (*answers, None))
+        ours, theirs, *_ = (
+            "ok" if isinstance(answer, Message) else answer for answer in (*answers, None)
+        )
         pairs = [(self.method, method), (self.user, user), (self.ours, ours)]
         if self.theirs is not None:
             pairs.append((self.theirs, theirs))
-        matches = (isinstance(v, str | Error) and re.match(rule, str(v)) for rule, v in pairs)
+        matches = (
+            isinstance(value, str | Error) and re.match(rule, str(value)) for rule, value in pairs
+        )
         return all(matches) and self.request(request)
 
 
@@ -76,7 +80,7 @@ def _round_ttl(message: Any) -> None:
 
 
 def _names_no_key(request: Message) -> bool:
-    return all(one.DESCRIPTOR.name in ("TxnRequest", "RequestOp") for one in parts(request))
+    return all(part.DESCRIPTOR.name in ("TxnRequest", "RequestOp") for part in parts(request))
 
 
 SEVERAL: Final = "If a request has several faults, the error may name another one than etcd's"
@@ -158,7 +162,7 @@ PROGRESS: Final = "A progress request is also answered if a watch is still catch
 PASSWORDS: Final = "Passwords can be longer than 72 bytes"
 TIES: Final = "etcd's order of them is arbitrary"
 QUOTES: Final = (
-    *(one.quote for one in (*REFUSALS, *MASKS)),
+    *(difference.quote for difference in (*REFUSALS, *MASKS)),
     JOINED,
     PROGRESS,
     PASSWORDS,
@@ -170,26 +174,33 @@ def parts(message: Message) -> Iterator[Message]:
     """A message and all messages in it."""
     stack = [message]
     while stack:
-        yield (one := stack.pop())
-        for field, value in one.ListFields():
+        part = stack.pop()
+        yield part
+        for field, value in part.ListFields():
             if field.message_type is not None:
                 stack += value if field.is_repeated else [value]
 
 
 def hide(mask: Mask, answer: Message) -> bool:
     """Apply a mask to an answer. Returns True if the answer has a message that it applies to."""
-    matches = [one for one in parts(answer) if re.fullmatch(mask.message, one.DESCRIPTOR.name)]
-    for one in matches:
-        mask.hide(one)
+    matches = [part for part in parts(answer) if re.fullmatch(mask.message, part.DESCRIPTOR.name)]
+    for part in matches:
+        mask.hide(part)
     return bool(matches)
+
+
+def _unwrapped(operation: Message) -> Any:
+    """The request or response inside a RequestOp or a ResponseOp."""
+    _, value = operation.ListFields()[0]
+    return value
 
 
 def order_ties(request: Any, answer: Any) -> None:
     """Bring keys that sort as equal into one order. Hide those among which a limit chose."""
     if request.DESCRIPTOR.name == "TxnRequest":
         branch = request.success if answer.succeeded else request.failure
-        for pair in zip(branch, answer.responses, strict=False):
-            order_ties(*(one.ListFields()[0][1] for one in pair))
+        for operation, response in zip(branch, answer.responses, strict=False):
+            order_ties(_unwrapped(operation), _unwrapped(response))
     elif request.DESCRIPTOR.name == "RangeRequest" and request.sort_target and answer.count > 12:
         # Go's sort is stable for up to 12 items
         name = ("version", "create_revision", "mod_revision", "value")[request.sort_target - 1]

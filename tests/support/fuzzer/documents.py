@@ -102,7 +102,8 @@ class _Round:
         self.applied: dict[bytes, _SignedOperation] = {}
         self.kinds = (draw.choice(("text", "list")), "lww", *draw.sample(OTHER_KINDS, 4))
         self.strategies = dealt(draw, (*get_args(StrategyName), "Custom", "Custom"))
-        self.size_bytes = self.stamp = 0
+        self.size_bytes = 0
+        self.stamp = 0
         self.path = draw.choice(PATHS)
 
     def run(self) -> None:
@@ -114,12 +115,13 @@ class _Round:
             if number in wide:
                 self.edit(wide[number])
             else:
-                draw.choices(steps, (80, 15, 2, 5, 1))[0]()
+                (step,) = draw.choices(steps, weights=(80, 15, 2, 5, 1))
+                step()
         self.read()
         if draw.random() < 0.2:
             with self.report.measure("restoring a document", None, exempt=always):
-                again = Document.restore(self.document.dump(), self.rules)
-                assert again.view() == self.document.view(), "a restart keeps the content"
+                restored = Document.restore(self.document.dump(), self.rules)
+                assert restored.view() == self.document.view(), "a restart keeps the content"
 
     def failed(self, _document: str, _operation: bytes, error: Exception) -> None:
         self.report.raised(error, "while merging")
@@ -134,7 +136,7 @@ class _Round:
         kind = wide or draw.choice(FREQUENT)
         if not wide:
             shapes = [kind, *draw.choices(EDITS, k=draw.choice((0, 0, 1, 3)))]
-            edits = tuple(self.values.of(one, extreme=draw.choice((0, 0.1))) for one in shapes)
+            edits = tuple(self.values.of(shape, extreme=draw.choice((0, 0.1))) for shape in shapes)
         elif draw.random() < 0.2:
             edits = (self.values.of(kind, wide=True),)
         else:
@@ -180,7 +182,7 @@ class _Round:
             rule = msgspec.structs.replace(rule, expression=draw.choice(EXPRESSIONS))
         elif strategy == "Priority":
             rule = msgspec.structs.replace(rule, priorities=drawn.priorities)
-        rules = [one for one in (rule, drawn) if rule_problem(one) is None]
+        rules = [candidate for candidate in (rule, drawn) if rule_problem(candidate) is None]
         with self.report.measure(f"reading with {strategy}", rules) as step:
             step.count = 1 + self.size_bytes // 2**20  # a read may take the limit for each MiB
             resolutions = Resolutions(choose(rules, self.genesis).strategies)
@@ -204,9 +206,8 @@ class _Round:
         """Usually the heads. Without some of them, the operation is concurrent to others."""
         draw = self.draw
         applied = list(self.applied.values())
-        heads = [self.applied[name] for name in self.document.heads if name in self.applied][
-            :MAX_HEADS
-        ]
+        heads = [self.applied[name] for name in self.document.heads if name in self.applied]
+        heads = heads[:MAX_HEADS]
         older = draw.sample(applied, min(len(applied), draw.choice((0, 2, 2))))
         return [*(heads if draw.random() < 0.6 else ()), *older]
 
@@ -219,12 +220,17 @@ class _Round:
         runs = [(reference, count) for reference, count in enumerate(counts) if count]
         runs = draw.sample(runs, min(len(runs), 4))
         unit = "x" if kind == "text" else (0,)
+        elements = []
+        ranges = []
+        for reference, length in runs:
+            elements += [(reference, offset) for offset in (0, 0, length // 2, length - 1)]
+            ranges += [(reference, 0, 1), (reference, 0, length), (reference, length - 1, 1)]
         self.values.known = {
             "path": (path, path, path, path[:1]) if draw.random() < 0.1 else (path,),
             "kind": self.kinds,
             "content": (unit, unit * 2),
-            "parent": [(ref, at) for ref, n in runs for at in (0, 0, n // 2, n - 1)],
-            "ranges": [(ref, at, k) for ref, n in runs for at, k in ((0, 1), (0, n), (n - 1, 1))],
+            "parent": elements,
+            "ranges": ranges,
             "over": range(min(len(counts), 8)),
             "amount": (1, 2**53),
         }
@@ -232,14 +238,20 @@ class _Round:
 
     def make(self, parents: Sequence[_SignedOperation], edits: tuple[Any, ...]) -> _SignedOperation:
         author = self.draw.choice(self.authors)
-        own = [k for k, one in enumerate(parents, 1) if one.operation.author == author.public_key]
-        counter = parents[own[0] - 1].counter + 1 if own else 1
+        counter = 1
+        own_reference = 0  # the author's previous operation among the parents, counted from 1
+        for reference, parent in enumerate(parents, 1):
+            if parent.operation.author == author.public_key:
+                counter = parent.counter + 1
+                own_reference = reference
+                break
         lamport = 1 + max((parent.lamport for parent in parents), default=0)
         names = tuple(parent.name for parent in parents)
-        links = (counter, lamport, own[0] if own else 0, names[:MAX_HEADS], names[MAX_HEADS:])
+        links = (counter, lamport, own_reference, names[:MAX_HEADS], names[MAX_HEADS:])
         self.stamp += 1
         dot = (0, self.stamp, dots(parent.operation for parent in parents))
         operation = self.sign(author, OperationBody("a", 0, *links, *dot, edits))
+
         inserted: Counter[tuple[Any, ...]] = Counter()
         for edit in edits:
             if type(edit) is Insert:
@@ -255,7 +267,7 @@ class _Round:
         """Returns the reason if the operation was refused."""
         if len(signed.operation.body) > MAX_OPERATION_BYTES:
             return "budget"  # the decoder of its frame refuses it
-        kinds = {type(one).__name__ for one in edits}
+        kinds = {type(edit).__name__ for edit in edits}
         kind = min(kinds) if len(kinds) == 1 else "mixed edits"
         with self.report.measure(kind, edits) as step:
             received = self.document.receive(signed.operation)

@@ -44,6 +44,9 @@ WAIT_S: Final = 10.0
 """How long the responses of two streams may differ."""
 QUIET_S: Final = 0.25
 """How long equal streams must stay silent. etcd sends past events every 0.1 s."""
+_ERROR_ID: Final = -3
+_PROGRESS_ID: Final = -2
+"""These stand for a watch's id in responses that belong to the whole stream."""
 _OPTIONS: Final = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
 
 
@@ -59,12 +62,10 @@ def run(report: Report, draw: Random, *, large: bool) -> None:
             await cluster.bootstrap(PATIENT)
             client = await enter(Client.connect(cluster.genesis.record, cluster.client))
             backend, _ = await enter(serving(client, accounts=True))
-            addresses = (
-                one.removeprefix("http://") for one in (backend.presence.address, etcd.url)
-            )
-            servers = [
-                _Server(await enter(grpc.aio.insecure_channel(a, _OPTIONS))) for a in addresses
-            ]
+            servers = []
+            for url in (backend.presence.address, etcd.url):
+                channel = grpc.aio.insecure_channel(url.removeprefix("http://"), _OPTIONS)
+                servers.append(_Server(await enter(channel)))
             with suppress(RoundOver):
                 await _Round(report, draw, *servers, large=large).run()
 
@@ -182,7 +183,8 @@ class _Round:
     async def fill(self) -> None:
         for lease in self.leases:
             await self.call("Lease.LeaseGrant", ID=lease, TTL=LONG_TTL_S)
-        for start in range(0, self.draw.choice((0, 0, 128, 1280) if self.large else (0,)), 128):
+        key_count = self.draw.choice((0, 0, 128, 1280) if self.large else (0,))
+        for start in range(0, key_count, 128):
             puts = (
                 {"key": b"a%06d" % n, "value": b"%d" % (n % 7)} for n in range(start, start + 128)
             )
@@ -269,16 +271,18 @@ class _Round:
             await self.compare(method, method.request(create_request={"key": b"a"}))
             return
         requests = [self.drawn(method) for _ in range(self.draw.choice((2, 6, 12)))]
-        requests = [one for one in requests if one.ByteSize() < 2**21]  # they would fail the call
-        first = [one for one in requests if one.HasField("create_request")]
+        # Larger requests would fail the call.
+        requests = [request for request in requests if request.ByteSize() < 2**21]
+        creations = [request for request in requests if request.HasField("create_request")]
+        others = [request for request in requests if request not in creations]
         streams = [_Stream(server, method, self.user) for server in (self.ours, self.theirs)]
         try:
-            for batch in (first, (), [one for one in requests if one not in first]):
+            for batch in (creations, (), others):
                 for request in batch:
                     for stream in streams:
                         await stream.send(request)
-                for name in () if batch else self.draw.sample((*FREQUENT, "KV.DeleteRange"), 6):
-                    await self.compare(METHODS[name], self.drawn(METHODS[name]))
+                if not batch:
+                    await self.change_keys()
                 ours, theirs = await _settled(*streams)
                 if ours != theirs:
                     self.differs(method, requests, ours, theirs)
@@ -288,6 +292,10 @@ class _Round:
                 await stream.close()
         self.report.sent[method.name] += 1
         self.report.accepted[method.name] += 1
+
+    async def change_keys(self) -> None:
+        for name in self.draw.sample((*FREQUENT, "KV.DeleteRange"), 6):
+            await self.compare(METHODS[name], self.drawn(METHODS[name]))
 
     # --- comparing --------------------------------------------------------------------------------
 
@@ -307,6 +315,7 @@ class _Round:
             raise RoundOver
         if self.is_allowed(method, request, ours):
             return ours
+
         if method.name == "Lease.LeaseGrant" and isinstance(ours, Message):
             request.ID = ours.ID
         theirs = await self.theirs.ask(method, request, self.user)
@@ -317,6 +326,7 @@ class _Round:
         ):
             self.report.allowed["etcd crashed"] += 1
             raise RoundOver
+
         answers = (request, ours, theirs)
         if not self.are_equal(*answers) and not self.is_allowed(method, *answers):
             self.differs(method, [request], _lines(ours), _lines(theirs))
@@ -355,7 +365,9 @@ class _Round:
         lines = list(unified_diff(theirs[:2000], ours[:2000], "etcd", "DWCP", lineterm="", n=2))
         changed = [line for line in lines[2:] if line[0] in "+-"]
         firsts = (next((line for line in changed if line[0] == sign), "") for sign in "-+")
-        what = " ".join(re.sub(r'".*"|-?\b\d{3,}|(?<=: )-?\d+|\s\s+', "", one) for one in firsts)
+        what = " ".join(
+            re.sub(r'".*"|-?\b\d{3,}|(?<=: )-?\d+|\s\s+', "", first) for first in firsts
+        )
         shown = [*map(brief, requests), f"as {self.user}", *(line[:200] for line in lines[:24])]
         self.report.find(f"differs from etcd: {method.name}: {what[:200]}", "\n".join(shown))
 
@@ -369,11 +381,10 @@ async def _settled(ours: _Stream, theirs: _Stream) -> tuple[list[str], list[str]
     for _ in range(int(WAIT_S / QUIET_S)):
         await asyncio.sleep(QUIET_S)  # only silence shows that nothing more comes
         progress = any(map(_is_progress, theirs.answers))  # see differences.PROGRESS
-        now = (
-            _responses_by_watch(ours.answers, progress=progress),
-            _responses_by_watch(theirs.answers, progress=progress),
-        )
-        if now[0] == now[1] and now == before:
+        our_lines = _responses_by_watch(ours.answers, progress=progress)
+        their_lines = _responses_by_watch(theirs.answers, progress=progress)
+        now = (our_lines, their_lines)
+        if our_lines == their_lines and now == before:
             break
         before = now
     return now
@@ -386,18 +397,22 @@ def _is_progress(answer: Answer) -> bool:
 def _responses_by_watch(answers: Sequence[Answer], *, progress: bool) -> list[str]:
     """The events of each watch, however they were split into responses (differences.JOINED)."""
     responses: dict[int, list[str]] = {}
-    for one in answers:
-        if isinstance(one, Error):
-            responses[-3] = _lines(one)
-        elif _is_progress(one) and not one.events and not one.canceled:
-            responses[-2] = [f"progress at {one.header.revision}"] * progress
-        elif one.created or one.canceled:
-            what = "created" * one.created + "canceled" * one.canceled
-            at = f"{one.header.revision}, compacted at {one.compact_revision}"
-            responses.setdefault(one.watch_id, []).append(f"{what} at {at} {one.cancel_reason}")
+    for answer in answers:
+        if isinstance(answer, Error):
+            responses[_ERROR_ID] = _lines(answer)
+        elif _is_progress(answer) and not answer.events and not answer.canceled:
+            responses[_PROGRESS_ID] = [f"progress at {answer.header.revision}"] if progress else []
+        elif answer.created or answer.canceled:
+            what = "created" * answer.created + "canceled" * answer.canceled
+            revisions = f"{answer.header.revision}, compacted at {answer.compact_revision}"
+            responses.setdefault(answer.watch_id, []).append(
+                f"{what} at {revisions} {answer.cancel_reason}"
+            )
         else:
-            events = (f"{brief(e)} {crc32(e.SerializeToString())}" for e in one.events)
-            responses.setdefault(one.watch_id, []).extend(events)
+            events = (
+                f"{brief(event)} {crc32(event.SerializeToString())}" for event in answer.events
+            )
+            responses.setdefault(answer.watch_id, []).extend(events)
     return [f"watch {number}: {line}" for number in sorted(responses) for line in responses[number]]
 
 

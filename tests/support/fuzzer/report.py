@@ -77,7 +77,8 @@ class Report:
         self.sent[step.kind] += 1
         spent_s = spent_s / step.count
         exempt = step.was_exempt
-        if spent_s > self.slowest.get(exempt, (0.0, ""))[0]:
+        slowest_s, _ = self.slowest.get(exempt, (0.0, ""))
+        if spent_s > slowest_s:
             self.slowest[exempt] = spent_s, f"{step.kind}, in round {self.round}"
         if where or (spent_s > self.limit_s and not exempt):
             self.find(f"slow: {step.kind}", f"{spent_s:.2f} s for {brief(step.given)}\n{where}")
@@ -137,9 +138,13 @@ class Report:
         """The counts, the slowest operations and the findings."""
         lines = [f"{self.sent.total():,} requests of {len(self.sent)} kinds"]
         for exempt, (spent_s, what) in sorted(self.slowest.items()):
-            lines.append(f"slowest{' exempt' * exempt}: {spent_s:.2f} s of processor time, {what}")
-        lines += [f"documented difference, {n:,} times: {what}" for what, n in self.allowed.items()]
-        lines += [f"FOUND {n:,} times: {title}" for title, n in self.findings.items()]
+            label = "slowest exempt" if exempt else "slowest"
+            lines.append(f"{label}: {spent_s:.2f} s of processor time, {what}")
+        lines += [
+            f"documented difference, {count:,} times: {what}"
+            for what, count in self.allowed.items()
+        ]
+        lines += [f"FOUND {count:,} times: {title}" for title, count in self.findings.items()]
         return "\n".join([*lines, f"{len(self.findings)} distinct findings"])
 
 
@@ -156,21 +161,33 @@ class _Brief(reprlib.Repr):
         self.maxdict = 12
         self.maxstring = 120
 
-    def repr1(self, x: Any, level: int) -> str:
-        if isinstance(x, Message):
-            given = ((f.name, list(v) if f.is_repeated else v) for f, v in x.ListFields())
-            parts = (f"{name}={self.repr1(value, level - 1)}" for name, value in given)
-            return f"{{{', '.join(parts)}}}" if level > 0 else "..."
-        if isinstance(x, msgspec.Struct) and level > 0:
-            given = ((f, getattr(x, f.name)) for f in msgspec.structs.fields(x))
-            parts = (f"{f.name}={self.repr1(v, level - 1)}" for f, v in given if v != f.default)
-            return f"{type(x).__name__}({', '.join(parts)})"
-        if isinstance(x, msgspec.Struct):
-            return "..."
-        if isinstance(x, bytes):
-            return repr(x) if len(x) < 24 else f"{x[:8]!r}<{len(x)}>"
-        is_long = isinstance(x, tuple | list | str) and len(x) > 4 + 116 * isinstance(x, str)
-        return super().repr1(x, level) + (f"<{len(x)}>" if is_long else "")
+    def repr1(self, value: Any, level: int) -> str:
+        if isinstance(value, Message | msgspec.Struct):
+            if level <= 0:
+                return "..."
+            parts = ", ".join(
+                f"{name}={self.repr1(part, level - 1)}" for name, part in _given_fields(value)
+            )
+            return (
+                f"{{{parts}}}" if isinstance(value, Message) else f"{type(value).__name__}({parts})"
+            )
+        if isinstance(value, bytes):
+            return repr(value) if len(value) < 24 else f"{value[:8]!r}<{len(value)}>"
+        length_max = self.maxstring if isinstance(value, str) else self.maxlist
+        is_long = isinstance(value, tuple | list | str) and len(value) > length_max
+        return super().repr1(value, level) + (f"<{len(value)}>" if is_long else "")
+
+
+def _given_fields(message: Message | msgspec.Struct) -> Iterator[tuple[str, Any]]:
+    """The name and value of each field that does not have its default."""
+    if isinstance(message, Message):
+        for descriptor, value in message.ListFields():
+            yield descriptor.name, list(value) if descriptor.is_repeated else value
+        return
+    for info in msgspec.structs.fields(message):
+        value = getattr(message, info.name)
+        if value != info.default:
+            yield info.name, value
 
 
 def brief(value: Any) -> str:

@@ -97,6 +97,12 @@ def run(report: Report, draw: Random, *, large: bool, kind: type[Round] | None =
             records.close()
 
 
+def pick(draw: Random, weights: dict[Any, int]) -> Any:
+    """Draw one of the keys, in proportion to their weights."""
+    (option,) = draw.choices(list(weights), list(weights.values()))
+    return option
+
+
 class Round:
     def __init__(self, report: Report, draw: Random, records: LmdbRecords, *, large: bool) -> None:
         self.report = report
@@ -126,31 +132,33 @@ class Round:
     def run(self) -> None:
         self.fill()
         self.archive()
-        steps = (
-            self.request,
-            self.query,
-            self.pull,
-            self.wait,
-            self.order,
-            self.repeat,
-            self.archive,
-        )
+        weights = {
+            self.request: 80,
+            self.query: 8,
+            self.pull: 4,
+            self.wait: 4,
+            self.order: 2,
+            self.repeat: 2,
+            self.archive: 2,
+        }
         for number in range(STEPS):
             self.learn()
-            self.draw.choices(steps, (80, 8, 4, 4, 2, 2, 2))[0]()
+            pick(self.draw, weights)()
             if number % 25 == 24:
                 self.recover()
+
         for _ in ORDERS * 3:  # orders are rare above, and most are invalid
             self.learn()
             self.order()
         for kind in KINDS + FREQUENT:
             for operation in self.values.at_bounds(kind):
                 self.request(operation)
+
         self.save()
         with self.report.measure("restart", None, exempt=always):
-            again = Store(self.genesis, records=self.store.storage)
-            assert again.digest() == self.store.digest(), "a restart keeps the state"
-            self.trail.is_stored_in(again)
+            restarted = Store(self.genesis, records=self.store.storage)
+            assert restarted.digest() == self.store.digest(), "a restart keeps the state"
+            self.trail.is_stored_in(restarted)
 
     def learn(self) -> None:
         """Tell the generator which values mean something now."""
@@ -171,7 +179,7 @@ class Round:
             "members": (self.genesis.members, *self.genesis.members),
             "clients": (self.genesis.clients, *self.genesis.clients),
             "epoch": (record.epoch,),
-            "after": [(max(0, one), sub) for one in revisions for sub in (0, LAST)],
+            "after": [(max(0, main), sub) for main in revisions for sub in (0, LAST)],
             "stamp_ms": (self.stamp_ms + self.store.applied_index,),
             "time_ms": (self.stamp_ms,),
             "strategy": ("LastWriteWins", "Priority", "Custom"),
@@ -188,9 +196,9 @@ class Round:
         keys = draw.choice((count, count, 10, 1))
         lease = draw.choice((0, 0, 1))
         self.send([wire.LeaseGrantRequest(3600, number) for number in self.leases])
-        each = max(1, min(MAX_ENVELOPE_OPERATIONS, 2**20 // (len(value) + 32)))
-        for start in range(0, count, each):
-            numbers = range(start, min(count, start + each))
+        per_envelope = max(1, min(MAX_ENVELOPE_OPERATIONS, 2**20 // (len(value) + 32)))
+        for start in range(0, count, per_envelope):
+            numbers = range(start, min(count, start + per_envelope))
             self.send([wire.PutRequest(b"a%06d" % (n % keys), value, lease) for n in numbers])
             self.save()
         for _ in range(draw.choice((0, 0, 0, count // 8000))):
@@ -204,15 +212,10 @@ class Round:
         values = self.values
         kind = next(self.kinds) if given is None else type(given)
         if kind in wire.MEMBER_KINDS:
-            operation = given or values.of(kind, wide=draw.random() < 0.05)
-            # No honest member invents a failure, and a quorum that does stops the others.
-            members = self.genesis.members[: 2 if kind is FailureReport else None]
-            members = members[:1] if kind is DiskReport else members  # two would stop all writes
-            for member in draw.sample(members, draw.randint(1, len(members))):
-                self.execute(member.identity, EnvelopeBody(0, 0, 0, (operation,)))
+            self.send_as_members(given or values.of(kind, wide=draw.random() < 0.05))
             return
         client = draw.choice((self.clients[0], draw.choice(self.clients)))
-        match draw.choices(("one", "wide", "many", "mixed", "header"), (80, 6, 3, 8, 3))[0]:
+        match pick(draw, {"one": 80, "wide": 6, "many": 3, "mixed": 8, "header": 3}):
             case _ if kind is wire.OpenSession:
                 self.execute(client, EnvelopeBody(0, 0, 0, (given or values.of(kind),)))
             case _ if given is not None:
@@ -229,6 +232,16 @@ class Round:
                 session, sequence = self.sessions.pop(client, (1, 1))
                 values.known |= {"session": (session,), "sequence": (sequence, sequence + 64)}
                 self.execute(client, values.of(EnvelopeBody, extreme=0.3))
+
+    def send_as_members(self, operation: Any) -> None:
+        members = self.genesis.members
+        if isinstance(operation, FailureReport):
+            # No honest member invents a failure, and a quorum that does stops the others.
+            members = members[:2]
+        elif isinstance(operation, DiskReport):
+            members = members[:1]  # two would stop all writes
+        for member in self.draw.sample(members, self.draw.randint(1, len(members))):
+            self.execute(member.identity, EnvelopeBody(0, 0, 0, (operation,)))
 
     def archive(self) -> None:
         """Use ids, hashes and cursors that exist, because drawn ones never do."""
@@ -258,12 +271,14 @@ class Round:
                 body = QueryBody(body.nonce, tuple(filter(reads_only, body.operations)))
         query = Query(self.draw.choice(self.clients), msgspec.msgpack.encode(body), bytes(64))
         with self.report.measure("Query", body):
-            if isinstance(read := read_query(query), QueryBody):
+            read = read_query(query)
+            if isinstance(read, QueryBody):
                 _, results = self.store.read(query.client, read.operations)
                 self.judge(read.operations, decode_results(results))
 
     def pull(self) -> None:
-        if (pull := _decoded(self.values.of(Pull, wide=self.draw.random() < 0.1), Pull)) is None:
+        pull = _decoded(self.values.of(Pull, wide=self.draw.random() < 0.1), Pull)
+        if pull is None:
             return
         keys = self.store.key_store.keys
         pull = trimmed(pull)
@@ -293,14 +308,11 @@ class Round:
         elif isinstance(order, SitesSwitch) and self.draw.random() < 0.8:
             order = self.sites_switch()
         elif isinstance(order, RequestedSwitch) and self.draw.random() < 0.8:
-            valid = [SwitchRequest(record.epoch, "pbft", n, bytes(64)) for n in (2, 3)]
-            more = order.requests if self.draw.random() < 0.5 else ()  # nearly always invalid
-            asked = (replace(one, protocol=order.protocol) for one in (*valid, *more))
-            sign = [one.sign for one in self.members.signers]
-            signed = (replace(r, sig=sign[r.member % 4](r.signing_bytes(scope))) for r in asked)
-            order = replace(order, requests=tuple(signed))
-        if (order := _decoded(order, Switch)) is None:
+            order = self.requested_switch(order)
+        order = _decoded(order, Switch)
+        if order is None:
             return
+
         with self.report.measure(kind.__name__, order):
             membership = Membership(record, scope, self.members.verifier)
             if isinstance(order, AdminSwitch) and order_fault(
@@ -314,6 +326,7 @@ class Round:
             assert _decoded(following, type(record)), "every member can read the new record"
             self.store.enter(following)
         self.report.accepted[kind.__name__] += 1
+
         for _ in range(25 if following.has_sites else 5):
             self.request()
         usual = {"members": self.genesis.members, "clients": self.genesis.clients}
@@ -326,6 +339,19 @@ class Round:
         if self.draw.random() < 0.9:
             return AdminSwitch(order.protocol, 0, order)
         return replace(drawn, order=order)
+
+    def requested_switch(self, drawn: RequestedSwitch) -> RequestedSwitch:
+        record = self.store.record
+        requests = [SwitchRequest(record.epoch, "pbft", member, bytes(64)) for member in (2, 3)]
+        if self.draw.random() < 0.5:
+            requests += drawn.requests  # nearly always invalid
+        signed = []
+        for request in requests:
+            unsigned = replace(request, protocol=drawn.protocol)
+            key = self.members.signers[request.member % 4]
+            sig = key.sign(unsigned.signing_bytes(scope_of(self.genesis, record)))
+            signed.append(replace(unsigned, sig=sig))
+        return replace(drawn, requests=tuple(signed))
 
     def version_switch(self) -> VersionSwitch:
         record = self.store.record
@@ -348,6 +374,7 @@ class Round:
         policy = sites.Policy(1, lines, (prefix,), founder="w")
         common = {"policy": policy.hash(), "expires_ms": 0}
         clients = (self.members.client, *map(signer, ("limited", "other", "fourth")))
+
         for number, (name, key) in enumerate(zip(names, clients, strict=True)):
             member = replace(
                 self.genesis.members[number], name=f"test-{name}-0", client="https://host:2"
@@ -360,6 +387,7 @@ class Round:
                 site=name, members=(sites.SiteMember(member, proof),), clients=(client,), **common
             )
             lists.append(listed.signed(genesis, signer(name)))
+
         approval = sites.Approval(site="w", current=bytes(32), **common).signed(genesis, admin)
         change = AdminChange(record.epoch + 1, NO_ADMIN, bytes(64), bytes(64))
         change = replace(change, sig=admin.sign(change.signing_bytes(genesis)))
@@ -399,14 +427,17 @@ class Round:
 
     def execute(self, client: bytes, body: EnvelopeBody) -> tuple[wire.Result, ...]:
         """Execute an envelope whether or not it would be admitted, as a lying leader can."""
-        envelope = self.last = Envelope(client, msgspec.msgpack.encode(body), bytes(64))
+        envelope = Envelope(client, msgspec.msgpack.encode(body), bytes(64))
+        self.last = envelope
         names = {type(operation).__name__ for operation in body.operations}
         kind = names.pop() if len(names) == 1 else "a mixed envelope"
+
         with self.report.measure("ends of leases and compaction", None, exempt=always):
             self.apply()
         with self.report.measure(f"admitting {kind}", body):
             self.admit(envelope)
-        kind += " repeated" * (len(body.operations) > 4)
+        if len(body.operations) > 4:
+            kind += " repeated"
         is_large_delete = partial(self.has_deleted_many, self.store.revision)
         with self.report.measure(kind, body, exempt=is_large_delete) as step:
             results = self.apply(envelope)

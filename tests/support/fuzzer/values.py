@@ -58,8 +58,12 @@ class Values:
         self.known: dict[str, Sequence[Any]] = {}
         self._draw = draw
         self._bytes_max = bytes_max
-        self._extreme = self._default = self._counting = 0.0
+        # The probabilities that a field is extreme, keeps its default, or counts upwards.
+        self._extreme = 0.0
+        self._default = 0.0
+        self._counting = 0.0
         self._widths = 0
+        """How many more sequences of the current value may be wide."""
 
     def of(self, shape: Any, *, wide: bool = False, extreme: float | None = None) -> Any:
         """A value of a type. `extreme` is the probability that a field gets an extreme value."""
@@ -72,23 +76,26 @@ class Values:
 
     def many(self, shape: Any, count: int, *, extreme: float = 0.02) -> tuple[Any, ...]:
         """A wide sequence of `count` values, or of as many as fit into a request."""
-        self._extreme, self._default = extreme, self._draw.choice((0.3, 0.7, 0.9))
+        self._extreme = extreme
+        self._default = self._draw.choice((0.3, 0.7, 0.9))
         self._widths = self._draw.choice((0, 0, 0, 1))
         return self._wide(info_of(shape), "", 1, count)
 
     def at_bounds(self, shape: Any) -> Iterator[Any]:
         """Ordinary values of a struct, in which one number is the smallest or the largest."""
         for field in info_of(shape).fields:
-            for number in bounds(field.type) if isinstance(field.type, types.IntType) else ():
+            if not isinstance(field.type, types.IntType):
+                continue
+            for number in bounds(field.type):
                 yield msgspec.structs.replace(self.of(shape, extreme=0), **{field.name: number})
 
     def _value(self, info: Any, name: str, depth: int) -> Any:
         draw = self._draw
         is_extreme = draw.random() < self._extreme
-        if not is_extreme and (
-            candidates := [v for v in self.known.get(name, ()) if fits(info, v)]
-        ):
-            return self._counted(info, draw.choice(candidates))
+        if not is_extreme:
+            candidates = [known for known in self.known.get(name, ()) if fits(info, known)]
+            if candidates:
+                return self._counted(info, draw.choice(candidates))
         match info:
             case types.StructType():
                 value = self._struct(info, depth)
@@ -96,12 +103,13 @@ class Values:
             case types.UnionType():
                 return self._value(draw.choice(info.types), name, depth)
             case types.TupleType():
-                return _joined(tuple, [self._value(one, "", depth) for one in info.item_types])
+                return _joined(tuple, [self._value(item, "", depth) for item in info.item_types])
             case types.VarTupleType() | types.ListType():
                 return self._sequence(info, name, depth)
             case types.DictType():
                 pair = types.TupleType((info.key_type, info.value_type))
-                return _joined(lambda p: dict(p[0]), [self._sequence(_tuple_of(pair), "", depth)])
+                pairs = self._sequence(_tuple_of(pair), "", depth)
+                return _joined(lambda parts: dict(parts[0]), [pairs])
         return self._extreme_leaf(info) if is_extreme else self._counted(info, self._leaf(info))
 
     def _struct(self, info: types.StructType, depth: int) -> Any:
@@ -133,7 +141,7 @@ class Values:
         self._counting = outer
         size_bytes = max(len(msgspec.msgpack.encode(_at(item, count))) for item in items)
         count = min(count, max(1, self._bytes_max // size_bytes))
-        return tuple(_at(items[at % len(items)], at) for at in range(count))
+        return tuple(_at(items[position % len(items)], position) for position in range(count))
 
     def _counted(self, info: Any, value: Any) -> Any:
         """Inside a wide sequence, let a value count upwards sometimes."""
@@ -216,18 +224,18 @@ def _counter(info: Any, value: Any, draw: Random) -> Callable[[int], Any]:
         case types.IntType():
             low, high = bounds(info)
             step = draw.choice((1, 1, 2))
-            return lambda at: low + (value - low + at * step) % (high - low + 1)
+            return lambda position: low + (value - low + position * step) % (high - low + 1)
         case types.BytesType() if info.min_length and info.min_length == info.max_length:
-            return lambda at: value[:-4] + at.to_bytes(4, "big")
+            return lambda position: value[:-4] + position.to_bytes(4, "big")
         case types.BytesType():
-            return lambda at: b"%s%06d" % (value, at)
+            return lambda position: b"%s%06d" % (value, position)
         case types.StrType() | types.AnyType():
-            return lambda at: f"{value}{at}"
+            return lambda position: f"{value}{position}"
         case types.TupleType() | types.VarTupleType() if value:
             which = min(1, len(value) - 1)  # in an element or a range, this is the offset
             item = info.item_types[which] if isinstance(info, types.TupleType) else info.item_type
             inner = _counter(item, value[which], draw)
-            return lambda at: (*value[:which], inner(at), *value[which + 1 :])
+            return lambda position: (*value[:which], inner(position), *value[which + 1 :])
     return lambda _: value
 
 
@@ -240,7 +248,8 @@ def _wrapper(info: Any, goal: Any, seen: frozenset[int], draw: Random) -> Any:
     ways = list(_ways_in(info))
     draw.shuffle(ways)
     for part, make in ways:
-        if (wrap := _wrapper(part, goal, seen | {id(info)}, draw)) is not None:
+        wrap = _wrapper(part, goal, seen | {id(info)}, draw)
+        if wrap is not None:
             return lambda inner, make=make, wrap=wrap: make(wrap(inner))
     return None
 
@@ -251,7 +260,7 @@ def _ways_in(info: Any) -> Iterator[tuple[Any, Callable[[Any], Any]]]:
             for field in info.fields:
                 yield field.type, lambda part, name=field.name: info.cls(**{name: part})
         case types.UnionType():
-            yield from ((one, lambda part: part) for one in info.types)
+            yield from ((variant, lambda part: part) for variant in info.types)
         case types.VarTupleType():
             yield info.item_type, lambda part: (part,)
 
@@ -280,9 +289,9 @@ def fits(info: Any, value: Any) -> bool:
             is_tuple = type(value) is tuple and len(value) == len(info.item_types)
             return is_tuple and all(map(fits, info.item_types, value))
         case types.VarTupleType():
-            return type(value) is tuple and all(fits(info.item_type, one) for one in value[:1])
+            return type(value) is tuple and all(fits(info.item_type, item) for item in value[:1])
         case types.UnionType():
-            return any(fits(one, value) for one in info.types)
+            return any(fits(variant, value) for variant in info.types)
         case types.StructType():
             return type(value) is info.cls
     return isinstance(info, types.AnyType)
@@ -299,15 +308,18 @@ def info_of(shape: Any) -> Any:
 def _message(descriptor: Descriptor, cache_by_name: dict[str, Any]) -> Any:
     if descriptor.full_name in cache_by_name:
         return cache_by_name[descriptor.full_name]
-    plain = cache_by_name[descriptor.full_name] = types.StructType(dict, ())
+    plain = types.StructType(dict, ())
+    cache_by_name[descriptor.full_name] = plain  # before its fields, which may refer to it
     plain.fields = tuple(
-        _field(one, cache_by_name) for one in descriptor.fields if not one.containing_oneof
+        _field(field, cache_by_name) for field in descriptor.fields if not field.containing_oneof
     )
-    chosen = [_field(one, cache_by_name) for one in descriptor.fields if one.containing_oneof]
-    if not chosen:
+    alternatives = [
+        _field(field, cache_by_name) for field in descriptor.fields if field.containing_oneof
+    ]
+    if not alternatives:
         return plain
-    each = [types.StructType(dict, (*plain.fields, one)) for one in chosen]
-    cache_by_name[descriptor.full_name] = types.UnionType((*each * 16, plain))
+    variants = [types.StructType(dict, (*plain.fields, field)) for field in alternatives]
+    cache_by_name[descriptor.full_name] = types.UnionType((*variants * 16, plain))
     return cache_by_name[descriptor.full_name]
 
 
