@@ -29,10 +29,10 @@ from support.client.members import signer
 
 def audit(*words: object, code: int | None = 0) -> Result:
     """Run `dwcp audit`. If it fails, it must show no row."""
-    done = CliRunner().invoke(dwcp, ["audit", *map(str, words)], catch_exceptions=False)
-    assert code in (None, done.exit_code), done.output
-    assert bool(done.stdout) == (done.exit_code in (0, 8)), done.output
-    return done
+    result = CliRunner().invoke(dwcp, ["audit", *map(str, words)], catch_exceptions=False)
+    assert code in (None, result.exit_code), result.output
+    assert bool(result.stdout) == (result.exit_code in (0, 8)), result.output
+    return result
 
 
 def audited(*words: object, code: int = 0) -> list[dict[str, Any]]:

@@ -26,11 +26,13 @@ class Collector(ThreadingHTTPServer):
         """Wait until a span has at least the given number of children with this name."""
 
         def matching() -> list[Span]:
-            return [s for s in self.spans if (s.name, s.parent_span_id) == (name, parent)]
+            return [
+                span for span in self.spans if (span.name, span.parent_span_id) == (name, parent)
+            ]
 
         with self.arrived:
             enough = self.arrived.wait_for(lambda: len(matching()) >= count, 60)
-            assert enough, f"no {count} of {name} in {[s.name for s in self.spans]}"
+            assert enough, f"fewer than {count} of {name} in {[span.name for span in self.spans]}"
             return matching()
 
 
@@ -42,7 +44,8 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["Content-Length"]))
         with self.server.arrived:
             for resource in ExportTraceServiceRequest.FromString(body).resource_spans:
-                self.server.spans += [s for scope in resource.scope_spans for s in scope.spans]
+                for scope in resource.scope_spans:
+                    self.server.spans += scope.spans
             self.server.arrived.notify_all()
         self.server.answering.wait()
         self.send_response_only(200)

@@ -41,7 +41,8 @@ class AccusationHandler(logging.Handler):
         self.accusations: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        if ACCUSATION.search(message := record.getMessage()):
+        message = record.getMessage()
+        if ACCUSATION.search(message):
             self.accusations.append(f"{message} {getattr(record, 'member', '')}")
 
 
@@ -58,8 +59,8 @@ def faults_in(directory: Path) -> Iterator[str]:
         lines = log.read_text(errors="replace").splitlines()
         for number, line in enumerate(lines):
             if line.startswith("Traceback (most recent call last)"):
-                shown = "\n".join(lines[max(0, number - 1) : number + TRACEBACK_LINES_MAX])
-                yield f"{log.name}: {shown[:TEXT_MAX]}"
+                excerpt = "\n".join(lines[max(0, number - 1) : number + TRACEBACK_LINES_MAX])
+                yield f"{log.name}: {excerpt[:TEXT_MAX]}"
             elif text := _fault(line):
                 yield f"{log.name}: {text[-TEXT_MAX:]}"
 

@@ -43,11 +43,11 @@ def steps(page: Path) -> Iterator[Step]:
                 yield Step(command, shown)
 
 
-def take(left: list[Step], start: str) -> Step:
+def take(remaining: list[Step], start: str) -> Step:
     """Remove and return the first command that starts with these words."""
-    first = next((step for step in left if step.command.startswith(start)), None)
+    first = next((step for step in remaining if step.command.startswith(start)), None)
     assert first is not None, f"the page has no further command that starts with: {start}"
-    left.remove(first)
+    remaining.remove(first)
     return first
 
 
@@ -62,8 +62,8 @@ def run(page: Path, directory: Path, environment: Mapping[str, str]) -> None:
 def _compare(command: str, printed: str, shown: str) -> None:
     pattern = r".*".join(re.escape(part) for part in " ".join(shown.split()).split("..."))
     pattern = pattern.replace(r"\ ", r"\s+")
-    same = re.fullmatch(pattern, printed.strip(), re.DOTALL)
-    assert same, f"{command}\nprints\n{printed}\nand the page shows\n{shown}"
+    matched = re.fullmatch(pattern, printed.strip(), re.DOTALL)
+    assert matched, f"{command}\nprints\n{printed}\nand the page shows\n{shown}"
 
 
 class Page(ExitStack):
@@ -81,12 +81,12 @@ class Page(ExitStack):
         self.own: dict[str, str] = {}
         self._directory = directory
         self._text = (DOCS / name).read_text()
-        self._left = list(steps(DOCS / name))
+        self._remaining = list(steps(DOCS / name))
 
     def run(self, *starts: str, code: int = 0, typed: str = "") -> str:
         """Run commands of the page, and return what the last one printed."""
         for start in starts:
-            command, shown = take(self._left, start)
+            command, shown = take(self._remaining, start)
             printed = self.sh(command, code=code, typed=typed)
             if shown:
                 _compare(command, printed, self._adapted(shown))
@@ -94,7 +94,7 @@ class Page(ExitStack):
 
     def serve(self, start: str, *, ready: str) -> subprocess.Popen[bytes]:
         """Run a command of the page that does not end by itself, until it prints `ready`."""
-        command, shown = take(self._left, start)
+        command, shown = take(self._remaining, start)
         return self.background(command, ready, shown or "...")
 
     def inline(self, start: str) -> str:
@@ -111,7 +111,7 @@ class Page(ExitStack):
         keyboard, terminal = os.openpty()
         with os.fdopen(keyboard, "wb", buffering=0) as keys, os.fdopen(terminal) as stdin:
             keys.write(typed.encode())
-            done = subprocess.run(
+            result = subprocess.run(
                 ["bash", "-c", self._adapted(command)],
                 cwd=self._directory,
                 env=self.environment,
@@ -122,8 +122,8 @@ class Page(ExitStack):
                 timeout=COMMAND_S_MAX,
                 check=False,
             )
-        assert done.returncode == code, f"{done.args[-1]}\n{done.stdout}"
-        return done.stdout
+        assert result.returncode == code, f"{result.args[-1]}\n{result.stdout}"
+        return result.stdout
 
     def background(self, command: str, ready: str, shown: str = "...") -> subprocess.Popen[bytes]:
         """Start any command, and stop it when the page is closed."""

@@ -24,8 +24,8 @@ def _installed(program: str) -> str:
 
 def promtool(*words: str | Path) -> None:
     command = [_installed("promtool"), *words]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 class Prometheus:

@@ -7,7 +7,8 @@ import subprocess
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-CASES = Path(folder).resolve() if (folder := os.environ.get("DWCP_CASES")) else None
+_CASES_FOLDER = os.environ.get("DWCP_CASES")
+CASES = Path(_CASES_FOLDER).resolve() if _CASES_FOLDER else None
 """The folder of independent test cases, which are not part of the repository."""
 NO_CASES = "DWCP_CASES is not set"
 

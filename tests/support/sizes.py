@@ -19,21 +19,24 @@ def objects_in(*roots: object, without: tuple[type, ...] = ()) -> Counter[str]:
     their content, because they have their own limit.
     """
     counts: Counter[str] = Counter()
-    seen: set[int] = set()
+    visited: set[int] = set()
     todo = deque((root, "") for root in roots)
     while todo:
-        one, owner = todo.popleft()
+        value, owner = todo.popleft()
         # Floats count only as items. A histogram's buckets share one 0.0 until they are first used.
-        if id(one) in seen or isinstance(one, (float, *_SHARED, *without)):
+        if id(value) in visited or isinstance(value, (float, *_SHARED, *without)):
             continue
-        seen.add(id(one))
-        kind = type(one)
+        visited.add(id(value))
+        kind = type(value)
         counts[f"{owner}: {kind.__name__}"] += 1
-        if isinstance(one, dict | list | set | tuple | frozenset | deque):
-            counts[f"{owner}: items"] += len(one)
+        if isinstance(value, dict | list | set | tuple | frozenset | deque):
+            counts[f"{owner}: items"] += len(value)
         elif str(kind.__module__).startswith("dwcp"):
             owner = kind.__name__
-        held = (one.__closure__ or ()) if isinstance(one, FunctionType) else gc.get_referents(one)
+        if isinstance(value, FunctionType):
+            held = value.__closure__ or ()  # its globals would lead to everything
+        else:
+            held = gc.get_referents(value)
         todo.extend((part, owner) for part in held)
     return counts
 

@@ -31,9 +31,9 @@ from support.replica.membership import reach
 
 def run(*words: object, code: int = 0) -> str:
     """Run `dwcp backup`. Returns its output, or its errors if it is expected to fail."""
-    done = CliRunner().invoke(backup, list(map(str, words)), catch_exceptions=False)
-    assert done.exit_code == code, done.output
-    return done.stderr if code else done.stdout
+    result = CliRunner().invoke(backup, list(map(str, words)), catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result.stderr if code else result.stdout
 
 
 def rows(*words: object) -> list[dict[str, Any]]:
@@ -44,9 +44,10 @@ def times_of_writes(catalog: Catalog) -> dict[bytes, int]:
     """The wall time of each write in the archived log, by key."""
     names = [file.name for chain in catalog.chains() for file in chain.files.values()]
     parts = [part for name in names for part in parts_of(catalog.read(name))]
-    batches = [
-        decode_batch(e.body) for p in parts if isinstance(p, BackupEntries) for e in p.entries
-    ]
+    batches = []
+    for part in parts:
+        if isinstance(part, BackupEntries):
+            batches += [decode_batch(entry.body) for entry in part.entries]
     return {
         operation.key: batch.wall_ms
         for batch in sorted(batches, key=lambda batch: -batch.wall_ms)
@@ -66,7 +67,7 @@ class History(Tasks):
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)
-        self.places = [Retaining(p.name, p.data, p.token_file) for p in self.places]
+        self.places = [Retaining(place.name, place.data, place.token_file) for place in self.places]
         self.root = root
         self.key = root / "backup.key"
         self.written = 0
@@ -108,4 +109,5 @@ class History(Tasks):
         await self.write(1)  # all members have executed the change after this
         self.writer = RawClient(genesis, signer)
         await self.writer.follow(self.http, self.places[0])
-        self.writer.opened((await self.http.post_all(self.places, self.writer.opening()))[0])
+        replies = await self.http.post_all(self.places, self.writer.opening())
+        self.writer.opened(replies[0])

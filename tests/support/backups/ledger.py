@@ -84,7 +84,10 @@ class Ledger:
 
     def replace_members(self, count: int) -> None:
         keys = [signer(f"new-{number}") for number in range(count)]
-        new = [Member(f"new-{n}", key.public_key, bytes(32), "", "") for n, key in enumerate(keys)]
+        new = [
+            Member(f"new-{number}", key.public_key, bytes(32), "", "")
+            for number, key in enumerate(keys)
+        ]
         self.switch(members=(*new, *self.record.members[count:]))
         self._signers = keys + self._signers[count:]
 
@@ -123,14 +126,18 @@ class Ledger:
         index = len(self.entries) + 1
         batch = Batch(index, envelopes, switch, WALL_MS + 1000 * index)
         body = msgspec.msgpack.encode(batch)
-        top = self.entries[-1].header.hash() if self.entries else self.record.start_hash
-        header = EntryHeader(self.record.epoch, 1, index, batch_digest(body), top, bytes(64))
+        previous_hash = self.entries[-1].header.hash() if self.entries else self.record.start_hash
+        header = EntryHeader(
+            self.record.epoch, 1, index, batch_digest(body), previous_hash, bytes(64)
+        )
         signed = header.signing_bytes(scope_of(self._genesis.record, self.record))
         self.entries.append(Entry(replace(header, sig=self._signers[0].sign(signed)), body))
         self.store.apply(index, batch)
 
     def _votes(self, signed: bytes) -> tuple[VoteSig, ...]:
-        return tuple(VoteSig(n, key.sign(signed)) for n, key in enumerate(self._signers[:3]))
+        return tuple(
+            VoteSig(number, key.sign(signed)) for number, key in enumerate(self._signers[:3])
+        )
 
     def _certificate(self, kind: VoteKind, state: bytes = b"") -> Certificate:
         header = self.entries[-1].header

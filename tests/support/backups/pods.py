@@ -40,13 +40,14 @@ def as_process(
     volumes = {volume["name"]: volume for volume in pod["spec"]["volumes"]}
     (root / "dev").mkdir(parents=True, exist_ok=True)
     for mount in container["volumeMounts"]:
-        place = root / mount["mountPath"][1:]
-        place.mkdir(parents=True, exist_ok=True)
-        if secret := volumes.pop(mount["name"]).get("secret"):
+        folder = root / mount["mountPath"][1:]
+        folder.mkdir(parents=True, exist_ok=True)
+        secret = volumes.pop(mount["name"]).get("secret")
+        if secret:
             data = secrets[secret["secretName"]]
             for item in secret.get("items") or [{"key": key, "path": key} for key in data]:
                 if item["key"] in data or not secret.get("optional"):
-                    (place / item["path"]).write_bytes(data[item["key"]])
+                    (folder / item["path"]).write_bytes(data[item["key"]])
     assert not volumes
 
     def moved(word: str) -> str:

@@ -41,7 +41,7 @@ def back_up(cluster: Cluster) -> list[Object]:
 
 def restore(sandbox: Sandbox, objects: list[Object], namespace: str) -> None:
     """Create the objects. Each claim gets another volume, with a copy of the old one's files."""
-    items = [restored(one, namespace) for one in objects]
+    items = [restored(original, namespace) for original in objects]
     for body in items:
         spec = body.get("spec", {})
         spec.pop("nodeName", None)
@@ -50,7 +50,9 @@ def restore(sandbox: Sandbox, objects: list[Object], namespace: str) -> None:
         if body["kind"] == "PersistentVolumeClaim":
             spec["volumeName"] = _copy_disk(sandbox, body)
             annotations = body["metadata"]["annotations"].items()
-            body["metadata"]["annotations"] = {k: v for k, v in annotations if "pv.kube" not in k}
+            body["metadata"]["annotations"] = {
+                name: value for name, value in annotations if "pv.kube" not in name
+            }
     listing = {"apiVersion": "v1", "kind": "List", "items": items}
     sandbox.kubectl("create", "--filename=-", stdin=json.dumps(listing))
 

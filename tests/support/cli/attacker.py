@@ -54,7 +54,7 @@ class Attacker:
         sites = sites_of(self.genesis)
         assert sites is not None
         self.sites = sites
-        self.victims = [one for one in self.genesis.members if HOSTILE not in one.name]
+        self.victims = [member for member in self.genesis.members if HOSTILE not in member.name]
         self.key = Ed25519Signer.load(Layout(root).site_key)
         self._http = http
         self._count = itertools.count()
@@ -69,6 +69,7 @@ class Attacker:
         return Client.connect(self.genesis, key, records=records, deadline_ms=60_000)
 
     def listed(self, site: str = HOSTILE, **fields: Any) -> SiteList:
+        """A site's list with these changes, signed with the attacker's key."""
         before = self.sites.list_of(site)
         assert before is not None
         unsigned = replace(before, expires_ms=NEVER_MS + next(self._count), **fields)
@@ -78,10 +79,15 @@ class Attacker:
         """A valid order, which gives all KEYS new names."""
         named = ((f"c{next(self._count)}", key) for key in KEYS)
         clients = tuple(
-            SiteClient(n, k.public_key, k.sign(client_claim(HOSTILE, n)), ALL_RIGHTS)
-            for n, k in named
+            SiteClient(name, key.public_key, key.sign(client_claim(HOSTILE, name)), ALL_RIGHTS)
+            for name, key in named
         )
         return SitesOrder(self.sites.policy, (), (self.listed(clients=clients),))
+
+    def is_first_leader(self) -> bool:
+        """Whether the current epoch began with the attacker's member as its leader."""
+        record = self.chain.current
+        return HOSTILE in record.members[record.leader].name
 
     async def begin_epoch(self) -> None:
         """Make a valid change, and wait for its record."""
@@ -92,11 +98,17 @@ class Attacker:
                 await self.follow()
 
     def approved(self, policy: Policy, *names: str) -> SitesOrder:
-        step = partial(Approval, policy=policy.hash(), current=self.sites.policy.hash())
-        approvals = (step(site=name, expires_ms=NEVER_MS) for name in names)
-        return SitesOrder(
-            policy, tuple(a.signed(self.genesis.hash(), self.key) for a in approvals), ()
-        )
+        """An order for a policy, with approvals that the attacker signs in these sites' names."""
+        approvals = []
+        for name in names:
+            approval = Approval(
+                site=name,
+                policy=policy.hash(),
+                current=self.sites.policy.hash(),
+                expires_ms=NEVER_MS,
+            )
+            approvals.append(approval.signed(self.genesis.hash(), self.key))
+        return SitesOrder(policy, tuple(approvals), ())
 
     async def send(self, order: SitesOrder) -> set[int]:
         """The HTTP statuses of the honest members."""
@@ -114,7 +126,7 @@ class Attacker:
 
 @contextmanager
 def _running(root: Path, command: list[str], **variables: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Like the members, it gets its own session. Linux may share the processors by session."""
+    """Run a command in its own session, like a member. Linux may share the CPUs by session."""
     with (
         (root / "logs" / "attacker.log").open("ab") as out,
         subprocess.Popen(
@@ -133,8 +145,8 @@ def lying_member(site: Site) -> Iterator[None]:
     (pid,) = (pid for name, pid in site.pids().items() if HOSTILE in name)
     command = psutil.Process(pid).cmdline()
     if "--token-file" in command:  # the token was deleted after the founding
-        at = command.index("--token-file")
-        del command[at : at + 2]
+        position = command.index("--token-file")
+        del command[position : position + 2]
     site.ok("down")
     with _running(site.root, lying(command, "lie")):
         yield
@@ -160,8 +172,8 @@ async def _repeat(call: Callable[[], Awaitable[object]]) -> None:
 async def _flood(root: Path, source: str) -> None:
     """Each client sends small, many and large writes and expensive reads, besides bad orders."""
     puts = [PutRequest(b"shared/flood/%d" % number) for number in range(500)]
-    elsewhere = Connector(local_addr=(source, 0))
-    async with aiohttp.ClientSession(connector=elsewhere) as http, AsyncExitStack() as stack:
+    connector = Connector(local_addr=(source, 0))
+    async with aiohttp.ClientSession(connector=connector) as http, AsyncExitStack() as stack:
         attacker = Attacker(root, http)
         await attacker.follow()
         *valid, last = attacker.own_change().lists[0].clients

@@ -22,5 +22,6 @@ def sites_on(network: Internet, root: Path, names: Sequence[str] = NAMES) -> Ite
     """One site on each host. They have their keys, but no policy yet."""
     with local_sites(root) as created:
         for name, host in zip(names, network.hosts, strict=True):
-            created.add(name, f"{host.ip}:7000").command[:0] = host.enter
+            site = created.add(name, f"{host.ip}:7000")
+            site.command = [*host.enter, *site.command]
         yield created.all

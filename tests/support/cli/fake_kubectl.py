@@ -10,6 +10,7 @@ import socketserver
 import sys
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from urllib.parse import urlsplit
 
 
 def main() -> None:
@@ -24,8 +25,9 @@ def main() -> None:
         def do_GET(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
             log(self.command, self.path, json.loads(body or "null"))
-            left = answers[f"{self.command} {self.path.partition('?')[0].rpartition('/')[2]}"]
-            status, answer = left.pop(0) if len(left) > 1 else left[0]
+            last_part = Path(urlsplit(self.path).path).name
+            queued = answers[f"{self.command} {last_part}"]
+            status, answer = queued.pop(0) if len(queued) > 1 else queued[0]
             self.send_response_only(status)
             self.send_header("Date", "Wed, 01 Jan 2020 12:00:00 GMT")
             self.end_headers()
@@ -36,9 +38,12 @@ def main() -> None:
     log("kubectl", sys.argv[1:], os.getpid())
     if "proxy" not in sys.argv:
         status, answer = answers["get"][0]
-        sys.exit(answer) if status else print(json.dumps(answer))
+        if status:
+            sys.exit(answer)
+        print(json.dumps(answer))
         return
-    path = next(word for word in sys.argv if word.startswith("--unix-socket=")).partition("=")[2]
+    option = next(word for word in sys.argv if word.startswith("--unix-socket="))
+    path = option.removeprefix("--unix-socket=")
     with socketserver.UnixStreamServer(path, Handler) as server:
         print("Starting to serve", flush=True)
         server.serve_forever()

@@ -22,13 +22,23 @@ from contextlib import ExitStack, contextmanager
 from itertools import combinations
 from pathlib import Path
 from random import Random
+from typing import NamedTuple
 
 from support.sandbox.host.network import CLONE_NEWNET
 from support.sandbox.shell import run
 
-TUNSETIFF, TUN_WITHOUT_HEADER = 0x400454CA, 0x1001  # <linux/if_tun.h>
+# From <linux/if_tun.h>.
+TUNSETIFF = 0x400454CA
+TUN_WITHOUT_HEADER = 0x1001
+
 IPV4_WITHOUT_OPTIONS = 0x45
 IDLE_S = 0.1
+
+
+class DelayedPacket(NamedTuple):
+    due_s: float
+    device: int
+    data: bytes
 
 
 class Host:
@@ -83,19 +93,24 @@ class Internet:
 
     def carry(self, stop: threading.Event) -> None:
         devices = [host.device for host in self.hosts]
-        held: list[tuple[float, int, bytes]] = []
+        held: list[DelayedPacket] = []
         while not stop.is_set():
-            while held and held[0][0] <= time.monotonic():
-                os.write(*heapq.heappop(held)[1:])
-            wait_s = max(0, held[0][0] - time.monotonic()) if held else IDLE_S
-            for device in select.select(devices, [], [], wait_s)[0]:
+            while held and held[0].due_s <= time.monotonic():
+                due = heapq.heappop(held)
+                os.write(due.device, due.data)
+
+            wait_s = max(0, held[0].due_s - time.monotonic()) if held else IDLE_S
+            readable, _, _ = select.select(devices, [], [], wait_s)
+            for device in readable:
                 source = devices.index(device)
                 packet = os.read(device, 2048)
-                if (target := self._route(source, packet)) is not None:
+                target = self._route(source, packet)
+                if target is not None:
                     due_s = time.monotonic() + self._one_way_ms[source][target] / 1000
-                    heapq.heappush(held, (due_s, devices[target], packet))
+                    heapq.heappush(held, DelayedPacket(due_s, devices[target], packet))
 
     def _route(self, source: int, packet: bytes) -> int | None:
+        """The host that gets a packet, or None if the packet is dropped."""
         kind, last_byte, port = struct.unpack_from("!B18xB2xH", packet)
         target: int = last_byte - 1
         if kind != IPV4_WITHOUT_OPTIONS or target not in range(len(self.hosts)):

@@ -37,21 +37,21 @@ class Local:
         )
 
     def ok(self, command: str, *arguments: str) -> str:
-        done = self.dwcp(command, *arguments)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        result = self.dwcp(command, *arguments)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
     def here(self, command: str, *arguments: str) -> str:
         """Like `ok`, but in this process: starting a new one takes longer than most commands."""
-        done = self._invoke(command, *arguments)
-        assert done.exit_code == 0, done.output
-        return done.stdout
+        result = self._invoke(command, *arguments)
+        assert result.exit_code == 0, result.output
+        return result.stdout
 
     def refused(self, command: str, *arguments: str, code: int = 1) -> str:
         """Run a command in this process, expect it to fail, and return its error message."""
-        done = self._invoke(command, *arguments)
-        assert done.exit_code == code, done.output
-        return done.stderr
+        result = self._invoke(command, *arguments)
+        assert result.exit_code == code, result.output
+        return result.stderr
 
     def _invoke(self, command: str, *arguments: str) -> Result:
         words = [*command.split(), "--data", str(self.root), *arguments]
@@ -71,7 +71,7 @@ class Local:
 
     def settle(self) -> None:
         """Wait until all members are ready, and the supervisor has nothing left to do."""
-        self.wait("all ready", lambda: all(m["ready"] for m in self.status()["members"]))
+        self.wait("all ready", lambda: all(member["ready"] for member in self.status()["members"]))
         self.wait("nobody joins or leaves", lambda: not self.status()["learners"])
         self.wait("nothing to do", lambda: self.condition("Progressing")["status"] == "False")
 
@@ -79,11 +79,11 @@ class Local:
         return (self.root / "supervisor.log").read_text()
 
     def pids(self) -> dict[str, int | None]:
-        return {m["name"]: m["pid"] for m in self.status()["members"]}
+        return {member["name"]: member["pid"] for member in self.status()["members"]}
 
     def condition(self, kind: str) -> dict[str, str]:
         conditions: list[dict[str, str]] = self.status()["conditions"]
-        return next(c for c in conditions if c["type"] == kind)
+        return next(condition for condition in conditions if condition["type"] == kind)
 
     def wait(self, what: str, holds: Callable[[], bool], timeout_s: float = 30.0) -> None:
         """Wait for a condition, and show the cluster's log after a timeout."""

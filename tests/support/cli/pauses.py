@@ -46,9 +46,8 @@ def moments(logs: Iterable[Path]) -> Iterator[Moment]:
         for line in log.read_text(errors="replace").splitlines():
             event = _event(line)
             if event is not None and event.get("event") in EVENTS:
-                details = [
-                    f"{k} {event[k]}" for k in ("view", "term", "reason", "primary") if k in event
-                ]
+                fields = ("view", "term", "reason", "primary")
+                details = [f"{name} {event[name]}" for name in fields if name in event]
                 at_s = datetime.fromisoformat(event["ts"]).timestamp()
                 yield Moment(at_s, event["replica"], " ".join([event["event"], *details]))
 
@@ -65,7 +64,10 @@ def _event(line: str) -> dict[str, str] | None:
 def explain(took_ms: int, ended_s: float, happened: Iterable[Moment]) -> str:
     """Describe a pause, with the events shortly before and during it."""
     began_s = ended_s - took_ms / 1000
-    near = sorted(m for m in happened if began_s - BEFORE_S <= m.at_s <= ended_s)
-    lines = [f"  {1000 * (m.at_s - began_s):+6.0f} ms  {m.member} {m.what}" for m in near]
+    near = sorted(moment for moment in happened if began_s - BEFORE_S <= moment.at_s <= ended_s)
+    lines = [
+        f"  {1000 * (moment.at_s - began_s):+6.0f} ms  {moment.member} {moment.what}"
+        for moment in near
+    ]
     clock = datetime.fromtimestamp(began_s).astimezone().strftime("%H:%M:%S.%f")[:-3]
     return "\n".join([f"pause of {took_ms} ms from {clock}", *lines])

@@ -23,6 +23,7 @@ Tree = dict[str, Any]
 
 
 def free_address() -> str:
+    """An address at which a site's consecutive ports are all free."""
     while True:
         ports = [free_port() for _ in range(2 * SLOTS)]
         if ports[-1] - ports[0] == len(ports) - 1:
@@ -82,14 +83,18 @@ class Site(Local):
     def wait_for_policy(self, version: int) -> None:
         def is_done() -> bool:
             status = self.status()
-            shown = {one["type"]: one["status"] for one in status["conditions"]}
-            is_idle = (shown["Available"], shown["Progressing"]) == ("True", "False")
+            conditions = {
+                condition["type"]: condition["status"] for condition in status["conditions"]
+            }
+            is_idle = conditions["Available"] == "True" and conditions["Progressing"] == "False"
             return is_idle and status["policy"].get("version") == version
 
         self.wait(f"{self.name} has policy {version}", is_done, 90)
 
     def problem_of(self, name: str) -> str:
-        return " ".join(s.get("problem", "") for s in self.status()["sites"] if s["name"] == name)
+        return " ".join(
+            site.get("problem", "") for site in self.status()["sites"] if site["name"] == name
+        )
 
 
 def policy_of(sites: Iterable[AnySite], version: int = 1, **fields: Any) -> Tree:
@@ -97,7 +102,10 @@ def policy_of(sites: Iterable[AnySite], version: int = 1, **fields: Any) -> Tree
     lines = [site.line for site in sites]
     names = [line["name"] for line in lines]
     writers = {"shared": names, "steady": names} | {name: [name] for name in names}
-    prefixes = [{"prefix": f"{p}/", "quota": "8Mi", "write": who} for p, who in writers.items()]
+    prefixes = [
+        {"prefix": f"{folder}/", "quota": "8Mi", "write": allowed}
+        for folder, allowed in writers.items()
+    ]
     return {"version": version, "sites": lines, "prefixes": prefixes, **fields}
 
 
@@ -109,10 +117,11 @@ def with_documents(policy: Tree) -> Tree:
 
 
 def agree(sites: Iterable[Site], policy: Tree) -> None:
-    """Apply a policy at these sites at once, and wait until it counts."""
+    """Apply a policy at these sites at once, and wait until it is in force."""
+    sites = list(sites)
     with ThreadPoolExecutor() as pool:
-        applied = list(pool.map(lambda site: (site, site.apply(policy=policy)), sites))
-    for site, _ in applied:
+        list(pool.map(lambda site: site.apply(policy=policy), sites))
+    for site in sites:
         site.wait_for_policy(policy["version"])
 
 
@@ -152,4 +161,4 @@ def local_sites(root: Path) -> Iterator[Sites]:
     finally:
         layouts = (Layout(site.root) for site in sites.all)
         with ThreadPoolExecutor(8) as pool:
-            list(pool.map(down, (one for one in layouts if one.cluster_file.exists())))
+            list(pool.map(down, (layout for layout in layouts if layout.cluster_file.exists())))

@@ -71,7 +71,8 @@ class Steady:
 
     async def lost_and_repeated(self) -> tuple[int, int]:
         """The number of lost puts and of repeated puts. Call this after `end`."""
-        lost = repeated = 0
+        lost = 0
+        repeated = 0
         for number, answered in enumerate(self._answered):
             kv = await self._client.get(self._key(number))
             executed = 0 if kv is None else kv.version
@@ -83,6 +84,6 @@ class Steady:
         """The longest gap between answers in the given time range."""
         first = bisect_left(self.answers, since_s)
         moments = [since_s]
-        moments += [at for at in self.answers[first:] if at < until_s]
+        moments += [at_s for at_s in self.answers[first:] if at_s < until_s]
         moments.append(until_s)
-        return max(b - a for a, b in pairwise(moments))
+        return max(later - earlier for earlier, later in pairwise(moments))

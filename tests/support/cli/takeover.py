@@ -26,21 +26,22 @@ WRITERS = 8
 
 
 async def writes_per_s(clients: Sequence[Client]) -> float:
-    """Each writer also checks that its last value was kept."""
+    """Measure the rate of writes. Each writer also checks that its last value was kept."""
     end_s = time.monotonic() + MEASURE_S
 
     async def write(client: Client, key: str) -> int:
         count = 0
         while time.monotonic() < end_s:
-            await client.put(key, str(count := count + 1))
+            count += 1
+            await client.put(key, str(count))
         kv = await client.get(key)
         assert kv is not None
         assert kv.value == b"%d" % count
         return count
 
-    writers = (
-        write(one, f"{NAMES[at]}/{n}") for at, one in enumerate(clients) for n in range(WRITERS)
-    )
+    writers = []
+    for site, client in zip(NAMES, clients, strict=False):
+        writers += [write(client, f"{site}/{number}") for number in range(WRITERS)]
     return sum(await asyncio.gather(*writers)) / MEASURE_S
 
 
@@ -87,9 +88,13 @@ async def misuse_the_store(hostile: Client, honest: Client) -> None:
     with pytest.raises(errors.Refused, match=r"quota|space"):
         await fill()
     grants = [LeaseGrantRequest(3600)] * 1000
-    while not isinstance((await hostile.execute(*grants)).results[-1], Failure):
-        pass
-    await honest.put("paris/large", bytes(500_000), lease=(await honest.lease_grant(600)).id)
+    while True:  # until the attacker has used up its leases
+        answer = await hostile.execute(*grants)
+        if isinstance(answer.results[-1], Failure):
+            break
+
+    second_lease = await honest.lease_grant(600)
+    await honest.put("paris/large", bytes(500_000), lease=second_lease.id)
     for serializable in (False, True) * 20:
         kv = await honest.get("paris/mine", serializable=serializable)
         assert kv is not None
@@ -104,7 +109,8 @@ async def evict(honest: Sequence[AnySite], attacker: Attacker, witness: Client) 
     applies = asyncio.gather(*(asyncio.to_thread(site.apply, policy=policy) for site in honest))
     accepted = 0
     while witness.record.has_client(KEYS[0].public_key) and time.monotonic() - began_s < 90:
-        accepted += 202 in await attacker.send(attacker.own_change())
+        if 202 in await attacker.send(attacker.own_change()):
+            accepted += 1
         await witness.put("paris/evicting", "yes")
         await asyncio.sleep(1)  # it has few changes, and spreads them over its eviction
     took_s = time.monotonic() - began_s
@@ -127,19 +133,21 @@ async def attack(
         paris = clients[0]
         attacker = Attacker(hostile, await enter(open_session()))
         before = await writes_per_s(clients)
+
         await asyncio.to_thread(stack.enter_context, liar)
         await forge_orders(attacker)
         await attacker.begin_epoch()
         thief = await enter(attacker.client(KEYS[0]))
         await until(lambda: all(paris.connected.values()), what="the liar", timeout_s=30)
         await misuse_the_store(thief, paris)
+
         watch = await enter(thief.watch("paris/secret"))
         with flooding(hostile, source):
             async with paris.watch("shared/flooding") as flood:
                 await asyncio.wait_for(anext(flood), 60)
             during = [await writes_per_s(clients)]
             # Each epoch has another first leader, so the attacker's changes get it the lead.
-            while HOSTILE not in (record := attacker.chain.current).members[record.leader].name:
+            while not attacker.is_first_leader():
                 await attacker.begin_epoch()
             during.append(await writes_per_s(clients))
             assert paris.record.members == attacker.genesis.members
@@ -148,6 +156,7 @@ async def attack(
             f"writes/s before the attack: {before:.0f}, during it: {during[0]:.0f}, after it took "
             f"the lead: {during[1]:.0f}; evicted in {took_s:.1f} s; load {os.getloadavg()[0]:.1f}"
         )
+
         assert list(paris.record.members) == attacker.victims
         await paris.put("paris/secret", "new")
         for attempt in (lambda: thief.get("paris/secret"), lambda: anext(watch)):

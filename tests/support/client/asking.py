@@ -16,8 +16,10 @@ class Asking:
 
     def __init__(self, n: int = 4, *, limits: Limits | None = None) -> None:
         self.members = Members(n)
-        m = self.members
-        self.core = SessionCore(m.genesis, m.client, m.verifier, limits, bytes(SEED_BYTES))
+        members = self.members
+        self.core = SessionCore(
+            members.genesis, members.client, members.verifier, limits, bytes(SEED_BYTES)
+        )
         self.now_ms = 1000
         self.outcomes: dict[int, TicketOutcome] = {}
         self.lies: list[int] = []
@@ -37,13 +39,14 @@ class Asking:
         """Submit reads, and return the query that is sent to every member."""
         ticket = self.core.submit(reads)
         sends = self.poll()
-        assert [m for m, _ in sends] == list(range(self.members.n))
-        query = sends[0][1]
+        assert [member for member, _ in sends] == list(range(self.members.n))
+        _, query = sends[0]
         assert isinstance(query, Query)
         assert all(sent.sig is query.sig for _, sent in sends)
         return ticket, query
 
     def say(self, member: int, query: Query, content: bytes, **more: int) -> None:
+        """Give the client this member's reply to a query."""
         reply = self.members.query_reply(member, query, content, **more)
         self.core.received(member, reply, self.now_ms)
 
@@ -57,6 +60,7 @@ class Asking:
     def is_ordered(self, ticket: int) -> bool:
         """Whether the ticket was queued for the log, which opens a session for it."""
         assert ticket not in self.outcomes
-        (_, envelope), *_ = [*self.poll(), *self.poll()]
+        sends = self.poll() + self.poll()
+        _, envelope = sends[0]
         assert isinstance(envelope, Envelope)
         return decode_body(envelope.body).session == 0

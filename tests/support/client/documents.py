@@ -37,7 +37,7 @@ class Cluster:
         """Create an empty document, as a first edit would."""
         async with self.client(0) as client:
             await driver_of(client).execute((DocumentCreateRequest(name),), None)
-        stores = [one.member.store for one in self.documents().values()]
+        stores = [documents.member.store for documents in self.documents().values()]
         await until(lambda: all(name in store for store in stores), what="it is created")
 
     async def restart(self) -> None:
@@ -51,16 +51,17 @@ class Cluster:
     def cut(self, *groups: set[int]) -> None:
         """Partition the members, so that documents sync only within each group."""
         for member in self.documents():
-            mine = next(group for group in groups if member in group)
-            held = self.documents()[member]
-            for other in set(range(4)) - mine:
-                held.lost(other)
+            own_group = next(group for group in groups if member in group)
+            documents = self.documents()[member]
+            for peer in set(range(4)) - own_group:
+                documents.lost(peer)
 
     def join(self) -> None:
-        for member, held in self.documents().items():
-            for other in set(range(4)) - {member}:
-                if other not in held._lanes:
-                    held.connected(other)
+        """Heal the partition."""
+        for member, documents in self.documents().items():
+            for peer in set(range(4)) - {member}:
+                if peer not in documents._lanes:
+                    documents.connected(peer)
 
     def documents(self):  # type: ignore[no-untyped-def]
         by_member = {}
@@ -92,11 +93,13 @@ async def cluster(
 
 
 def typed(doc: Doc, text: str) -> None:
+    """Append text to the document's body."""
     with doc.edit() as edit:
         edit.insert("body", len(str(doc.get("body", "text") or "")), text)
 
 
 async def shows(doc: Doc, text: str, timeout_s: float = 10) -> None:
+    """Wait until the document's body contains this text."""
     async with asyncio.timeout(timeout_s):
         async for change in doc.changes():
             view = change.view

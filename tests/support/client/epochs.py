@@ -36,9 +36,9 @@ class Epochs:
     def next(self, **changes: Any) -> CertifiedRecord:
         """End the epoch. The next record has these changes."""
         before = self.record
-        unique = self.record.hash()
+        salt = self.record.hash()
         self.record = successor(
-            before, start_hash=digest("start", unique), seals=digest("seals", unique), **changes
+            before, start_hash=digest("start", salt), seals=digest("seals", salt), **changes
         )
         scope = scope_of(self.genesis, before)
         signed = slot_signing_bytes(scope, "slot-commit", before.epoch, 0, self.record.hash())
@@ -48,7 +48,7 @@ class Epochs:
         return self.certified[-1]
 
     def replace_member(self, number: int) -> CertifiedRecord:
-        """Start an epoch with a new member in this place."""
+        """Start an epoch with a new member at this position."""
         members = list(self.record.members)
         members[number] = member_of(len(self._signers), self._key().public_key, "chain")
         return self.next(members=tuple(members))

@@ -76,7 +76,7 @@ def synchronizer_of(doc: Doc) -> Synchronizer:
 
 
 def offline_synchronizer(client: Client, *opened: str) -> Synchronizer:
-    """One that connects to nobody. The test passes it the members' messages."""
+    """A synchronizer without connections. The test passes it the members' messages."""
     synchronizer = Synchronizer(driver_of(client)._hooks(), None, None)
     for name in opened:
         synchronizer._track(name).is_open = True

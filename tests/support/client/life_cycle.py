@@ -35,13 +35,16 @@ def raises(kind: type[Exception], call: Callable[[], object]) -> bool:
 
 
 def fork() -> int:
-    if not (pid := os.fork()):
+    """Fork a child that cannot hang forever. Returns 0 in the child."""
+    pid = os.fork()
+    if pid == 0:
         signal.alarm(60)
     return pid
 
 
 def join(pid: int) -> None:
-    assert os.waitpid(pid, 0)[1] == 0
+    _, exit_status = os.waitpid(pid, 0)
+    assert exit_status == 0
 
 
 def session_of(inner: dwcp.Client) -> object:
@@ -79,13 +82,16 @@ def a_child_leaves_its_parents_blocks() -> None:
         while not all(client.connected.values()):
             client.get("left")
         before = session_of(client._inner)
-        if not (pid := fork()):
+
+        pid = fork()
+        if pid == 0:
             for use in (lambda: lock.guard, lambda: lock.lost, lambda: next(watch)):
                 assert raises(dwcp.ClientClosed, use)
             assert raises(dwcp.NotAcquired, client.lock(NAME, timeout_ms=0).__enter__)
             client.put("left", "child")
             gc.collect()
             return
+
         join(pid)
         assert next(watch).events[0].kv.value == b"child"
         assert client.txn([lock.guard], [dwcp.Put("left", "parent")]).succeeded
@@ -102,23 +108,26 @@ def a_child_of_a_paused_loop_exits() -> None:
         return session_of(shared)
 
     before = loop.run_until_complete(write())
-    if not (pid := fork()):
+
+    pid = fork()
+    if pid == 0:
         assert asyncio.run(write()) != before
         gc.collect()
         return
+
     join(pid)
     assert loop.run_until_complete(write()) == before
 
 
 def a_fork_waits_until_the_clients_thread_holds_no_lock() -> None:
-    held = threading.Lock()
+    lock = threading.Lock()
     entered = threading.Event()
     forking = threading.Event()
     os.register_at_fork(before=forking.set)
     dwcp._blocking.BUSY_S_MAX = 60  # the machine may be busy
 
     def hold() -> None:
-        with held:
+        with lock:
             entered.set()
             forking.wait()
 
@@ -126,9 +135,10 @@ def a_fork_waits_until_the_clients_thread_holds_no_lock() -> None:
         calls = [pool.submit(client.put, NAME, "") for _ in range(3)]
         pool.submit(client._thread.call, hold)
         entered.wait()
-        if not (pid := fork()):
+        pid = fork()
+        if pid == 0:
             client.put(NAME, "")
-            os._exit(held.locked())
+            os._exit(lock.locked())
         join(pid)
         assert len({call.result().revision for call in calls}) == 3
 
@@ -140,11 +150,14 @@ def a_child_does_not_hold_the_documents_folder() -> None:
     parent, child = multiprocessing.Pipe()
     with offline() as first:
         first.doc(NAME)
-        if not (pid := fork()):
+
+        pid = fork()
+        if pid == 0:
             child.send("started")
             child.recv()
             assert raises(DocumentFileBusy, lambda: first.doc(NAME))
             return
+
     parent.recv()
     try:
         with offline() as second:
@@ -155,7 +168,11 @@ def a_child_does_not_hold_the_documents_folder() -> None:
 
 
 def a_signal_handler_uses_and_closes_the_client() -> None:
-    signal.signal(signal.SIGALRM, lambda *_: (client.put(NAME, ""), client.close()))
+    def write_and_close(*_: object) -> None:
+        client.put(NAME, "")
+        client.close()
+
+    signal.signal(signal.SIGALRM, write_and_close)
     with client.watch("nothing") as watch:
         signal.setitimer(signal.ITIMER_REAL, 0.05)
         assert raises(dwcp.ClientClosed, lambda: next(watch))

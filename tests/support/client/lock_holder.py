@@ -23,8 +23,8 @@ async def hold(client: dwcp.Client, *, is_guarded: bool) -> None:
         count = int(read.kvs[0].value) if read.kvs else 0
         writes = [dwcp.Put("trial/count", str(count + 1)), dwcp.Put(f"trial/log/{lock.token}", "")]
         # It does not look at `lost` first: a pause could always come right after that.
-        done = await client.txn([lock.guard] if is_guarded else [], writes)
-        print("written" if done else "refused", lock.token, flush=True)
+        result = await client.txn([lock.guard] if is_guarded else [], writes)
+        print("written" if result else "refused", lock.token, flush=True)
         if read.deleted and lock.lost.is_set():
             print("noticed", lock.token, flush=True)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import signal
 import subprocess
 import sys
@@ -63,7 +64,7 @@ class Trial:
         await until(check, what=what, timeout_s=WAIT_S)
 
     async def acquisitions(self, count: int) -> None:
-        """Wait for this many more."""
+        """Wait until the lock has been acquired this many more times."""
         total = len(self.tokens["acquired"]) + count
         await self.wait(lambda: len(self.tokens["acquired"]) >= total, f"{total} acquisitions")
 
@@ -114,14 +115,14 @@ async def run(
         async with AsyncExitStack() as stack:
             for _ in range(holders):
                 await stack.enter_async_context(trial.holder(directory, mode))
-            share = -(-acquisitions // (2 * len(faults)))
+            share = math.ceil(acquisitions / (2 * len(faults)))
             for fault in faults:
                 await trial.acquisitions(share)
                 async with AsyncExitStack() as failure:
                     if fault is not None:
-                        number, leader = fault
+                        signal_number, leader = fault
                         await failure.enter_async_context(
-                            failed_member(processes, number, leader=leader)
+                            failed_member(processes, signal_number, leader=leader)
                         )
                     await trial.acquisitions(share)
                     await trial.pause_a_holder(client)

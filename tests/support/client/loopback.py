@@ -71,7 +71,7 @@ class LoopbackMember:
         self.pulls = PendingPulls(self.store, self.limits, self.page, self.denied)
         self._task: asyncio.Task[None] | None = None
 
-    def be(self, store: Store) -> None:
+    def use_store(self, store: Store) -> None:
         """Use this store, and serve watches from it."""
         self.genesis = self.cluster.members.genesis
         self.store = store
@@ -109,13 +109,13 @@ class LoopbackMember:
 
     async def start(self) -> None:
         await self.listen()
-        self.work()
+        self.resume_watches()
 
-    def work(self) -> None:
+    def resume_watches(self) -> None:
         """Answer pulls."""
         self._task = asyncio.create_task(self.pulls.run())
 
-    async def rest(self) -> None:
+    async def pause_watches(self) -> None:
         """Stop answering pulls."""
         assert self._task is not None, "started"
         self._task.cancel()
@@ -134,7 +134,7 @@ class LoopbackMember:
         if self.runner is not None:
             await self.handler.sockets.close()
             await self.runner.cleanup()
-            await self.rest()
+            await self.pause_watches()
             self.runner = None
 
     def admit(
@@ -181,17 +181,18 @@ class LoopbackMember:
         members = self.cluster.members
         return signed_refusal(unsigned, members.scope, members.signers[self.me], bytes(64))
 
-    def page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page:
+    def page(self, request: bytes, pulled: PulledEvents, events: bytes) -> Page:
         page = Page(
-            request, seen.upto, events, seen.compact_revision, self.epoch, self.me, bytes(64)
+            request, pulled.upto, events, pulled.compact_revision, self.epoch, self.me, bytes(64)
         )
-        self.cluster.compactions_reported += bool(seen.compact_revision)
+        if pulled.compact_revision:
+            self.cluster.compactions_reported += 1
         if self.alter_page is not None:
             page = self.alter_page(page)
         return self.cluster.members.sign_page(page)
 
     def unreadable(self, reason: str, message: str) -> Rejected:
-        raise AssertionError(f"the client sent what is no envelope: {message}")
+        raise AssertionError(f"the client sent an invalid envelope: {message}")
 
     def apply(self, index: int, batch: Batch) -> None:
         for outcome in self.store.apply(index, batch):
@@ -245,8 +246,8 @@ class Loopback:
         certificates = tuple(node.certificate for node in self.nodes)
         self.members = replace(self.members, urls=urls, certificates=certificates)
         for node in self.nodes:
-            node.be(Store(self.members.genesis, self._store_limits, records=MemoryRecords()))
-            node.work()
+            node.use_store(Store(self.members.genesis, self._store_limits, records=MemoryRecords()))
+            node.resume_watches()
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -259,7 +260,7 @@ class Loopback:
             await node.stop()
         del self.log[entries:]
         for node in self.nodes:
-            node.be(Store(self.members.genesis, self._store_limits, records=MemoryRecords()))
+            node.use_store(Store(self.members.genesis, self._store_limits, records=MemoryRecords()))
             node.handler = ConnectHandler(node, ReplicaMetrics())
             for index, batch in enumerate(self.log, start=1):
                 node.apply(index, batch)
@@ -285,10 +286,10 @@ class Loopback:
     async def watches_held(self) -> AsyncIterator[None]:
         """Answer no watch while the block runs. Everything else works."""
         for node in self.nodes:
-            await node.rest()
+            await node.pause_watches()
         yield
         for node in self.nodes:
-            node.work()
+            node.resume_watches()
 
     def lose_next_answer(self) -> None:
         """Drop the next result before it reaches a client."""
@@ -308,10 +309,11 @@ class Loopback:
 
     def _report_disks(self) -> None:
         """The stores are in memory, so every member has defragmented as soon as it is asked to."""
-        keys = self.nodes[0].store.key_store
-        genesis = self.members.genesis.hash()
-        if keys.disks.state.defragmented < (asked := keys.keys.head.defragments):
-            report = DiskReport(asked, defragmented=asked)
+        key_store = self.nodes[0].store.key_store
+        requested = key_store.keys.head.defragments
+        if key_store.disks.state.defragmented < requested:
+            genesis = self.members.genesis.hash()
+            report = DiskReport(requested, defragmented=requested)
             signed = (member_envelope(genesis, signer, report) for signer in self.members.signers)
             self.log.append(Batch(self.stamp_ms, tuple(signed)))
             for node in self.nodes:
@@ -319,7 +321,9 @@ class Loopback:
 
     def operations(self) -> int:
         """The number of ordered operations. Repeated envelopes count once."""
-        bodies = {e.digest(): e.body for batch in self.log for e in batch.envelopes}
+        bodies = {
+            envelope.digest(): envelope.body for batch in self.log for envelope in batch.envelopes
+        }
         return sum(len(decode_body(body).operations) for body in bodies.values())
 
 

@@ -75,7 +75,7 @@ class Members:
     others: tuple[str, ...] = ()
     certificates: tuple[bytes, ...] = ()
     rights: Mapping[str, ClientRights] = field(default_factory=dict)
-    """Those of `others` that may not do everything."""
+    """The rights of the clients in `others`. By default, a client may do everything."""
 
     def __post_init__(self) -> None:
         self.signers = [signer(f"member-{i}") for i in range(self.n)]
@@ -140,9 +140,9 @@ class Members:
 
     def shared(self, reply: Reply) -> SharedReply:
         """The reply, signed by its member together with one for another request."""
-        other = msgspec.structs.replace(reply, request=bytes(32))
+        neighbor = msgspec.structs.replace(reply, request=bytes(32))
         salts = [bytes([n]) * SALT_BYTES for n in range(2)]
-        return sign_together(self.scope, self.signers[reply.member], [other, reply], salts)[1]
+        return sign_together(self.scope, self.signers[reply.member], [neighbor, reply], salts)[1]
 
     def busy(self, member: int, envelope: Envelope, wait_ms: int) -> BusyReply:
         unsigned = BusyReply(envelope.digest(), wait_ms, self.record.epoch, member, bytes(64))
@@ -181,9 +181,8 @@ class Members:
 
     def signed_genesis(self) -> SignedGenesis:
         message = genesis_signing_bytes(self.genesis)
-        return SignedGenesis(
-            self.genesis, self.admin.sign(message), tuple(s.sign(message) for s in self.signers)
-        )
+        member_sigs = tuple(key.sign(message) for key in self.signers)
+        return SignedGenesis(self.genesis, self.admin.sign(message), member_sigs)
 
     def _record(self) -> EpochRecord:
         urls = self.urls or [f"https://127.0.0.1:{9 + i}" for i in range(self.n)]
@@ -197,8 +196,8 @@ class Members:
             protocol="pbft",
             trust="Byzantine",
             members=tuple(
-                Member(f"test-{i}", s.public_key, certificates[i], "127.0.0.1:1", url)
-                for i, (s, url) in enumerate(zip(self.signers, urls, strict=True))
+                Member(f"test-{i}", key.public_key, certificates[i], "127.0.0.1:1", url)
+                for i, (key, url) in enumerate(zip(self.signers, urls, strict=True))
             ),
             clients=(
                 ClientIdentity("app", self.client.public_key, ALL_RIGHTS),

@@ -39,10 +39,10 @@ async def dwcp(
         stderr=subprocess.PIPE,
         env={**os.environ, "PYTHONDEVMODE": "1"},
     )
-    out, problems = await process.communicate(stdin)
+    output, errors = await process.communicate(stdin)
     assert process.returncode is not None
     slow = re.compile(r"^Executing <.*seconds\n", re.MULTILINE)  # caused by a slow machine
-    return process.returncode, out, slow.sub("", problems.decode())
+    return process.returncode, output, slow.sub("", errors.decode())
 
 
 @asynccontextmanager
@@ -62,6 +62,7 @@ async def process_cluster(
                 operator.protocol = protocol
                 operator.modes = ModePolicy(first="Datacenter")
             genesis = await operator.bootstrap(processes.places, settings)
+
         directory = path / "cluster"
         directory.mkdir()
         (directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
@@ -79,7 +80,9 @@ async def failed_member(
 
         async def choose() -> bool:
             leaders = {(await http.status(place)).get("primary") for place in processes.places}
-            chosen[:] = [one for one in processes.places if (one.name in leaders) == leader]
+            chosen[:] = [
+                member for member in processes.places if (member.name in leaders) == leader
+            ]
             return len(leaders) == 1 and None not in leaders
 
         await until(choose, what="all members follow one leader", timeout_s=60)

@@ -19,9 +19,9 @@ class SharedLink(Links):
     async def _carry(
         self, source: asyncio.StreamReader, target: asyncio.StreamWriter, pair: Pair
     ) -> None:
-        is_down = (
-            target.get_extra_info("sockname") == self._servers[pair[1]].sockets[0].getsockname()
-        )
+        _, member = pair
+        proxy_address = self._servers[member].sockets[0].getsockname()
+        is_downstream = target.get_extra_info("sockname") == proxy_address
         waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(128)
 
         async def deliver() -> None:
@@ -35,7 +35,7 @@ class SharedLink(Links):
             delivering = group.create_task(deliver())
             with closing(target), suppress(OSError):
                 while data := await source.read(16_384):
-                    begins_s = max(self._free_at_s[is_down], time.monotonic())
-                    self._free_at_s[is_down] = begins_s + 8 * len(data) / self.rate_bps
-                    await waiting.put((self._free_at_s[is_down] + self.delay_s, data))
+                    begins_s = max(self._free_at_s[is_downstream], time.monotonic())
+                    self._free_at_s[is_downstream] = begins_s + 8 * len(data) / self.rate_bps
+                    await waiting.put((self._free_at_s[is_downstream] + self.delay_s, data))
             delivering.cancel()

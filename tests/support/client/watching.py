@@ -44,7 +44,12 @@ async def take(watch: Watch, count: int) -> list[WatchResponse]:
 
 
 def shown(responses: list[WatchResponse]) -> list[tuple[int, list[tuple[str, bytes, bytes]]]]:
-    return [(n.revision, [(e.type, e.kv.key, e.kv.value) for e in n.events]) for n in responses]
+    """The revision of each response, with the type, key and value of its events."""
+    summaries = []
+    for response in responses:
+        events = [(event.type, event.kv.key, event.kv.value) for event in response.events]
+        summaries.append((response.revision, events))
+    return summaries
 
 
 def compacted(page: Page) -> Page:
@@ -57,7 +62,7 @@ class Watching:
 
     def __init__(self, n: int = 4) -> None:
         self.members = Members(n)
-        self.keys = {s.public_key: s for s in self.members.signers}
+        self.keys = {signer.public_key: signer for signer in self.members.signers}
         self.checker = self.members.checker
         self.asked: dict[int, Pull] = {}
         self.sources = Sources()
@@ -106,7 +111,7 @@ class Watching:
         return self.delivered()
 
     def signed_page(self, member: int, pull: Pull, *events: WatchEvent, upto: Place) -> Page:
-        """A first member's page with these events."""
+        """A page with these events, signed by a member of the genesis."""
         genesis = self.members.genesis
         page = Page(pull.digest(), upto, encode_events(events), 0, 0, member, bytes(64))
         signer = self.members.signers[member]
@@ -115,13 +120,13 @@ class Watching:
 
     def page(self, member: int, pull: Pull, value: bytes, record: CertifiedRecord | None) -> Page:
         """A member's page for revision 2, signed under the given record or the current one."""
-        present = self.checker.records.current if record is None else record.record
+        epoch_record = self.checker.records.current if record is None else record.record
         identity = self.checker.peers[member].identity
-        number = present.member_with(identity)
+        number = epoch_record.member_with(identity)
         assert number is not None, "it is a member"
         events = encode_events((WatchEvent("PUT", KeyValue(b"k", 2, 2, 1, value)),))
-        page = Page(pull.digest(), (2, LAST), events, 0, present.epoch, number, bytes(64))
-        scope = scope_of(self.members.genesis, present)
+        page = Page(pull.digest(), (2, LAST), events, 0, epoch_record.epoch, number, bytes(64))
+        scope = scope_of(self.members.genesis, epoch_record)
         sig = self.keys[identity].sign(page_signing_bytes(scope, page))
         return replace(page, sig=sig)
 
@@ -134,6 +139,8 @@ class Watching:
 
     def delivered(self) -> list[Delivery]:
         """The events since the last call."""
-        out = self.core.poll()
-        self.asked = dict(out.send)
-        return [one for one in out.updates if isinstance(one, Delivery) and one.events]
+        output = self.core.poll()
+        self.asked = dict(output.send)
+        return [
+            update for update in output.updates if isinstance(update, Delivery) and update.events
+        ]

@@ -110,16 +110,17 @@ class World:
             self._nonces += 1
             nonce = self._nonces.to_bytes(16, "big")
             self.core.open(nonce, self.now_ms)
-        out = self.core.poll(self.now_ms)
-        for ticket, outcome in out.outcomes:
+
+        output = self.core.poll(self.now_ms)
+        for ticket, outcome in output.outcomes:
             assert ticket not in self.outcomes, f"ticket {ticket} has two outcomes"
             self.outcomes[ticket] = outcome
-        for _, envelope in out.send:
+        for _, envelope in output.send:
             self.sent.setdefault(envelope.digest(), envelope)
             assert self.sent[envelope.digest()] == envelope, "a repetition differs"
-        self.lies.update(lie.member for lie in out.lies)
-        self.sends.extend(out.send)
-        return out.send
+        self.lies.update(lie.member for lie in output.lies)
+        self.sends.extend(output.send)
+        return output.send
 
     def receive(self, member: int, message: ReplicaMessage) -> None:
         self.core.received(member, message, self.now_ms)
@@ -156,11 +157,12 @@ class World:
 
     def admit(self, member: int, envelope: Envelope) -> list[ReplicaMessage]:
         """Pass a client's envelope to a member, and return the immediate replies."""
-        if (lie := self.faults.liars.get(member)) is not None:
+        lie = self.faults.liars.get(member)
+        if lie is not None:
             return lie(self, member, envelope)
         body = decode_body(envelope.body)
         store = self.stores[member]
-        assert store.check(envelope, body) is None, "the client sent what no replica takes"
+        assert store.check(envelope, body) is None, "the client sent an invalid envelope"
         match store.lookup(envelope, body):
             case Outcome() as outcome:
                 return [self.sign(member, outcome)]
@@ -198,18 +200,25 @@ class World:
     def step(self, *, ms: int = 5) -> None:
         """Deliver some messages, execute some entries, let time pass."""
         self.now_ms += ms
-        self._to_members.extend(self._pass_on(self.poll()))
+        self._to_members.extend(self._lose_or_duplicate(self.poll()))
         for member, envelope in self._take(self._to_members):
             if member not in self.faults.silent:
                 answers = self.admit(member, envelope)
-                self._to_client.extend(self._pass_on([(member, a) for a in answers]))
+                self._to_client.extend(
+                    self._lose_or_duplicate([(member, answer) for answer in answers])
+                )
+
         for member in range(self.members.n):
             honest = member not in self.faults.liars and member not in self.faults.silent
             if honest and self.random.random() < 0.7:
                 replies = self.apply(member, self.random.randint(1, 4))
-                self._to_client.extend(self._pass_on([(member, r) for r in replies]))
+                self._to_client.extend(
+                    self._lose_or_duplicate([(member, reply) for reply in replies])
+                )
+
         for member, message in self._take(self._to_client):
             self.receive(member, message)
+
         if self.random.random() < self.faults.reconnect:
             member = self.random.randrange(self.members.n)
             self.core.disconnected(member, self.now_ms)
@@ -226,9 +235,11 @@ class World:
 
     def heal(self) -> None:
         """Stop all network faults. Liars keep lying."""
-        self.faults.loss = self.faults.duplicate = self.faults.reconnect = 0.0
+        self.faults.loss = 0.0
+        self.faults.duplicate = 0.0
+        self.faults.reconnect = 0.0
 
-    def _pass_on(self, messages: Sequence[_T]) -> list[_T]:
+    def _lose_or_duplicate(self, messages: Sequence[_T]) -> list[_T]:
         passed = []
         for message in messages:
             if self.random.random() >= self.faults.loss:
@@ -245,7 +256,7 @@ class World:
         else:
             count = len(queue)
         taken = queue[:count]
-        queue[:] = queue[count:]
+        del queue[:count]
         return taken
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
+from playwright.sync_api import Browser, BrowserContext, Page, Request, expect, sync_playwright
 
 from support.console.cluster import ROOT, SOURCES
 
@@ -51,11 +51,13 @@ def page(context: BrowserContext) -> Iterator[Page]:
     """A page that fails the test if a script fails, or if it loads anything from elsewhere."""
     opened = context.new_page()
     problems: list[str] = []
+
+    def check_request(request: Request) -> None:
+        if "//127.0.0.1:" not in request.url:
+            problems.append(request.url)
+
     opened.on("pageerror", lambda error: problems.append(str(error)))
-    opened.on(
-        "request",
-        lambda asked: None if "//127.0.0.1:" in asked.url else problems.append(asked.url),
-    )
+    opened.on("request", check_request)
     yield opened
     assert not problems
 
@@ -81,7 +83,11 @@ def axe(packages: Path) -> Callable[[Page], None]:
     def check(page: Page) -> None:
         page.evaluate(source)
         violations = page.evaluate("axe.run().then((r) => r.violations)")
-        problems = [f"{v['id']}: {n['html'][:200]}" for v in violations for n in v["nodes"]]
+        problems = [
+            f"{violation['id']}: {node['html'][:200]}"
+            for violation in violations
+            for node in violation["nodes"]
+        ]
         assert not problems, "\n".join(problems)
 
     return check

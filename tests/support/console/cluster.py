@@ -43,15 +43,15 @@ class Cluster:
 
     def dwcp(self, command: str, *arguments: str, may_lie: bool = False) -> str:
         program = [sys.executable, "-c", WITH_FAULTS] if may_lie else DWCP
-        done = subprocess.run(
+        result = subprocess.run(
             [*program, *command.split(), "--data", str(self.root), *arguments],
             capture_output=True,
             text=True,
             timeout=110,
             check=False,
         )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
     def user(self, name: str, password: str) -> str:
         """A line for the gateway's user file."""
@@ -73,13 +73,12 @@ class Cluster:
         let_lie(self.root, "quickstart-1", "equivocate")
         self.kill("quickstart-1")
         self.dwcp("put", "a", "b")
-        until_sync(
-            self._are_all_level, what="the liar is back", timeout_s=COMMAND_S_MAX
-        )  # or the others would skip its turn
+        # The others would skip its turn if it were still behind.
+        until_sync(self._have_all_caught_up, what="the liar is back", timeout_s=COMMAND_S_MAX)
         self.kill("quickstart-0")
         self.dwcp("put", "a", "b")
 
-    def _are_all_level(self) -> bool:
+    def _have_all_caught_up(self) -> bool:
         with ThreadPoolExecutor(1) as pool:  # Playwright has an event loop in this thread
             status = pool.submit(asyncio.run, control.observe(Layout(self.root))).result()
         indexes = {member.applied_index for member in status.members}

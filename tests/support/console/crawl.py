@@ -55,7 +55,8 @@ def crawl(
     that no link leads to. `before` is called in a blank tab, before each page.
     """
     page.add_init_script(OBSERVE)
-    addresses, kinds = ["#/", *more], Counter[tuple[str, ...]]()
+    addresses = ["#/", *more]
+    kinds = Counter[tuple[str, ...]]()
     for address in addresses:
         page.goto("about:blank")
         before()

@@ -40,7 +40,7 @@ def operation(
     edits: Iterable[Edit], before: Sequence[Operation] = (), lamport: int = 1, author: int = 0
 ) -> Operation:
     """An operation that claims to be its author's first, which is allowed any number of times."""
-    heads = tuple(one.hash() for one in before)
+    heads = tuple(parent.hash() for parent in before)
     body = OperationBody(
         "notes", 0, 1, lamport, 0, heads, (), 0, lamport, dots(before), tuple(edits)
     )
@@ -50,7 +50,8 @@ def operation(
 def operations(history: History) -> list[Operation]:
     chain: list[Operation] = []
     for edits in history:
-        chain.append(operation(edits, chain[-1:], len(chain) + 1, author=max(0, 3 - len(chain))))
+        author = max(0, 3 - len(chain))  # lower authors rank first
+        chain.append(operation(edits, before=chain[-1:], lamport=len(chain) + 1, author=author))
     return chain
 
 
@@ -76,21 +77,21 @@ def right_siblings(size: int) -> History:
 
 def siblings_of_a_right_chain(size: int) -> History:
     """Each new child belongs after all the rest of a chain, which left children have cut up."""
-    cuts = [child(0, at, right=False) for at in range(size // 2)]
-    return [
-        [text("x" * (size // 2)), *cuts, *(child(0, at, right=True) for at in range(size // 2))]
-    ]
+    length = size // 2
+    cuts = [child(0, offset, right=False) for offset in range(length)]
+    siblings = [child(0, offset, right=True) for offset in range(length)]
+    return [[text("x" * length), *cuts, *siblings]]
 
 
 def siblings_of_a_left_chain(size: int) -> History:
     """Each new child belongs before all the rest of the chain."""
-    chain = [text("x"), *(child(0, at, right=False) for at in range(size))]
-    return [chain, [child(1, at, right=False) for at in range(size)]]
+    chain = [text("x"), *(child(0, offset, right=False) for offset in range(size))]
+    return [chain, [child(1, offset, right=False) for offset in range(size)]]
 
 
 def cuts_of_deleted_text(size: int) -> History:
     deleted: list[Edit] = [text("x" * 25 * size), DeleteElements(T, "text", ((0, 0, 25 * size),))]
-    return [deleted, [child(1, at + 1, right=False) for at in range(size)]]
+    return [deleted, [child(1, offset + 1, right=False) for offset in range(size)]]
 
 
 def deleting_fragments_again(size: int) -> History:
@@ -99,21 +100,23 @@ def deleting_fragments_again(size: int) -> History:
 
 
 def deleting_scattered(size: int) -> History:
-    ranges = tuple((1, 2 * at, 1) for at in shuffled(size))
+    ranges = tuple((1, 2 * number, 1) for number in shuffled(size))
     return [[text("x" * 2 * size)], [DeleteElements(T, "text", ranges)]]
 
 
 def removing_again(size: int) -> History:
-    keys: list[Edit] = [Make(("m", str(at)), "text") for at in range(size // 2)]
+    keys: list[Edit] = [Make(("m", str(number)), "text") for number in range(size // 2)]
     return [keys, [Increment(("m", "n"), "g-counter", 1), Remove(("m",))] * (size // 2)]
 
 
 def deep_paths(size: int) -> History:
-    return [[Make((str(at), *[""] * (MAX_DEPTH - 1)), "text") for at in range(size // 8)]]
+    return [[Make((str(number), *[""] * (MAX_DEPTH - 1)), "text") for number in range(size // 8)]]
 
 
 def many_texts(size: int) -> History:
-    return [[Insert((str(at),), "text", (-1, 0), right=True, content="x") for at in range(size)]]
+    return [
+        [Insert((str(number),), "text", (-1, 0), right=True, content="x") for number in range(size)]
+    ]
 
 
 def many_values(size: int) -> History:

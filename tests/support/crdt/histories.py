@@ -67,11 +67,11 @@ def shuffled(whole: Document, order: int) -> Document:
     """The same operations, received in a different order."""
     operations = list(whole.operations())
     Random(order).shuffle(operations)
-    other = document()
+    reordered = document()
     for operation in operations:
-        other.receive(operation)
-    assert other.heads == whole.heads
-    return other
+        reordered.receive(operation)
+    assert reordered.heads == whole.heads
+    return reordered
 
 
 def shuffled_image(seed: int, order: int) -> bytes:
@@ -82,9 +82,9 @@ def shuffled_image(seed: int, order: int) -> bytes:
     random = Random(seed)
     for _ in range(20):
         random_edit(later, random.randrange(3), random)
-    other = shuffled(later, order)
-    other.collect(half.heads)
-    image = other.image_input(other.heads).image()
+    reordered = shuffled(later, order)
+    reordered.collect(half.heads)
+    image = reordered.image_input(reordered.heads).image()
     return hashlib.sha256(image).digest()
 
 

@@ -33,8 +33,9 @@ class Event:
     """One edit of one operation, with its last-writer-wins order."""
 
     operation: bytes
-    at: int
+    position: int
     edit: Edit
+    stamp: int
     order: tuple[int, bytes, int, int, bytes]
 
 
@@ -45,62 +46,76 @@ class Oracle:
         self.past: dict[bytes, set[bytes]] = {}
         self.events: list[Event] = []
         decode = msgspec.msgpack.Decoder(OperationBody).decode
-        waiting = {o.hash(): (o, decode(o.body)) for o in operations}
+        waiting = {
+            operation.hash(): (operation, decode(operation.body)) for operation in operations
+        }
         while waiting:
             for name, (operation, body) in list(waiting.items()):
                 parents = (*body.heads, *body.names)
                 if all(parent in self.past for parent in parents):
                     del waiting[name]
-                    self.past[name] = set(parents).union(*(self.past[p] for p in parents))
+                    self.past[name] = set(parents).union(*(self.past[parent] for parent in parents))
                     order = (body.lamport, operation.author, body.session, body.stamp, name)
-                    self.events += [Event(name, at, e, order) for at, e in enumerate(body.edits)]
+                    for position, edit in enumerate(body.edits):
+                        self.events.append(Event(name, position, edit, body.stamp, order))
 
     def before(self, first: Event, second: Event) -> bool:
         """True when the second edit's author saw the first."""
         if first.operation == second.operation:
-            return first.at < second.at
+            return first.position < second.position
         return first.operation in self.past[second.operation]
+
+    def edits_at(self, path: Path, *kinds: type) -> list[Event]:
+        return [
+            event
+            for event in self.events
+            if isinstance(event.edit, kinds) and event.edit.path == path
+        ]
+
+    def is_seen_by(self, event: Event, others: list[Event]) -> bool:
+        return any(self.before(event, later) for later in others)
 
     def live(self, path: Path, *kinds: type) -> list[Event]:
         """Edits at a path that were not seen by any removal of the key or of a parent key."""
         removals = [
-            e
-            for e in self.events
-            if isinstance(e.edit, Remove) and path[: len(e.edit.path)] == e.edit.path
+            event
+            for event in self.events
+            if isinstance(event.edit, Remove) and path[: len(event.edit.path)] == event.edit.path
         ]
-        edits = [e for e in self.events if isinstance(e.edit, kinds) and e.edit.path == path]
-        return [e for e in edits if not any(self.before(e, r) for r in removals)]
+        edits = self.edits_at(path, *kinds)
+        return [event for event in edits if not self.is_seen_by(event, removals)]
 
     def counter(self, path: Path) -> int | None:
         events = self.live(path, Increment, Make)
         if not events:
             return None
-        return sum(e.edit.amount for e in events if isinstance(e.edit, Increment))
+        return sum(event.edit.amount for event in events if isinstance(event.edit, Increment))
 
     def register(self, path: Path) -> list[Any] | None:
         """The writes that no other write saw, in order."""
-        everything = [e for e in self.events if isinstance(e.edit, Assign) and e.edit.path == path]
+        all_writes = self.edits_at(path, Assign)
         writes = self.live(path, Assign)
         if not writes:
             return None
-        last = [w for w in writes if not any(self.before(w, other) for other in everything)]
-        last.sort(key=lambda w: (w.order[3], w.order))  # by their stamps
-        return [w.edit.value for w in last]  # type: ignore[union-attr]
+        last = [write for write in writes if not self.is_seen_by(write, all_writes)]
+        last.sort(key=lambda write: (write.stamp, write.order))
+        return [write.edit.value for write in last]  # type: ignore[union-attr]
 
     def members(self, path: Path, kind: str) -> list[Any] | None:
         adds = self.live(path, Add)
         if not adds:
             return None
-        discards = [e for e in self.events if isinstance(e.edit, Discard) and e.edit.path == path]
+        discards = self.edits_at(path, Discard)
         if kind == "2p-set":
             discards = self.live(path, Discard)
-        there: dict[str, Any] = {}
+        present: dict[str, Any] = {}
         for add in adds:
-            same = [d for d in discards if key_of(d.edit.value) == key_of(add.edit.value)]  # type: ignore[union-attr]
-            gone = bool(same) if kind == "2p-set" else any(self.before(add, d) for d in same)
-            if kind == "g-set" or not gone:
-                there[key_of(add.edit.value)] = add.edit.value  # type: ignore[union-attr]
-        return [there[key] for key in sorted(there)]
+            key = key_of(add.edit.value)  # type: ignore[union-attr]
+            matching = [event for event in discards if key_of(event.edit.value) == key]  # type: ignore[union-attr]
+            is_discarded = bool(matching) if kind == "2p-set" else self.is_seen_by(add, matching)
+            if kind == "g-set" or not is_discarded:
+                present[key] = add.edit.value  # type: ignore[union-attr]
+        return [present[key] for key in sorted(present)]
 
 
 def key_of(value: Any) -> str:

@@ -58,4 +58,7 @@ def document(name: str = "notes", members: Members | None = None) -> Document:
 
 def dots(operations: Iterable[Operation]) -> bytes:
     """What an operation with these predecessors has in `dots`."""
-    return b"".join(dot_of(one.author, decode_operation_header(one.body)) for one in operations)
+    return b"".join(
+        dot_of(operation.author, decode_operation_header(operation.body))
+        for operation in operations
+    )

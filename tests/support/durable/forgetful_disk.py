@@ -48,12 +48,13 @@ class Moment:
 
     def after_power_failure(self, random: Random, *, names: float, data: float) -> Moment:
         """What is left if each unsynced name and sector survives with these probabilities."""
-        nodes = {
-            node: (_names_left(versions, random, names),)
-            if isinstance(versions[0], dict)
-            else (_data_left(versions, random, data),)
-            for node, versions in self.nodes.items()
-        }
+        nodes = {}
+        for node, versions in self.nodes.items():
+            is_directory = isinstance(versions[0], dict)
+            if is_directory:
+                nodes[node] = (_names_left(versions, random, names),)
+            else:
+                nodes[node] = (_data_left(versions, random, data),)
         return Moment(f"{self.step}, power failure ({names=}, {data=})", nodes, self.promises)
 
 
@@ -78,7 +79,9 @@ def _data_left(versions: tuple[bytes, ...], random: Random, share: float) -> byt
     # Often only a few versions, or some mixes would hardly ever be drawn.
     written = random.choice((versions[1:], (random.choice(versions[1:]), versions[-1])))
     size = len(any_version())
-    sectors = (any_version()[at : at + SECTOR_BYTES] for at in range(0, size, SECTOR_BYTES))
+    sectors = (
+        any_version()[offset : offset + SECTOR_BYTES] for offset in range(0, size, SECTOR_BYTES)
+    )
     return b"".join(sector.ljust(SECTOR_BYTES, b"\0") for sector in sectors)[:size]
 
 
@@ -102,7 +105,7 @@ def run(program: Program, start: Moment = EMPTY, *, is_recorded: bool = True) ->
             error.add_note(f"after: {start.step}")
             raise
         if is_recorded:
-            disk.look("the end")
+            disk.record_moment("the end")
         return disk.moments
 
 
@@ -133,24 +136,26 @@ class _Disk:
         self._create(root, _ROOT, {})
 
     def sync(self, fd: int) -> int:
-        self.look("before a sync")
-        if known := self._open.get(os.fstat(fd).st_ino):
-            self._nodes[known[0]] = self._nodes[known[0]][-1:]
-        self.look("after a sync")
+        self.record_moment("before a sync")
+        inode = os.fstat(fd).st_ino
+        if inode in self._open:
+            node, _ = self._open[inode]
+            self._nodes[node] = self._nodes[node][-1:]
+        self.record_moment("after a sync")
         return 0
 
     def change(self, call: Callable[..., Any], target: Any, *more: Any, **options: Any) -> Any:
         step = f"{call.__name__} {Path(str(target)).name}"
-        self.look(f"before {step}")
+        self.record_moment(f"before {step}")
         result = call(target, *more, **options)
-        self.look(f"after {step}")
+        self.record_moment(f"after {step}")
         return result
 
-    def look(self, step: str) -> None:
+    def record_moment(self, step: str) -> None:
         self._read(str(self._root))
         step = f"{self._start.step}; step {len(self.moments)}, {step}"
         moment = Moment(step, dict(self._nodes), dict(self.promises))
-        if [moment] != self.moments[-1:]:
+        if not self.moments or moment != self.moments[-1]:
             self.moments.append(moment)
 
     def _create(self, path: Path, node: int, created: dict[int, Path]) -> None:

@@ -56,11 +56,13 @@ def segment(directory: Path, number: int = 1) -> Path:
 
 def read_archive(archive: Path) -> list[Archived]:
     """The evidence, oldest first. Raises SegmentError."""
-    found = []
+    evidence = []
     for path in sorted(archive.glob("*.kept")):
         with path.open("rb") as file:
-            found += [msgspec.msgpack.decode(one, type=Archived) for one in read_payloads(file)]
-    return found
+            evidence += [
+                msgspec.msgpack.decode(payload, type=Archived) for payload in read_payloads(file)
+            ]
+    return evidence
 
 
 def flip_bit(path: Path, offset: int, bit: int = 0) -> None:

@@ -65,15 +65,18 @@ def cut_at_every_step(scenario: str, seed: int) -> int:
     moments = run(work)
     for names, data in ((1, 0), (0, 0), (0.5, 0.5), (0.8, 1)):
         for moment in moments:
-            left = moment.after_power_failure(random, names=names, data=data)
-            run(start, left, is_recorded=False)
+            after_failure = moment.after_power_failure(random, names=names, data=data)
+            run(start, after_failure, is_recorded=False)
+
     for moment in moments:
         for first in (moment, moment.after_power_failure(random, names=0.8, data=0.8)):
-            again = run(start, first)
-            promised = next(one for one in again if one.promises == again[-1].promises)
-            for second, share in ((promised, 0), (random.choice(again), 0.5)):
-                left = second.after_power_failure(random, names=share, data=share)
-                run(start, left, is_recorded=False)
+            start_moments = run(start, first)
+            promised = next(
+                step for step in start_moments if step.promises == start_moments[-1].promises
+            )
+            for second, share in ((promised, 0), (random.choice(start_moments), 0.5)):
+                after_failure = second.after_power_failure(random, names=share, data=share)
+                run(start, after_failure, is_recorded=False)
     return len(moments)
 
 
@@ -83,7 +86,8 @@ _RECORDS: Final = [entry_record(n, b"x" * (1 + n * 397 % 1200)) for n in range(1
 
 
 def write_log(root: Path, promises: Promises) -> None:
-    with closing(open_wal(root / "wal", segment_bytes=4000)[0]) as wal:
+    wal, _, _ = open_wal(root / "wal", segment_bytes=4000)
+    with closing(wal):
         for count in range(3, len(_RECORDS) + 1, 3):
             if count == 6:
                 _fill_disk_in_a_write(wal)
@@ -96,7 +100,8 @@ def write_log(root: Path, promises: Promises) -> None:
 
 def _fill_disk_in_a_write(wal: Wal) -> None:
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (wal.size_bytes + 3000, limits[1]))
+    _, hard_limit = limits
+    resource.setrlimit(resource.RLIMIT_FSIZE, (wal.size_bytes + 3000, hard_limit))
     try:
         with pytest.raises(DiskFull):
             wal.append([entry_record(99, b"y" * 4000)])
@@ -119,11 +124,13 @@ def _fill_disk_at_a_new_segment(wal: Wal) -> None:
 
 
 def start_log(root: Path, promises: Promises) -> None:
-    wal, found, damage = open_wal(root / "wal")
+    wal, recovered, damage = open_wal(root / "wal")
     with closing(wal):
         assert damage is None or damage.harmless, damage
-        assert found == _RECORDS[: max(len(found), promises.get("records", 0))], "records are lost"
-        promises["records"] = len(found)
+        assert recovered == _RECORDS[: max(len(recovered), promises.get("records", 0))], (
+            "records are lost"
+        )
+        promises["records"] = len(recovered)
 
 
 def damage_log(root: Path, promises: Promises) -> None:
@@ -132,14 +139,15 @@ def damage_log(root: Path, promises: Promises) -> None:
         file.truncate(file.seek(-1, os.SEEK_END))
         os.fsync(file.fileno())
     promises["is mute"] = True
-    with closing(open_wal(root)[0]) as wal:
+    wal, _, _ = open_wal(root)
+    with closing(wal):
         del promises["is mute"]
         wal.clear_damage()
         promises["is mute"] = False
 
 
 def start_damaged_log(root: Path, promises: Promises) -> None:
-    damage = read(root)[1]
+    _, damage = read(root)
     is_mute = damage is not None and not damage.harmless
     assert is_mute == promises.get("is mute", is_mute), damage
 
@@ -154,7 +162,7 @@ def _state_at(index: int) -> dict[bytes, bytes]:
 
 
 def write_state(root: Path, promises: Promises) -> None:
-    wal = open_wal(root / "wal")[0]
+    wal, _, _ = open_wal(root / "wal")
     state = StateDirectory.open(root / "state", MAP_BYTES)
     with closing(wal), closing(state), pytest.MonkeyPatch.context() as patch:
         patch.setattr("dwcp_replica.durable.lmdb_writer.TRANSACTION_RECORDS_MAX", KEYS // 3)
@@ -168,9 +176,9 @@ def write_state(root: Path, promises: Promises) -> None:
 
         execute(1)
         execute(2)
-        asyncio.run(
-            _cut_log(LogCompactor(wal, state, Archive(root / "archive"), config_at(root)), 2)
-        )
+        compactor = LogCompactor(wal, state, Archive(root / "archive"), config_at(root))
+        asyncio.run(_cut_log(compactor, 2))
+
         for index, is_given_up in ((3, False), (5, True)):
             execute(index)
             state.begin_copy()
@@ -179,7 +187,7 @@ def write_state(root: Path, promises: Promises) -> None:
                 execute(index + 1)
             assert state.end_copy() is not is_given_up
             state.remove_copy()
-            execute(index + 1 + is_given_up)
+            execute(index + 2 if is_given_up else index + 1)
 
 
 async def _cut_log(compactor: LogCompactor, saved: int) -> None:
@@ -191,8 +199,9 @@ async def _cut_log(compactor: LogCompactor, saved: int) -> None:
 
 
 def start_state(root: Path, promises: Promises) -> None:
-    found, damage = read(root / "wal")
+    recovered, damage = read(root / "wal")
     assert damage is None or damage.harmless, damage
+
     alarms = BufferingHandler(100)
     logger = logging.getLogger("dwcp_replica.durable")
     logger.addHandler(alarms)
@@ -203,9 +212,10 @@ def start_state(root: Path, promises: Promises) -> None:
         logger.removeHandler(alarms)
     saved = min(content, default=b"\0")[0]
     assert content == _state_at(saved), "the state is a mix of commits"
-    archived = {one.index for kept in read_archive(root / "archive") for one in kept.headers}
+
+    archived = {header.index for kept in read_archive(root / "archive") for header in kept.headers}
     for index in range(1, promises.get("index", 0) + 1):
-        if entry_record(index) not in found:
+        if entry_record(index) not in recovered:
             assert index <= saved, f"entry {index} is neither in the log nor in the state"
             assert index in archived, f"the header of entry {index} is lost"
     assert not alarms.buffer, f"a false alarm: {alarms.buffer[0].msg}"
@@ -216,13 +226,14 @@ def start_state(root: Path, promises: Promises) -> None:
 
 def write_evidence(root: Path, promises: Promises) -> None:
     archive = Archive(root / "archive")
-    with closing(open_wal(root / "wal")[0]) as wal:
+    wal, _, _ = open_wal(root / "wal")
+    with closing(wal):
         # Retained segments create the directory before there is any evidence.
         wal.remove_before(wal.start_over([entry_record(1)]), archive.path, retention_bytes=10**6)
         segment = wal.start_over([])
         archive.add(wal.evidence_before(segment), segment - 1, wal.binding)
         promises["headers"] = 1
-    empty = {one.name: one.type() for one in msgspec.structs.fields(EvidenceView)}
+    empty = {field.name: field.type() for field in msgspec.structs.fields(EvidenceView)}
     ProofArchive(archive.path).add(bytes(32), EvidenceView(**empty))
     promises["proofs"] = 1
 
@@ -328,11 +339,11 @@ async def _check_and_cut_log(compactor: LogCompactor) -> None:
 
 
 def start_repaired_log(root: Path, promises: Promises) -> None:
-    found, damage = read(root / "wal")
+    recovered, damage = read(root / "wal")
     if damage is not None and not damage.harmless:
         assert "is repaired" not in promises, "the repair is lost"
     elif "vote" in promises:
-        assert promises["vote"] in found, "a member that has forgotten a vote is not mute"
+        assert promises["vote"] in recovered, "a member that has forgotten a vote is not mute"
 
 
 def repair_keys(root: Path, promises: Promises) -> None:

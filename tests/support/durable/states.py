@@ -16,7 +16,7 @@ from dwcp_replica.store.records import View
 
 def read(view: View) -> dict[bytes, bytes]:
     """All records of a view."""
-    return {key: value for one in view.table().ranges for key, value in view.records_in(one)}
+    return {key: value for span in view.table().ranges for key, value in view.records_in(span)}
 
 
 def written(directory: StateDirectory, start: int, stop: int) -> bytes:
@@ -39,10 +39,12 @@ def check_full_disk() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     directory = StateDirectory.open(Path("state"))
     before = written(directory, 0, 100)
+
     resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # as if overwriting needed room too
     with pytest.raises(DiskFull, match="no room to sync"):
         directory.sync()
     assert not directory.records.commit()
+
     resource.setrlimit(resource.RLIMIT_FSIZE, (512 * 1024, hard))
     for number in range(2000):
         directory.records.set(b"big%d" % number, bytes(1000))
@@ -57,17 +59,19 @@ def check_full_disk() -> None:
     view = directory.records.view()
     assert b"big0" not in read(view)
     view.close()
+
     temporary = LmdbRecords.temporary()
     temporary.update({b"big%d" % number: bytes(1000) for number in range(2000)})
     with pytest.raises(OSError, match="no room for the state in the temporary directory"):
         temporary.commit()
     temporary.close()
+
     resource.setrlimit(resource.RLIMIT_FSIZE, (hard, hard))
     assert directory.records.commit()
-    again = StateDirectory.open(killed(directory))
-    assert again.records.get(b"big1999") == bytes(1000)
-    assert again.records.digest() != before
-    again.close()
+    reopened = StateDirectory.open(killed(directory))
+    assert reopened.records.get(b"big1999") == bytes(1000)
+    assert reopened.records.digest() != before
+    reopened.close()
 
 
 if __name__ == "__main__":

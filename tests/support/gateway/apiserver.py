@@ -40,20 +40,20 @@ async def program(log: Path, *command: str | Path) -> AsyncIterator[None]:
         await process.wait()
 
 
-def api_server(binary: Path, place: Path, port: int, store: str) -> list[str | Path]:
+def api_server(binary: Path, directory: Path, port: int, store: str) -> list[str | Path]:
     key = generate_private_key(public_exponent=65537, key_size=2048)
-    account = place / "account.key"
+    account = directory / "account.key"
     account.write_bytes(
         key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
     )
-    tokens = place / "tokens.csv"
+    tokens = directory / "tokens.csv"
     tokens.write_text(f'{TOKEN},admin,admin,"system:masters"\n')
     return [
         binary,
         f"--etcd-servers={store}",
         f"--secure-port={port}",
         "--bind-address=127.0.0.1",
-        f"--cert-dir={place / 'certificates'}",
+        f"--cert-dir={directory / 'certificates'}",
         f"--token-auth-file={tokens}",
         "--authorization-mode=RBAC",
         "--service-cluster-ip-range=10.96.0.0/16",
@@ -92,7 +92,8 @@ class Api:
             return decoded
 
     async def names(self) -> list[str]:
-        return sorted(item["metadata"]["name"] for item in (await self.call("GET", MAPS))["items"])
+        listing = await self.call("GET", MAPS)
+        return sorted(item["metadata"]["name"] for item in listing["items"])
 
     async def change(self, kind: str, count: int, times: Times) -> None:
         """Create (ADDED) or delete (DELETED) objects. Each watch must see each event once."""
@@ -108,7 +109,8 @@ class Api:
                     await self.call("DELETE", f"{MAPS}/{name}")
                 times.answered_s[name] = time.monotonic()
 
-        version = (await self.call("GET", f"{MAPS}?limit=1"))["metadata"]["resourceVersion"]
+        listing = await self.call("GET", f"{MAPS}?limit=1")
+        version = listing["metadata"]["resourceVersion"]
         async with asyncio.timeout(WATCH_S), asyncio.TaskGroup() as tasks:
             for seen_s in times.seen_s:
                 tasks.create_task(self._watch(version, kind, count, seen_s))
@@ -131,11 +133,11 @@ class Api:
 
 
 @asynccontextmanager
-async def serving(binary: Path, place: Path, store: str) -> AsyncIterator[Api]:
+async def serving(binary: Path, directory: Path, store: str) -> AsyncIterator[Api]:
     """An API server that is ready. `store` is its --etcd-servers."""
     port = free_port()
     async with (
-        program(place / "apiserver.log", *api_server(binary, place, port, store)),
+        program(directory / "apiserver.log", *api_server(binary, directory, port, store)),
         aiohttp.ClientSession(
             f"https://127.0.0.1:{port}",
             connector=Connector(ssl=False),

@@ -23,7 +23,8 @@ class Etcd:
         self._directory = directory
         self._options = options
         self._module = module
-        self._peer, self.url = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
+        self._peer = f"http://127.0.0.1:{free_port()}"
+        self.url = f"http://127.0.0.1:{free_port()}"
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self) -> None:

@@ -36,16 +36,16 @@ class Etcdctl:
     async def fails(self, *words: str) -> str:
         process = await self.start(*words)
         async with asyncio.timeout(WAIT_S):
-            _, problem = await process.communicate()
+            _, errors = await process.communicate()
         assert process.returncode != 0, words
-        return problem.decode()
+        return errors.decode()
 
     async def run(self, *words: str, stdin: bytes = b"") -> list[str]:
         process = await self.start(*words, stdin=stdin)
         async with asyncio.timeout(WAIT_S):
-            out, problem = await process.communicate()
-        assert process.returncode == 0, (words, problem.decode())
-        return out.decode().splitlines()
+            output, errors = await process.communicate()
+        assert process.returncode == 0, (words, errors.decode())
+        return output.decode().splitlines()
 
     async def json(self, *words: str) -> Any:
         return json.loads("\n".join(await self.run(*words, "-w", "json")))

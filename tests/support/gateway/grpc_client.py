@@ -39,5 +39,6 @@ class WatchStream:
 
 
 def credentials_of(authority: Path, pair: TlsFiles | None) -> grpc.ChannelCredentials:
-    key, chain = (pair.key.read_bytes(), pair.certificate.read_bytes()) if pair else (None, None)
+    key = pair.key.read_bytes() if pair else None
+    chain = pair.certificate.read_bytes() if pair else None
     return grpc.ssl_channel_credentials(authority.read_bytes(), key, chain)

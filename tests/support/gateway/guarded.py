@@ -71,7 +71,8 @@ class HttpCaller:
 
     async def code(self, path: str, token: str = "", /, **fields: object) -> int:
         """The gRPC code of a call, 0 if it succeeds."""
-        return int((await self.call(path, token, **fields)).get("code", Code.OK))
+        answer = await self.call(path, token, **fields)
+        return int(answer.get("code", Code.OK))
 
     async def ok(self, path: str, token: str = "", /, **fields: object) -> Any:
         answer = await self.call(path, token, **fields)
@@ -87,7 +88,8 @@ class HttpCaller:
         await until(has_code, what=f"code {code} from {path}", timeout_s=WAIT_S)
 
     async def log_in(self, name: str) -> str:
-        return str((await self.ok("auth/authenticate", name=name, password=name))["token"])
+        answer = await self.ok("auth/authenticate", name=name, password=name)
+        return str(answer["token"])
 
     async def enable(self) -> tuple[str, str]:
         """Create root, and ann, who may only use web/ and documents/. Returns their tokens."""
@@ -132,7 +134,9 @@ class Cluster:
         `file` is the text of its user file, or True for that of `user_file`.
         """
         directory = Path(tempfile.mkdtemp(dir=self.directory))
-        write_data_directory(directory, self.loopback, user_file() if file is True else file or "")
+        if file is True:
+            file = user_file()
+        write_data_directory(directory, self.loopback, file or "")
         if client:
             (directory / "client.key").rename(directory / "clients" / "app.key")
             signer(client).save(directory / "client.key")

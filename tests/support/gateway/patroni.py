@@ -34,22 +34,22 @@ AS_USER = (
 
 def postgres_programs() -> Path:
     """The directory of PostgreSQL's programs. Installs PostgreSQL if needed."""
-    places = Path("/usr/lib/postgresql")
-    if not list(places.glob("*/bin/postgres")):
+    versions = Path("/usr/lib/postgresql")
+    if not list(versions.glob("*/bin/postgres")):
         install(["postgresql"])
-    return max(places.glob("*/bin"))
+    return max(versions.glob("*/bin"))
 
 
 class Node:
     """One PostgreSQL server with its Patroni, whose only etcd setting is the endpoint."""
 
-    def __init__(self, name: str, place: Path, programs: Path, endpoint: str) -> None:
+    def __init__(self, name: str, directory: Path, programs: Path, endpoint: str) -> None:
         self.name = name
         self.port = free_port()
-        self.config = place / f"{name}.json"
-        self._log = place / f"{name}.log"
+        self.config = directory / f"{name}.json"
+        self._log = directory / f"{name}.log"
         self._process: subprocess.Popen[bytes] | None = None
-        people = {
+        users = {
             "superuser": {"username": USER, "password": "secret"},
             "replication": {"username": "replicator", "password": "secret"},
         }
@@ -67,10 +67,10 @@ class Node:
                         "listen": address,
                         "connect_address": address,
                         "bin_dir": str(programs),
-                        "data_dir": str(place / name),
-                        "pgpass": str(place / f"{name}.pass"),
-                        "authentication": people,
-                        "parameters": {"unix_socket_directories": str(place), "fsync": "off"},
+                        "data_dir": str(directory / name),
+                        "pgpass": str(directory / f"{name}.pass"),
+                        "authentication": users,
+                        "parameters": {"unix_socket_directories": str(directory), "fsync": "off"},
                     },
                 }
             )
@@ -113,7 +113,7 @@ class Patroni:
         self._psql = postgres / "psql"
         self._patroni = programs
         self.place = Path(tempfile.mkdtemp(prefix="dwcp-patroni-"))
-        self.nodes = [Node(f"pg{at}", self.place, postgres, endpoint) for at in range(3)]
+        self.nodes = [Node(f"pg{number}", self.place, postgres, endpoint) for number in range(3)]
         if os.geteuid() == 0:
             for path in (self.place, *self.place.iterdir()):
                 shutil.chown(path, USER, USER)
@@ -140,24 +140,24 @@ class Patroni:
         return next(node for node in self.nodes if node.name == name)
 
     def control(self, *words: str) -> str:
-        done = subprocess.run(
+        result = subprocess.run(
             [self._patroni / "patronictl", "-c", self.nodes[0].config, *words],
             capture_output=True,
             text=True,
             timeout=60,
             check=False,
         )
-        assert done.returncode == 0, (words, done.stdout, done.stderr)
-        return done.stdout
+        assert result.returncode == 0, (words, result.stdout, result.stderr)
+        return result.stdout
 
     def members(self) -> dict[str, tuple[str, str]]:
         """Role and state by name."""
         rows: list[dict[str, Any]] = json.loads(self.control("list", SCOPE, "-f", "json") or "[]")
-        return {one["Member"]: (one["Role"], one["State"]) for one in rows}
+        return {row["Member"]: (row["Role"], row["State"]) for row in rows}
 
     def leader(self) -> str | None:
         members = self.members().items()
-        return next((n for n, about in members if about == ("Leader", "running")), None)
+        return next((name for name, state in members if state == ("Leader", "running")), None)
 
     def wait(self, what: str, holds: Callable[[], object], timeout_s: float) -> float:
         """Wait for a condition, and return the elapsed seconds."""
@@ -166,18 +166,18 @@ class Patroni:
             logs = "\n".join(f"{node.name}: {node.log()}" for node in self.nodes)
             return f"{what}\n{logs}"
 
-        began = time.monotonic()
+        started_s = time.monotonic()
         until_sync(holds, what=with_logs, timeout_s=timeout_s, interval_s=0.5)
-        return time.monotonic() - began
+        return time.monotonic() - started_s
 
     def sql(self, name: str, statement: str) -> str:
         address = f"host=127.0.0.1 port={self.node(name).port} user={USER} password=secret"
-        done = subprocess.run(
+        result = subprocess.run(
             [self._psql, "-qtA", f"{address} dbname=postgres", "-c", statement],
             capture_output=True,
             text=True,
             timeout=30,
             check=False,
         )
-        assert done.returncode == 0, done.stderr
-        return done.stdout.strip()
+        assert result.returncode == 0, result.stderr
+        return result.stdout.strip()

@@ -50,19 +50,20 @@ class RawClient:
         self.writer.write(b"".join(frames))
 
     async def frame(self) -> tuple[int, int, int, bytes]:
+        """The next frame's type, flags, stream and payload."""
         async with asyncio.timeout(10):
-            high, low, kind, flags, number = struct.unpack(
-                ">HBBBL", await self.reader.readexactly(9)
-            )
-            return kind, flags, number, await self.reader.readexactly(high << 8 | low)
+            header = await self.reader.readexactly(9)
+            length, kind, flags, stream = struct.unpack(">3sBBL", header)
+            payload = await self.reader.readexactly(int.from_bytes(length, "big"))
+            return kind, flags, stream, payload
 
     async def status(self, number: int = 1) -> Code:
         """The status of a call, from its trailers."""
         while True:
-            kind, flags, of, payload = await self.frame()
+            kind, flags, stream, payload = await self.frame()
             if kind == HEADERS:
                 fields = dict(self._decoder.decode(payload))
-                if of == number and flags & END_STREAM:
+                if stream == number and flags & END_STREAM:
                     return Code(int(fields["grpc-status"]))
 
     async def end(self) -> int:

@@ -55,8 +55,9 @@ class Vault:
 def vault_server(directory: Path, *endpoints: str) -> Iterator[Vault]:
     """Run a server, which is sealed at first. At the end, it gives up its lock."""
     directory.mkdir()
-    address, cluster = (f"127.0.0.1:{free_port()}" for _ in range(2))
-    urls = ",".join(f"http://{one}" for one in endpoints)
+    address = f"127.0.0.1:{free_port()}"
+    cluster = f"127.0.0.1:{free_port()}"
+    urls = ",".join(f"http://{endpoint}" for endpoint in endpoints)
     config = {
         "storage": {"etcd": {"address": urls, "ha_enabled": "true"}},
         "listener": {"tcp": {"address": address, "cluster_address": cluster, "tls_disable": True}},

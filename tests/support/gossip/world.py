@@ -9,7 +9,7 @@ import heapq
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import permutations
+from itertools import combinations
 from random import Random
 
 import msgspec
@@ -46,7 +46,8 @@ class World:
     up: set[tuple[int, int]] = field(default_factory=set)
     busy_until: dict[tuple[int, int], float] = field(default_factory=dict)
     arrived_last: dict[tuple[int, int], float] = field(default_factory=dict)
-    lives: dict[tuple[int, int], int] = field(default_factory=dict)
+    generations: dict[tuple[int, int], int] = field(default_factory=dict)
+    """Rises whenever a link connects or breaks, so that frames of an old connection are lost."""
     queue: list[tuple[float, int, Callable[[], None]]] = field(default_factory=list)
     order: int = 0
 
@@ -56,7 +57,9 @@ class World:
             self.add(number, DocumentStore(rules()))
 
     def add(self, number: int, store: DocumentStore) -> None:
-        wake = lambda link, me=number: self.at(0, lambda: self.pump((me, link)))  # noqa: E731
+        def wake(link: int) -> None:
+            self.at(0, lambda: self.pump((number, link)))
+
         member = Gossip(store, self.random.randrange, wake)
         if self.uses_pushes:
             member.use_pushes()
@@ -71,12 +74,12 @@ class World:
         store = DocumentStore(rules())
         for document in self.members[number].store:
             store.put(Document.restore(document.dump(), rules()))
-        others = [other for other in range(self.count) if (number, other) in self.up]
-        for other in others:
-            self.cut(number, other)
+        peers = [peer for peer in range(self.count) if (number, peer) in self.up]
+        for peer in peers:
+            self.cut(number, peer)
         self.add(number, store)
-        for other in others:
-            self.join(number, other)
+        for peer in peers:
+            self.join(number, peer)
 
     def document(self, number: int, name: str = "notes") -> Document:
         return self.members[number].store.document(name)
@@ -89,28 +92,28 @@ class World:
 
     def join_all(self, groups: list[list[int]] | None = None) -> None:
         """Join members within groups (default: all), and cut all other links."""
-        of = {m: g for g, group in enumerate(groups or [list(range(self.count))]) for m in group}
-        for one, other in permutations(range(self.count), 2):
-            if one > other:
-                continue
-            if of.get(one) is not None and of.get(one) == of.get(other):
-                self.join(one, other)
+        group_of = {}
+        for number, group in enumerate(groups or [list(range(self.count))]):
+            group_of |= dict.fromkeys(group, number)
+        for first, second in combinations(range(self.count), 2):
+            if first in group_of and group_of[first] == group_of.get(second):
+                self.join(first, second)
             else:
-                self.cut(one, other)
+                self.cut(first, second)
 
-    def join(self, one: int, other: int) -> None:
-        for me, link in ((one, other), (other, one)):
+    def join(self, first: int, second: int) -> None:
+        for me, link in ((first, second), (second, first)):
             if (me, link) not in self.up:
                 self.up.add((me, link))
-                self.lives[me, link] = self.lives.get((me, link), 0) + 1
+                self.generations[me, link] = self.generations.get((me, link), 0) + 1
                 self.members[me].exchanges.reset_inflow(link)
                 self.members[me].connect(link)
 
-    def cut(self, one: int, other: int) -> None:
-        for me, link in ((one, other), (other, one)):
+    def cut(self, first: int, second: int) -> None:
+        for me, link in ((first, second), (second, first)):
             if (me, link) in self.up:
                 self.up.discard((me, link))
-                self.lives[me, link] += 1
+                self.generations[me, link] += 1
                 self.members[me].disconnect(link)
 
     def pump(self, wire: tuple[int, int]) -> None:
@@ -124,24 +127,25 @@ class World:
         lie = self.lies.get(me)
         for sent in [frame] if lie is None else lie(me, to, frame):
             self.send(wire, sent)
-        self.busy_until[wire] = self.now_ms + max(len(frame) / self.rate, 0.001)
-        self.at(max(len(frame) / self.rate, 0.001), lambda: self.pump(wire))
+        sending_ms = max(len(frame) / self.rate, 0.001)
+        self.busy_until[wire] = self.now_ms + sending_ms
+        self.at(sending_ms, lambda: self.pump(wire))
 
     def send(self, wire: tuple[int, int], frame: bytes) -> None:
         self.sent_bytes += len(frame)
-        delay = self.one_way_ms + len(frame) / self.rate
+        delay_ms = self.one_way_ms + len(frame) / self.rate
         for _ in range(1 + len(frame) // PACKET_BYTES):
             if self.random.random() < self.loss:
                 self.lost += 1
-                delay += RESEND_MS
+                delay_ms += RESEND_MS
                 break
-        arrival = max(self.now_ms + delay, self.arrived_last.get(wire, 0.0))
-        self.arrived_last[wire] = arrival
-        life = self.lives[wire]
-        self.at(arrival - self.now_ms, lambda: self.hear(wire, frame, life))
+        arrival_ms = max(self.now_ms + delay_ms, self.arrived_last.get(wire, 0.0))
+        self.arrived_last[wire] = arrival_ms
+        generation = self.generations[wire]
+        self.at(arrival_ms - self.now_ms, lambda: self.hear(wire, frame, generation))
 
-    def hear(self, wire: tuple[int, int], frame: bytes, life: int) -> None:
-        if self.lives[wire] != life:
+    def hear(self, wire: tuple[int, int], frame: bytes, generation: int) -> None:
+        if self.generations[wire] != generation:
             return  # the connection broke in the meantime
         try:
             message = decode_frame(frame)
@@ -150,7 +154,8 @@ class World:
         if not isinstance(message, GossipMessage):
             return
         self.heard[type(message)] += 1
-        self.members[wire[1]].receive(wire[0], message, len(frame), self.now_ms)
+        source, target = wire
+        self.members[target].receive(source, message, len(frame), self.now_ms)
 
     def tick(self, number: int, member: Gossip) -> None:
         if self.members[number] is member:
@@ -165,13 +170,13 @@ class World:
 
     def run(self, until: Callable[[], bool], limit_ms: int = 60_000) -> int:
         """Run until the condition holds. Return the virtual milliseconds that passed."""
-        began = self.now_ms
+        started_ms = self.now_ms
         while not until():
-            time, _, action = heapq.heappop(self.queue)
-            assert time - began < limit_ms, f"seed {self.seed}: not within {limit_ms} ms"
-            self.now_ms = time  # type: ignore[assignment]
+            due_ms, _, action = heapq.heappop(self.queue)
+            assert due_ms - started_ms < limit_ms, f"seed {self.seed}: not within {limit_ms} ms"
+            self.now_ms = due_ms  # type: ignore[assignment]
             action()
-        return int(self.now_ms - began)
+        return int(self.now_ms - started_ms)
 
     def pass_ms(self, duration_ms: int) -> None:
         """Let time pass."""

@@ -64,7 +64,8 @@ def hide_linux() -> None:
 
 def sysctlnametomib(name: bytes, numbers: Any, count: Any) -> int:
     known = {b"kern.bootsessionuuid": BOOT_SESSION, b"kern.proc.pid": PROCESS}[name]
-    numbers[: len(known)], count[0] = known, len(known)
+    numbers[: len(known)] = known
+    count[0] = len(known)
     return 0
 
 
@@ -76,10 +77,13 @@ def sysctl(numbers: Any, length: int, value: Any, size: Any, *_new: object) -> i
         assert numbers[: length - 1] == PROCESS
         try:
             with open_path(Path(f"/proc/{numbers[length - 1]}/stat"), "rb") as file:
-                data = struct.pack("q640x", int(file.read().rpartition(b")")[2].split()[19]))
+                _, _, after_name = file.read().rpartition(b")")
+                start_time = int(after_name.split()[19])  # field 22 in proc(5)
+                data = struct.pack("q640x", start_time)
         except OSError:
             data = b""  # macOS reports no error for a process that does not exist
-    value[: len(data)], size[0] = data, len(data)
+    value[: len(data)] = data
+    size[0] = len(data)
     return 0
 
 
@@ -101,11 +105,13 @@ def imitate_macos() -> None:
     def is_too_many(kind: int, limits: tuple[int, int]) -> bool:
         return kind == resource.RLIMIT_NOFILE and limits[0] > OPEN_MAX
 
-    fcntl.F_FULLFSYNC, fcntl.fcntl = F_FULLFSYNC, with_full_sync
+    fcntl.F_FULLFSYNC = F_FULLFSYNC
+    fcntl.fcntl = with_full_sync
     ctypes.CDLL.sysctlnametomib = staticmethod(sysctlnametomib)
     ctypes.CDLL.sysctl = staticmethod(sysctl)
     refuse(socket.socket, "bind", errno.EADDRNOTAVAIL, is_other_loopback)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (256, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard_limit))
     refuse(resource, "setrlimit", errno.EINVAL, is_too_many)
 
 
@@ -120,7 +126,8 @@ def imitate_windows() -> None:
             raise PermissionError(errno.EACCES, "Permission denied") from None
 
     msvcrt = ModuleType("msvcrt")
-    msvcrt.LK_NBLCK, msvcrt.locking = 2, locking
+    msvcrt.LK_NBLCK = 2
+    msvcrt.locking = locking
     sys.modules.update(msvcrt=msvcrt, fcntl=None, resource=None, termios=None, uvloop=None)
     hide(os, "O_DIRECTORY pread pwrite fork geteuid fchmod statvfs killpg")
     hide(signal, "SIGHUP SIGALRM SIGUSR1 setitimer")

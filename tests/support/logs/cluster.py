@@ -40,6 +40,7 @@ def modes(log: Recorder) -> None:
             report = reports.NetworkReport(log.stamp_ms, rtt_us, 50, loss_ppm, 10**10)
             log.entry(*log.reports(report))
     log.report(report, [0])
+
     for age_ms in (120_000, 120_001):
         log.stamp_ms += 200_000
         log.report(reports.NetworkReport(log.stamp_ms, 100, rate_bps=1), [0, 1])
@@ -47,6 +48,7 @@ def modes(log: Recorder) -> None:
         log.report(reports.NetworkReport(log.stamp_ms, 100, rate_bps=1), [2, 3])
     for excess_ms in (0, 1):
         log.report(reports.NetworkReport(log.stamp_ms + INHERITED_MS + BEHIND_MS + excess_ms), [0])
+
     log.configure(modes=ModePolicy(first="Hybrid"))
     hand_over = reports.HandOverRequest(log.record.members[1].identity)
     log.send(reports.HandOverRequest(key_of("stranger")))
@@ -78,7 +80,7 @@ def _set_rules(*rules: strategies.StrategyRule) -> Any:
 
 
 def settings(log: Recorder) -> None:
-    """Those of documents, and the gateways' users."""
+    """The settings of documents, and the gateways' users."""
     rule = strategies.StrategyRule("notes", "Name", (), "Manual")
     log.each(_set_rules(rule), _set_rules(rule, rule), strategies.StrategiesGetRequest())
     for mistake in (
@@ -89,9 +91,11 @@ def settings(log: Recorder) -> None:
         {"document": ""},
     ):
         log.send(_set_rules(replace(rule, **mistake)))
+
     custom = replace(rule, strategy="Custom", expression="x" * 4096)
     for count in (7, 8, 0):
         log.send(_set_rules(*(replace(custom, document=f"d{number}") for number in range(count))))
+
     for size_bytes in (MIB + 1, MIB, 1):
         log.send(AccountsSetRequest(1, enabled=True, data=bytes(size_bytes), summary="a summary"))
     log.each(
@@ -107,6 +111,7 @@ def documents(log: Recorder) -> None:
     for sender in ("admin", "limited", "nobody"):
         log.send(wire.DocumentRequest("d0", (edit, b"invalid")), client=sender)
         log.send(names.DocumentListRequest("d", "d1", 50), client=sender)
+
     heads = (b"a" * 32, b"b" * 32)
     frontier = Frontier(heads, log.draw.randbytes(32), number=1, incarnation=1)
     log.report(FrontierVote(1, "d0", replace(frontier, heads=heads[::-1])), [0])
@@ -114,10 +119,12 @@ def documents(log: Recorder) -> None:
         log.report(FrontierVote(stamp_ms, "d0", replace(frontier, image=b"%32d" % stamp_ms)), [0])
     log.report(FrontierVote(100, "d0", frontier), [0, 0, 1, 2, 3])
     log.report(FrontierVote(101, "d0", replace(frontier, number=2, forgets=True)))
+
     third = replace(frontier, number=3)
     votes = (("d0", third), ("missing", third), ("d0", replace(frontier, number=5)))
     log.report(FrontierVoteBatch(102, (*votes, ("d0", replace(third, heads=heads[::-1])))), [0])
     log.report(FrontierVoteBatch(103, votes), [0, 0, 1, 2, 3])
+
     log.each(FrontierGetRequest("d0"), *[names.DocumentDeleteRequest("d0")] * 2)
     log.each(*[names.DocumentCreateRequest("d0")] * 2)
 
@@ -134,10 +141,12 @@ def trail(log: Recorder) -> None:
     log.send_all(puts(padding, 900), 30)
     log.send(wide_txn(puts(padding, 1100)))
     log.each(audit.TrailRequest(), audit.TrailRequest(key=b"a", from_revision=500))
+
     for _ in range(5):
         _archive(log, archive_id)
     log.send(audit.ArchiveCommitRequest(archive_id, bytes(32)))
     log.send(audit.ArchiveForgetRequest(archive_id), client="other")
+
     log.configure(quota_bytes=8 * MIB)
     for sender in ("admin", "other", "nobody", "limited"):
         log.send(*puts(padding, 300), client=sender)
@@ -163,9 +172,10 @@ def many_clients(log: Recorder) -> None:
             log.sessions[sender] = (last.session - age, 0)
         if generation == 0:
             for number, sender in enumerate(senders[:17]):
-                ids = (b"%4d%4d" % (number, held) for held in range(5))
+                ids = (b"%4d%4d" % (number, archive) for archive in range(5))
                 log.send(*map(audit.ArchivePrepareRequest, ids), client=sender)
         log.entry(*(log.request(Put(b"a"), client=sender) for sender in senders))
+
     log.client = senders[0]
     log.send(audit.ArchiveForgetRequest(b"%4d%4d" % (0, 0)))
     _archive(log, b"the last")
@@ -219,16 +229,20 @@ def sites(log: Recorder) -> None:
     log.each(*puts(b"b/", 3, 30 * KIB), *[wire.Command(b"store 40000")] * 2)
     log.each(delete(b"a/"), names.DocumentCreateRequest("d"), audit.ArchiveForgetRequest(bytes(8)))
     log.each(Put(b"b"), wire.LeaseRevokeRequest(1), wire.CompactionRequest(2), client="ohio")
+
     log.send(*(wire.LeaseGrantRequest(5, number) for number in range(2, 2000)), client="perth")
     log.report(reports.LeaseVote(1, 1, 9000, ((2, 2),)), [0, 1])
+
     log.send(Put(b"a", bytes(256 * KIB)))
     for keep_ms in (0, 60_000):
         log.configure(keep_ms=keep_ms)
         for _ in range(2):
             log.stamp_ms += log.draw.randrange(300, 600)
             log.send(*[Put(b"a", ignore_value=True)] * 25)
+
     for sender, count in (("paris", 1800), ("paris.web", 50)):
         log.entry(*(log.opening(sender) for _ in range(count)))
     log.checkpoint()
+
     join_sites(log, SITES[:3])
     log.each(wire.LeaseRevokeRequest(3), audit.TrailRequest())

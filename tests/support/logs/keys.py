@@ -24,7 +24,7 @@ def delete(prefix: bytes) -> Delete:
 def wide_txn(operations: list) -> Txn:
     """One transaction for up to 4,096 operations."""
     starts = range(0, len(operations), 64)
-    return Txn((), tuple(Txn((), tuple(operations[at : at + 64])) for at in starts))
+    return Txn((), tuple(Txn((), tuple(operations[start : start + 64])) for start in starts))
 
 
 def read_in_every_way(log: Recorder, prefix: bytes, revision: int = 0) -> None:
@@ -59,17 +59,21 @@ def refusals(log: Recorder) -> None:
     log.each(Txn((), (Put(b"a"), Put(b"a"))), Txn((), (Delete(b"none"),)))
     untrue = (wire.Compare(b"a", "VALUE", value=b"other"),)
     log.each(Txn(untrue, (Put(b"a"),)), Txn(untrue, (), (Put(b"a", prev_kv=True),)))
+
     nested = Txn()
     for depth in range(2, 132):
         nested = Txn((), (nested,))
         if depth >= 128:
             log.send(nested)
+
     log.each(Put(b"b"), wide_txn(puts(b"b", 1030)), wide_txn(puts(b"a", 70)), client="limited")
     log.each(wire.CompactionRequest(3), Range(b"a", revision=2), Range(b"a", revision=1000))
+
     log.each(wire.HashKVRequest(), wire.DefragmentRequest(), wire.AlarmRequest("ACTIVATE"))
     for alarm in ("CORRUPT", "NOSPACE"):
         log.each(wire.AlarmRequest("ACTIVATE", alarm), Put(b"a"), wire.LeaseGrantRequest(5))
         log.each(wire.AlarmRequest(), wire.AlarmRequest("DEACTIVATE", alarm))
+
     log.each(wire.LeaseGrantRequest(60, 1), Put(b"ledger/leased", lease=1))
     log.configure(append_only=("ledger/",))
     log.each(Put(b"ledger/1"), Put(b"ledger/1"), delete(b"l"), Put(b"ledger/2", lease=1))
@@ -81,12 +85,14 @@ def many_keys(log: Recorder) -> None:
     log.send_all(puts(b"a/", log.draw.randrange(8500, 8700)))
     log.checkpoint()
     read_in_every_way(log, b"a/")
+
     before = log.store.revision
     start = 0
     for count in (8, 9, 256, 257, 1024, 1025):
         log.send(Delete(b"a/%05d" % start, b"a/%05d" % (start + count)))
         start += count + 1
     log.send(Range(b"a/", b"a0", 10), Range(b"a/", b"a/01000", revision=before))
+
     log.send(delete(b"a/"), Put(b"a/05000"), Range(b"a/", b"a0"), wire.HistoryRequest(b"a/06000"))
     log.checkpoint()
     read_in_every_way(log, b"a/0", before)
@@ -138,10 +144,12 @@ def tombstones(log: Recorder) -> None:
     before = log.store.revision
     log.each(Delete(b"a/", b"a/00200"), delete(b"a/"))
     read_in_every_way(log, b"a/", before)
+
     events = sum(1 for _ in log.store.key_store.keys.events((before + 1, 0), before + 3))
     log.send_all([Put(b"b")] * (8190 - events))
     for _ in range(4):
         log.send(Put(b"b"), Range(b"a/", b"a0", revision=before))
+
     for value_bytes in range(930, 1030):  # small events share a record
         log.send(Put(b"c", bytes(value_bytes)))
     log.send(wire.HistoryRequest(b"b", 1000))
@@ -169,11 +177,13 @@ def large_values(log: Recorder) -> None:
         log.send(Range(b"a/", b"a0", limit, 0, "ASCEND", "VALUE", keys_only=True))
     log.send(wire.LastChangesRequest(tuple(put.key for put in large[:128])))
     log.send(*(Range(put.key) for put in large[:10]))
+
     scan = Range(b"a/", b"a0", keys_only=True)
     reads = [Range(b"none")] * 300
     heavy = [log.request(Txn((), (scan,) * count), *reads) for count in (20, 7, 1)]
     log.entry(*heavy, log.request(*reads), log.request(delete(b"a/")))
     log.idle(3)
+
     log.each(Delete(b"a/", b"a0", prev_kv=True), delete(b"a/"), Range(b"a/", b"a0"))
     compact(log)
 
@@ -187,17 +197,21 @@ def quota(log: Recorder) -> None:
     log.send_all(puts(b"c/", 470, value_bytes), 47)
     log.each(*(Delete(put.key) for put in puts(b"c/", 40)))
     log.send_all(puts(b"c/", 30, value_bytes))
+
     log.each(delete(b"a/"), delete(b"c/"), Put(b"large", bytes(MIB)))
     log.send(*[Put(b"large", ignore_value=True)] * 9)
     log.send(Delete(b"large"))
+
     log.configure(quota_bytes=MIB)
     log.send_all(puts(b"b/", 10, value_bytes) * 12, 10)
     log.configure(keep_all=True)
     log.send_all(puts(b"b/", 10, value_bytes) * 6, 10)
     compact(log)
+
     log.configure(keep_all=False, keep_revisions=272)
     log.send_all([Put(b"a")] * 270)
     log.each(*[Put(b"a")] * 40)
+
     for keep_ms in (16_000, 64_000, 1_024_000):
         log.configure(keep_revisions=0, keep_ms=keep_ms)
         for _ in range(15):
@@ -207,7 +221,9 @@ def quota(log: Recorder) -> None:
 
 
 def _renewals(log: Recorder) -> tuple[tuple[int, int], ...]:
-    return tuple(sorted((lease.renewal, id_) for id_, lease in log.store.key_store.leases.items()))
+    return tuple(
+        sorted((lease.renewal, lease_id) for lease_id, lease in log.store.key_store.leases.items())
+    )
 
 
 def leases(log: Recorder) -> None:
@@ -219,6 +235,7 @@ def leases(log: Recorder) -> None:
     log.send(*puts(b"a/", 1100, lease=30))
     for client in ("narrow", "limited"):
         log.each(wire.LeaseKeepAliveRequest(30), wire.LeaseRevokeRequest(30), client=client)
+
     renewals = _renewals(log)
     for vote in (LeaseVote(1, 1, 9000, halfway=renewals), LeaseVote(2, 1, 9000, renewals)):
         for member in range(2):
@@ -226,6 +243,7 @@ def leases(log: Recorder) -> None:
             log.send(wire.LeaseTimeToLiveRequest(1, keys=True))
             log.report(vote, [member])
     log.report(LeaseVote(2, 1, 0), [0])
+
     log.send(*[wire.LeaseKeepAliveRequest(199)] * 800)
     for sequence in (3, 4, 5):  # after an outage, and until the credits are used up
         log.report(LeaseVote(sequence, 3, 10, (renewals * 6)[:1024]), [0, 2])

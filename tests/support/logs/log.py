@@ -73,8 +73,8 @@ class Player:
         outcomes = store.apply(index, decode_batch(entry.batch))
         results = sha256(msgpack.encode(store.key_store.take_documents()))
         for outcome in outcomes:
-            place = (outcome.session, outcome.sequence, outcome.index, outcome.revision)
-            results.update(msgpack.encode((outcome.request, place)))
+            position = (outcome.session, outcome.sequence, outcome.index, outcome.revision)
+            results.update(msgpack.encode((outcome.request, position)))
             results.update(outcome.results)
         sealed = self.checkpoints.executed(len(entry.batch))
         results.update(sealed or b"")  # members must agree on when a checkpoint is due
@@ -113,7 +113,9 @@ def first_difference(log: Log) -> str | None:
         rows = zip(replay(log, restarts=restarts), log.expected, log.contents, strict=True)
         for index, (actual, expected, contents) in enumerate(rows, 1):
             if actual != expected:
-                what = "another digest" if actual[0] == expected[0] else "other results"
+                actual_results, _ = actual
+                expected_results, _ = expected
+                what = "another digest" if actual_results == expected_results else "other results"
                 when = " after restarts" if restarts else ""
                 return f"entry {index} has {what}{when} ({', '.join(contents) or 'no requests'})"
     return None

@@ -72,12 +72,14 @@ class Recorder:
             fields["record"] = msgpack.encode(self.record)
         entry = Entry(msgpack.encode(batch), **fields)
         outcomes, hashes = self._player.execute(entry)
+
         rows = self.store.trail.noted if envelopes else ()
         contents = {f"detail {row.detail[0]}" for row in rows if row.detail}
         results: Sequence[Any] = ()
         for request, outcome in zip(envelopes, outcomes, strict=True):
             results = decode_results(outcome.results)
             contents.update(_contents(request, results))
+
         self.log.entries.append(entry)
         self.log.expected.append(hashes)
         self.log.contents.append(sorted(contents))
@@ -134,7 +136,8 @@ class Recorder:
         while operations:
             results = self.entry(self.request(*operations[:per_request]))
             assert not isinstance(results[0], wire.EnvelopeFailure), results[0]
-            operations = operations[len(results) - results.count(wire.Deferred()) :]
+            executed = len(results) - results.count(wire.Deferred())
+            operations = operations[executed:]
             self.stamp_ms += 100
 
     def reports(self, operation: Any, members: Sequence[int] = range(4)) -> tuple[Envelope, ...]:

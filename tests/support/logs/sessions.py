@@ -24,6 +24,7 @@ def envelopes(log: Recorder) -> None:
     for name, number in (("session", 0), ("session", 999), ("sequence", 0), ("acked", 1)):
         log.send(PUT, **{name: number})
     log.send(PUT, time_ms=log.stamp_ms + 1)
+
     for excess in (0, 1):
         log.sessions.clear()
         log.send(PUT, sequence=64 + excess)
@@ -31,10 +32,12 @@ def envelopes(log: Recorder) -> None:
         log.send(PUT, users=(b"u" * (64 + excess),))
         overhead_bytes = len(log.request(Put(b"a", bytes(MIB))).body) - MIB
         log.send(Put(b"a", bytes(1536 * KIB - overhead_bytes + excess)))
+
     first = log.request(PUT)
     log.entry(first, first, log.request(Put(b"b"), sequence=1, acked=0))
     log.entry(log.request(PUT), first)
     log.entry(log.request(wire.CloseSession()), log.request(PUT))
+
     opening = log.opening("admin")
     (operation,) = decode_body(opening.body).operations
     same_nonce = EnvelopeBody(0, 0, 0, (replace(operation, time_ms=0),))
@@ -53,6 +56,7 @@ def answers(log: Recorder) -> None:
     requests = [log.request(*operations, acked=0) for operations in (mixed[-1:], *[mixed] * 4)]
     for request in requests * 2:
         log.entry(request)
+
     for quota_bytes in (32 * MIB, 80 * MIB):
         log.configure(quota_bytes=quota_bytes)
         for client in ("admin", "admin", "other") * 2:

@@ -26,9 +26,9 @@ class Both:
 
 
 @asynccontextmanager
-async def both(place: Path) -> AsyncIterator[Both]:
+async def both(directory: Path) -> AsyncIterator[Both]:
     """Run etcd, and four DWCP members in this process."""
-    async with etcd_server(place) as server, running(accounts=True) as gateway:
+    async with etcd_server(directory) as server, running(accounts=True) as gateway:
         channel = GrpcChannel([server.url], timeout_s=2)
         try:
             dwcp = LocalStore(Backends(gateway.backend))

@@ -63,10 +63,12 @@ class Keys:
 def make_keys(directory: Path, name: str) -> Keys:
     key = make_key_pem()
     certificate = make_certificate_pem(key, name)
-    paths = directory / f"{name}.crt", directory / f"{name}.key"
-    paths[0].write_bytes(certificate)
-    paths[1].write_bytes(key)
-    return Keys(Ed25519Signer.generate(), *paths, certificate_fingerprint(certificate))
+    certificate_file = directory / f"{name}.crt"
+    certificate_file.write_bytes(certificate)
+    key_file = directory / f"{name}.key"
+    key_file.write_bytes(key)
+    fingerprint = certificate_fingerprint(certificate)
+    return Keys(Ed25519Signer.generate(), certificate_file, key_file, fingerprint)
 
 
 def make_record(keys: list[Keys], ports: list[int]) -> EpochRecord:
@@ -79,8 +81,8 @@ def make_record(keys: list[Keys], ports: list[int]) -> EpochRecord:
         protocol="pbft",
         trust="Byzantine",
         members=tuple(
-            Member(f"test-{i}", k.signer.public_key, k.fingerprint, f"127.0.0.1:{port}", "")
-            for i, (k, port) in enumerate(zip(keys, ports, strict=True))
+            Member(f"test-{i}", key.signer.public_key, key.fingerprint, f"127.0.0.1:{port}", "")
+            for i, (key, port) in enumerate(zip(keys, ports, strict=True))
         ),
         clients=(),
         admin=Ed25519Signer.generate().public_key,

@@ -27,9 +27,9 @@ def python_with(name: str) -> Path:
     """The directory with the programs of environments/NAME.txt. Raises SandboxError."""
     wanted = HERE / "environments" / f"{name}.txt"
 
-    def fill(place: Path) -> None:
-        run([sys.executable, "-m", "venv", place], timeout_s=120)
-        pip = (place / "bin" / "python", "-m", "pip", "install", "--quiet")
+    def fill(directory: Path) -> None:
+        run([sys.executable, "-m", "venv", directory], timeout_s=120)
+        pip = (directory / "bin" / "python", "-m", "pip", "install", "--quiet")
         run([*pip, "--requirement", wanted], timeout_s=INSTALL_TIMEOUT_S)
 
     return _ensure(f"python-{name}", sys.version + wanted.read_text(), fill) / "bin"
@@ -40,8 +40,8 @@ def node_with(package: str) -> Path:
     if shutil.which("npm") is None:
         install(["nodejs", "npm"])
 
-    def fill(place: Path) -> None:
-        options = ("--no-audit", "--no-fund", "--silent", "--prefix", place)
+    def fill(directory: Path) -> None:
+        options = ("--no-audit", "--no-fund", "--silent", "--prefix", directory)
         run(["npm", "install", *options, package], timeout_s=INSTALL_TIMEOUT_S)
 
     return _ensure(f"node-{package.partition('@')[0]}", package, fill)
@@ -53,8 +53,8 @@ def java_with(module: str) -> Path:
         install(["default-jdk-headless", "maven"])
     wanted = HERE / "modules" / module / "pom.xml"
 
-    def fill(place: Path) -> None:
-        goal = ("dependency:copy-dependencies", f"-DoutputDirectory={place}")
+    def fill(directory: Path) -> None:
+        goal = ("dependency:copy-dependencies", f"-DoutputDirectory={directory}")
         run(["mvn", "-q", "-B", "-f", wanted, *goal], timeout_s=INSTALL_TIMEOUT_S)
 
     return _ensure(f"java-{module}", wanted.read_text(), fill)
@@ -65,12 +65,12 @@ def rust_with(module: str) -> Path:
     source = HERE / "modules" / module
     tools = conda_with(RUST)  # Debian's Rust is too old
 
-    def fill(place: Path) -> None:
+    def fill(directory: Path) -> None:
         if shutil.which("cc") is None:
             install(["gcc", "libc6-dev"])
         if shutil.which("protoc") is None:
             install(["protobuf-compiler", "libprotobuf-dev"])
-        options = ("--locked", "--quiet", "--target-dir", place)
+        options = ("--locked", "--quiet", "--target-dir", directory)
         env = {"RUSTC": str(tools / "rustc"), "RUSTFLAGS": "-C linker=cc"}
         run([tools / "cargo", "build", *options], cwd=source, env=env, timeout_s=INSTALL_TIMEOUT_S)
 
@@ -83,8 +83,8 @@ def conda_with(package: str) -> Path:
     Raises SandboxError.
     """
 
-    def fill(place: Path) -> None:
-        conda_install([package], place / "env")
+    def fill(directory: Path) -> None:
+        conda_install([package], directory / "env")
 
     return _ensure(f"conda-{package.partition('=')[0]}", package, fill) / "env" / "bin"
 
@@ -92,15 +92,17 @@ def conda_with(package: str) -> Path:
 def debian_with(package: str) -> Path:
     """The files of a Debian package, whose service is not started. Raises SandboxError."""
 
-    def fill(place: Path) -> None:
+    def fill(directory: Path) -> None:
         run(["apt-get", "update", "-qq"], timeout_s=INSTALL_TIMEOUT_S)
-        run(["apt-get", "download", package], cwd=place, timeout_s=INSTALL_TIMEOUT_S)
-        run(["dpkg-deb", "--raw-extract", *place.glob("*.deb"), place / "root"])
+        run(["apt-get", "download", package], cwd=directory, timeout_s=INSTALL_TIMEOUT_S)
+        run(["dpkg-deb", "--raw-extract", *directory.glob("*.deb"), directory / "root"])
 
     root = _ensure(f"debian-{package}", package, fill) / "root"
     control = (root / "DEBIAN" / "control").read_text()
     needed = control.partition("\nDepends: ")[2].splitlines()[0]
-    libraries = ", ".join(one for one in needed.split(", ") if one.startswith("lib"))
+    libraries = ", ".join(
+        dependency for dependency in needed.split(", ") if dependency.startswith("lib")
+    )
     with exclusive(default_cache()):
         run(["apt-get", "satisfy", "-y", "-qq", libraries], timeout_s=INSTALL_TIMEOUT_S)
     return root
@@ -109,12 +111,12 @@ def debian_with(package: str) -> Path:
 def _ensure(name: str, wanted: str, fill: Callable[[Path], None]) -> Path:
     """A cached directory, filled on first use and whenever `wanted` changes."""
     cache = default_cache()
-    place = cache / f"{name}-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}"
+    directory = cache / f"{name}-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}"
     with exclusive(cache):
-        if not (place / "finished").exists():
-            shutil.rmtree(place, ignore_errors=True)  # of a run that was cut off
-            place.mkdir(parents=True)
+        if not (directory / "finished").exists():
+            shutil.rmtree(directory, ignore_errors=True)  # of a run that was cut off
+            directory.mkdir(parents=True)
             with step(f"{name} from its packages"):
-                fill(place)
-            (place / "finished").touch()
-    return place
+                fill(directory)
+            (directory / "finished").touch()
+    return directory

@@ -142,6 +142,7 @@ class BadDay:
                 for file in files:
                     flipped = bytes([value[0] ^ 1]) + value[1:]
                     file.write_bytes(file.read_bytes().replace(value, flipped))
+
         self._after_damage()
         with suppress(WaitTimeoutError):
             self._wait_healthy(SELF_REPAIR_S)
@@ -156,6 +157,7 @@ class BadDay:
         self._host.snapshot(snapshot)
         later = self._write(5)
         self._back_up()
+
         self._host.kill_all()
         shutil.rmtree(self._layout.members)
         (snapshot / "members").rename(self._layout.members)
@@ -164,15 +166,18 @@ class BadDay:
             (snapshot / HISTORY_FILE).replace(history)
         shutil.rmtree(snapshot)
         self._after_damage(PATIENCE_S)
+
         if self._maybe():
             with SyncClient.from_directory(self._layout.root) as unaware:
                 for _ in range(4 * len(later)):  # the wrong history becomes the longer one
                     unaware.put("unaware", "")
+
         for _ in range(KEEP):
             refusal = self._host.back_up()
         self._check_copies()
         named = re.search(r"because '?(.+?\.dwcpbackup)'? may have the only copy", refusal.stdout)
         assert named, "the failed backup does not name the good one"
+
         if has_alarm and self._maybe():
             missing = {value: self._owed.pop(value) for value in later}
             assert "went back" in self._recover(self._advice_of_status()), "a loss without consent"
@@ -191,6 +196,7 @@ class BadDay:
         deleted = self._owed
         self._owed = {}
         self._settle()
+
         self._random.choice([self._check, self._back_up, self.reboot, self.lose_quorum])()
         self._owed = deleted
         if self._maybe():
@@ -217,6 +223,7 @@ class BadDay:
         genesis = self._layout.genesis.read_bytes()
         words = self._preview_recovery(words, may_need_backup=may_need_backup)
         assert self._layout.genesis.read_bytes() == genesis, "a recovery without consent"
+
         words.append("--yes")
         printed = ""
         for _ in range(self._random.randint(1, 2)):
@@ -226,18 +233,21 @@ class BadDay:
                 self._host.kill_all()
                 self._boot(10)
             self._check_copies()
-        done = self._host.run(*words)
-        if done.returncode == EXIT_NO_ANSWER and self._layout.genesis.read_bytes() == genesis:
-            self._follow(done, "down")
-            done = self._host.run(*words)
-        printed += done.stdout
+
+        result = self._host.run(*words)
+        if result.returncode == EXIT_NO_ANSWER and self._layout.genesis.read_bytes() == genesis:
+            self._follow(result, "down")
+            result = self._host.run(*words)
+        printed += result.stdout
         self._wait_healthy()
         assert self._layout.genesis.read_bytes() != genesis, "the old cluster still runs"
+
         self._holder.stop()
         self._holder = LockHolder(self._layout.root)
         if may_need_backup:
             *_, end = re.findall(r"The data ends at revision (\d+)", printed)
             self._owed = {kv.value: kv for kv in self._owed.values() if kv.mod_revision <= int(end)}
+
         if self._maybe():
             marker = self._holder.client.put("after the recovery", "").revision
             self._host.run(*words)
@@ -250,16 +260,16 @@ class BadDay:
     def _preview_recovery(self, words: list[str], *, may_need_backup: bool) -> list[str]:
         """Follow the errors until only the consent is missing, and return that command."""
         for _ in range(ADVICE_MAX):
-            done = self._host.run(*words)
-            if "add --yes" in done.stdout:
+            result = self._host.run(*words)
+            if "add --yes" in result.stdout:
                 return words
-            if done.returncode == EXIT_NO_ANSWER:
-                self._follow(done, "down")
-            elif "--accept-unproven" in done.stdout:
+            if result.returncode == EXIT_NO_ANSWER:
+                self._follow(result, "down")
+            elif "--accept-unproven" in result.stdout:
                 words = [*words, "--accept-unproven"]
             else:
                 assert may_need_backup, "the recovery does not use the data that is left"
-                assert "--backup" in done.stdout, "the error gives no advice"
+                assert "--backup" in result.stdout, "the error gives no advice"
                 words = [*words, "--backup", str(self._host.backups)]
         raise AssertionError("the advice leads to no recovery")
 
@@ -275,14 +285,15 @@ class BadDay:
             if self._maybe():
                 number = self._random.randint(1, CONNECTIONS_MAX * self._member_count)
                 self._host.run("undo", source, *options, kill=Kill("socket.connect", number))
-            done = self._host.run("undo", source, *options)
-            if done.returncode in (0, EXIT_KEYS_LEFT):
+            result = self._host.run("undo", source, *options)
+            if result.returncode in (0, EXIT_KEYS_LEFT):
                 break
-            if "--accept-unproven" in done.stdout:
+            if "--accept-unproven" in result.stdout:
                 options = (*options, "--accept-unproven")
             else:
-                assert "--from BACKUP" in done.stdout, "the error gives no advice"
+                assert "--from BACKUP" in result.stdout, "the error gives no advice"
                 source = f"--from={backup}"
+
         self._holder.check()
         if self._maybe():
             self._check()

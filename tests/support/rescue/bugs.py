@@ -23,10 +23,10 @@ def undo_ignores_leases() -> None:
     """An undo treats the key of a lock like any other key."""
     initialize = Undo.__init__
 
-    def wrong(*arguments: Any, **options: bool) -> None:
+    def faulty_init(*arguments: Any, **options: bool) -> None:
         initialize(*arguments, **options | {"include_leased": True})
 
-    Undo.__init__ = wrong
+    Undo.__init__ = faulty_init
 
 
 def old_directory_starts() -> None:
@@ -35,11 +35,11 @@ def old_directory_starts() -> None:
     old = root.with_name("old")
     stage = switch.stage
 
-    def wrong(*arguments: Any, **options: Any) -> None:
+    def faulty_stage(*arguments: Any, **options: Any) -> None:
         shutil.copytree(root, old, dirs_exist_ok=True)
         stage(*arguments, **options)
 
-    switch.stage = wrong
+    switch.stage = faulty_stage
     if "up" in sys.orig_argv and old.exists() and any(root.glob("former/*")):
         root.rename(root.with_name("new"))
         old.rename(root)

@@ -82,7 +82,7 @@ class Host:
             words = (*words, "--data", str(self.layout.root))
         program = _DIE_AT.format(**kill._asdict()) if kill else ""
         program += "from dwcp_cli import main; main()"
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-P", "-c", program, *words],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -91,9 +91,9 @@ class Host:
             timeout=2 * PATIENCE_S,
             check=False,
         )
-        print(f"$ dwcp {shlex.join(words)}\n{done.stdout}[exit {done.returncode}]", flush=True)
-        assert not re.search("(?m)^Traceback", done.stdout), "a command has crashed"
-        return done
+        print(f"$ dwcp {shlex.join(words)}\n{result.stdout}[exit {result.returncode}]", flush=True)
+        assert not re.search("(?m)^Traceback", result.stdout), "a command has crashed"
+        return result
 
     def back_up(self) -> Output:
         with self.between_backups:

@@ -20,7 +20,7 @@ def new_key_keeps_all_rights() -> None:
     promoted: set[str] = set()
     listed_rights = ClientSpec.rights.fget
 
-    def wrong(wanted: Any, current: Any, key: bytes, *, is_rotating: bool) -> Any:
+    def faulty_next_client(wanted: Any, current: Any, key: bytes, *, is_rotating: bool) -> Any:
         if current and current.key != key:
             promoted.add(wanted.name)
         return next_client(wanted, current, key, is_rotating=is_rotating)
@@ -28,25 +28,25 @@ def new_key_keeps_all_rights() -> None:
     def rights(client: ClientSpec) -> ClientRights:
         return ALL_RIGHTS if client.name in promoted else listed_rights(client)
 
-    genesis.next_client = wrong
+    genesis.next_client = faulty_next_client
     ClientSpec.rights = property(rights)
 
 
 def rights_come_in_a_second_step() -> None:
     """A new key may do everything until the operator's next round limits it."""
 
-    def wrong(wanted: Any, current: Any, key: bytes, *, is_rotating: bool) -> Any:
+    def faulty_next_client(wanted: Any, current: Any, key: bytes, *, is_rotating: bool) -> Any:
         client = next_client(wanted, current, key, is_rotating=is_rotating)
         return replace(client, rights=ALL_RIGHTS) if current and current.key != key else client
 
-    genesis.next_client = wrong
+    genesis.next_client = faulty_next_client
 
 
 def order_waits_for_a_client() -> None:
     """The operator first writes as an administrator, which a thief can prevent."""
     order = Clients.order
 
-    async def wrong(clients: Clients) -> None:
+    async def faulty_order(clients: Clients) -> None:
         if clients.pending():
             try:
                 async with clients.connect_administrator() as administrator:
@@ -55,13 +55,13 @@ def order_waits_for_a_client() -> None:
                 raise ActionError(str(error)) from None
         await order(clients)
 
-    Clients.order = wrong
+    Clients.order = faulty_order
 
 
 def old_key_gets_the_new_rights() -> None:
     """A site lists the new rights before its operator has created the new key."""
 
-    def wrong(wanted: Any, current: Any, key: bytes, **_: bool) -> Any:
+    def faulty_next_client(wanted: Any, current: Any, key: bytes, **_: bool) -> Any:
         return next_client(wanted, current, key, is_rotating=False)
 
-    genesis.next_client = wrong
+    genesis.next_client = faulty_next_client

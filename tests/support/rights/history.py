@@ -116,6 +116,7 @@ class History:
         old_keys = self._keys()
         retired = self._edit(step.edit)
         records = self._apply(step.accident)
+
         new_keys = self._keys()
         for name in retired & new_keys.keys():
             assert new_keys[name] != old_keys[name], f"the old key of {name} is still in force"
@@ -125,6 +126,7 @@ class History:
             self._check(record, old, new)
         newest = self._records()[-1]
         self._check(newest, new, new)
+
         for name, key in new_keys.items():
             allowed = _allowed_by(self._send(name, *PROBES.values()))
             assert allowed == new[key], f"the members do not follow the manifest for {name}"
@@ -242,8 +244,8 @@ class History:
 
     def _up(self) -> None:
         options = ("--detach", "--gateway", "off", "--timeout", f"{self.patience_s}s")
-        done = self._own.dwcp("up", "-f", str(self._manifest()), *options)
-        assert done.returncode == 0, f"the change is not applied: {done.stdout}{done.stderr}"
+        result = self._own.dwcp("up", "-f", str(self._manifest()), *options)
+        assert result.returncode == 0, f"the change is not applied: {result.stdout}{result.stderr}"
 
     def _records(self) -> list[EpochRecord]:
         files = read_directory(self._own.root)

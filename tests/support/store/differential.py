@@ -108,7 +108,10 @@ class _Workload:
         if self._sent and dice.chance(0.1):
             envelopes.append(dice.choice(self._sent))
         if dice.chance(0.25):
-            renewals = ((one.renewal, id_) for id_, one in self._store.key_store.leases.items())
+            renewals = (
+                (lease.renewal, lease_id)
+                for lease_id, lease in self._store.key_store.leases.items()
+            )
             vote = LeaseVote(index, 1, 0, tuple(sorted(renewals))[:1])
             report = dice.pick(vote, vote, DiskReport(index, dice.chance(0.3)))
             member = dice.choice(GENESIS.members).identity
@@ -123,10 +126,10 @@ class _Workload:
 
     def read(self) -> Any:
         dice = self._dice
-        what = (*self.span(), dice.pick(0, 1, 3), self._revision())
+        arguments = (*self.span(), dice.pick(0, 1, 3), self._revision())
         return dice.pick(
-            ops.RangeRequest(*what, dice.pick("NONE", "DESCEND"), count_only=dice.chance(0.2)),
-            ops.PageRequest(*what, count=True, size_bytes=dice.pick(300, 10**6)),
+            ops.RangeRequest(*arguments, dice.pick("NONE", "DESCEND"), count_only=dice.chance(0.2)),
+            ops.PageRequest(*arguments, count=True, size_bytes=dice.pick(300, 10**6)),
         )
 
     def _request(self) -> Envelope:
@@ -222,34 +225,37 @@ class _Comparison:
         self.counts: Counter[str] = Counter()
         self._dice = dice
         self._path = path
-        self._genesis = self._record = replace(GENESIS, encoded_settings=dice.settings().encoded())
+        self._genesis = replace(GENESIS, encoded_settings=dice.settings().encoded())
+        self._record = self._genesis
         self._limits = StoreLimits(
             envelope_budget=dice.pick(400, 70_000), entry_budget=dice.pick(900, 200_000), keys=keys
         )
-        self._calm = _Copy(Store(self._genesis, self._limits, records=MemoryRecords()))
-        self._workload = _Workload(dice, self._calm.store)
+        self._reference = _Copy(Store(self._genesis, self._limits, records=MemoryRecords()))
+        self._workload = _Workload(dice, self._reference.store)
         self._log: list[tuple[EpochRecord, Batch, _Result]] = []
         self._start()
 
     def run(self) -> None:
         dice = self._dice
-        calm = self._calm
+        reference = self._reference
         while len(self._log) < ENTRIES:
             missed = dice.randint(2, 15) if dice.chance(0.08) else 1
             for _ in range(missed):
                 self._append()
             if dice.chance(0.05):
                 self._restart()
-            is_wanted = calm.checkpoints.saved and dice.chance(0.7 if missed > 1 else 0.02)
+            transfer_chance = 0.7 if missed > 1 else 0.02
+            is_wanted = reference.checkpoints.saved and dice.chance(transfer_chance)
             if is_wanted or self._disturbed.store.is_fetching_state:
                 self._transfer()
             if not self._disturbed.store.is_fetching_state:
                 self._catch_up()
                 self._compare_events()
-        stored = ((key, value) for key, value in calm.store.records() if key >= b"\x10")
+
+        stored = ((key, value) for key, value in reference.store.records() if key >= b"\x10")
         size_bytes = sum(layout.record_bytes(key, value) for key, value in stored)
-        assert calm.store.key_store.quota.size_bytes == size_bytes, "the quota has miscounted"
-        self.counts["revisions"] = calm.store.revision - 1
+        assert reference.store.key_store.quota.size_bytes == size_bytes, "the quota has miscounted"
+        self.counts["revisions"] = reference.store.revision - 1
 
     def close(self) -> None:
         self._directory.records.close()
@@ -261,8 +267,8 @@ class _Comparison:
                 self._record, epoch=epoch, encoded_settings=self._dice.settings().encoded()
             )
         batch = self._workload.batch()
-        result = self._calm.execute(self._record, batch, lambda: None)
-        self._calm.checkpoints.stable(self._calm.store.applied_index)
+        result = self._reference.execute(self._record, batch, lambda: None)
+        self._reference.checkpoints.stable(self._reference.store.applied_index)
         self._log.append((self._record, batch, result))
 
     def _start(self) -> None:
@@ -270,12 +276,13 @@ class _Comparison:
         self._disturbed = _Copy(Store(self._genesis, self._limits, records=self._directory.records))
 
     def _restart(self) -> None:
-        self._dice.pick(self._directory.close, self.close)()  # stopped, or killed
+        stop = self._dice.pick(self._directory.close, self.close)  # cleanly, or as if killed
+        stop()
         self._start()
         self.counts["restarts"] += 1
 
     def _transfer(self) -> None:
-        source = self._calm.checkpoints
+        source = self._reference.checkpoints
         target = self._disturbed.checkpoints
         view = source.shown(source.saved)
         ranges = view.table().ranges
@@ -300,8 +307,8 @@ class _Comparison:
         for record, batch, wanted in self._log[copy.store.applied_index :]:
             result = copy.execute(record, batch, self._disturb)
             index = copy.store.applied_index
-            for name, one, other in zip(result._fields, result, wanted, strict=True):
-                assert one == other, f"the copies differ in their {name} at entry {index}"
+            for name, actual, expected in zip(result._fields, result, wanted, strict=True):
+                assert actual == expected, f"the copies differ in their {name} at entry {index}"
             if self._dice.chance(0.4):
                 copy.checkpoints.stable(index - self._dice.randrange(4))
 
@@ -316,14 +323,14 @@ class _Comparison:
             copy.checkpoints.continue_saving()
 
     def _compare_events(self) -> None:
-        after = max(0, self._calm.store.revision - self._dice.pick(1, 3, 20))
+        after = max(0, self._reference.store.revision - self._dice.pick(1, 3, 20))
         pull = Pull(0, *self._workload.span(), (after, LAST), prev_kv=True)
-        one, other = (
+        expected, actual = (
             read_page(copy.store.key_store.keys, pull, bytes_max=10**6, events_max=100)
-            for copy in (self._calm, self._disturbed)
+            for copy in (self._reference, self._disturbed)
         )
-        assert one == other, f"the copies differ in their events after revision {after}"
-        self.counts["events"] += len(one.events)
+        assert expected == actual, f"the copies differ in their events after revision {after}"
+        self.counts["events"] += len(expected.events)
 
 
 def compare(seed: int) -> Counter[str]:

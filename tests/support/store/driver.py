@@ -17,8 +17,12 @@ from dwcp_sim.world.process import reraise
 
 ALICE = Ed25519Signer(b"a" * 32)
 BOB = Ed25519Signer(b"b" * 32)
-ROOT, SESSION, REPLY = b"\x00", b"\x01", b"\x02"
-"""Kinds of records."""
+
+# The first byte of a record's key tells its kind.
+ROOT = b"\x00"
+SESSION = b"\x01"
+REPLY = b"\x02"
+
 NOW_MS = 1_700_000_000_000
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -37,10 +38,16 @@ COMPACTED = Failure(Code.OUT_OF_RANGE, Reason.COMPACTED)
 FUTURE = Failure(Code.OUT_OF_RANGE, Reason.FUTURE_REVISION)
 LEASE_NOT_FOUND = Failure(Code.NOT_FOUND, Reason.LEASE_NOT_FOUND)
 
+RELATIONS = {
+    "EQUAL": operator.eq,
+    "NOT_EQUAL": operator.ne,
+    "GREATER": operator.gt,
+    "LESS": operator.lt,
+}
 Snapshot = dict[bytes, KeyValue]
 
 
-def wanted(key: bytes, low: bytes, end: bytes) -> bool:
+def is_in_range(key: bytes, low: bytes, end: bytes) -> bool:
     if not end:
         return key == low
     return key >= low and (end == b"\0" or key < end)
@@ -70,16 +77,21 @@ class Twin:
 
     def pass_time(self, now_ms: int) -> None:
         self.now_ms = now_ms
-        due = [(deadline, id_) for id_, (_, deadline) in self.leases.items() if deadline <= now_ms]
-        for _, id_ in sorted(due):
-            self.execute(LeaseRevokeRequest(id_))
+        due = [
+            (deadline, lease_id)
+            for lease_id, (_, deadline) in self.leases.items()
+            if deadline <= now_ms
+        ]
+        for _, lease_id in sorted(due):
+            self.execute(LeaseRevokeRequest(lease_id))
 
     def execute(self, operation: Any) -> Any:
         now = dict(self.snapshots[-1])
         changes = []
         if isinstance(operation, TxnRequest):
             for item in self.taken(operation, now):
-                if isinstance(item, RangeRequest) and 0 != item.revision < self.compacted:
+                is_at_revision = isinstance(item, RangeRequest) and item.revision != 0
+                if is_at_revision and item.revision < self.compacted:
                     return COMPACTED
                 if isinstance(item, PutRequest | RangeRequest):
                     result = self.run(item, dict(now), [], now)
@@ -132,25 +144,34 @@ class Twin:
         return PutResponse(old if request.prev_kv else None)
 
     def range(self, request: RangeRequest, now: Snapshot, *, changed: bool) -> Any:
-        if request.revision > self.revision + changed:
+        newest_revision = self.revision + 1 if changed else self.revision
+        if request.revision > newest_revision:
             return FUTURE
         if 0 < request.revision < self.compacted:
             return COMPACTED
-        past = 0 < request.revision <= self.revision
-        kvs = self.snapshots[request.revision] if past else now
-        matches = [kv for k, kv in sorted(kvs.items()) if wanted(k, request.key, request.range_end)]
+        is_past = 0 < request.revision <= self.revision
+        kvs = self.snapshots[request.revision] if is_past else now
+        matches = [
+            kv
+            for key, kv in sorted(kvs.items())
+            if is_in_range(key, request.key, request.range_end)
+        ]
         if request.count_only:
             return RangeResponse(count=len(matches))
         more = 0 < request.limit < len(matches)
-        shown = matches[: request.limit] if more else matches
-        return RangeResponse(tuple(shown), more, len(matches))
+        page = matches[: request.limit] if more else matches
+        return RangeResponse(tuple(page), more, len(matches))
 
     def delete(self, request: DeleteRangeRequest, now: Snapshot, changes: list[Change]) -> Any:
-        gone = [kv for k, kv in sorted(now.items()) if wanted(k, request.key, request.range_end)]
-        for kv in gone:
+        deleted = [
+            kv
+            for key, kv in sorted(now.items())
+            if is_in_range(key, request.key, request.range_end)
+        ]
+        for kv in deleted:
             del now[kv.key]
             changes.append(Change("delete", KeyValue(kv.key, 0, self.revision + 1, 0), kv))
-        return DeleteRangeResponse(len(gone), tuple(gone) if request.prev_kv else ())
+        return DeleteRangeResponse(len(deleted), tuple(deleted) if request.prev_kv else ())
 
     def txn(
         self, request: TxnRequest, now: Snapshot, changes: list[Change], before: Snapshot
@@ -165,6 +186,7 @@ class Twin:
         return TxnResponse(succeeded, tuple(results))
 
     def taken(self, request: TxnRequest, before: Snapshot) -> list[Any]:
+        """The operations of the branches that a transaction takes, also in nested ones."""
         holds = all(self.holds(comparison, before) for comparison in request.compare)
         operations = []
         for operation in request.success if holds else request.failure:
@@ -173,7 +195,9 @@ class Twin:
         return operations
 
     def holds(self, comparison: Compare, kvs: Snapshot) -> bool:
-        matches = [kv for k, kv in kvs.items() if wanted(k, comparison.key, comparison.range_end)]
+        matches = [
+            kv for key, kv in kvs.items() if is_in_range(key, comparison.key, comparison.range_end)
+        ]
         if not matches:
             if comparison.target == "VALUE":
                 return False
@@ -187,54 +211,52 @@ class Twin:
         }
         name = field_names[comparison.target]
         operand = getattr(comparison, name)
-        return all(
-            {"EQUAL": a == operand, "NOT_EQUAL": a != operand}.get(
-                comparison.result, a > operand if comparison.result == "GREATER" else a < operand
-            )
-            for a in (getattr(kv, name) for kv in matches)
-        )
+        relation = RELATIONS[comparison.result]
+        return all(relation(getattr(kv, name), operand) for kv in matches)
 
     def lease(self, operation: Any, now: Snapshot, changes: list[Change]) -> Any:
         match operation:
-            case LeaseGrantRequest(ttl, id_):
-                if id_ in self.leases:
+            case LeaseGrantRequest(ttl, lease_id):
+                if lease_id in self.leases:
                     return Failure(Code.FAILED_PRECONDITION, Reason.LEASE_EXISTS)
                 ttl = max(2, ttl)
-                self.leases[id_] = (ttl, self.now_ms + ttl * 1000)
-                return LeaseGrantResponse(id_, ttl)
-            case LeaseRevokeRequest(id_):
-                if self.leases.pop(id_, None) is None:
+                self.leases[lease_id] = (ttl, self.now_ms + ttl * 1000)
+                return LeaseGrantResponse(lease_id, ttl)
+            case LeaseRevokeRequest(lease_id):
+                if self.leases.pop(lease_id, None) is None:
                     return LEASE_NOT_FOUND
-                gone = [kv for _, kv in sorted(now.items()) if kv.lease == id_]
-                for kv in gone:
+                deleted = [kv for _, kv in sorted(now.items()) if kv.lease == lease_id]
+                for kv in deleted:
                     del now[kv.key]
                     changes.append(Change("delete", KeyValue(kv.key, 0, self.revision + 1, 0), kv))
-                return LeaseRevokeResponse(len(gone))
-            case LeaseKeepAliveRequest(id_):
-                if id_ not in self.leases:
-                    return LeaseKeepAliveResponse(id_, 0)
-                ttl = self.leases[id_][0]
-                self.leases[id_] = (ttl, self.now_ms + ttl * 1000)
-                return LeaseKeepAliveResponse(id_, ttl)
-            case LeaseTimeToLiveRequest(id_, keys):
-                if id_ not in self.leases:
-                    return LeaseTimeToLiveResponse(id_, -1)
-                ttl, deadline_ms = self.leases[id_]
-                left = (deadline_ms - self.now_ms) // 1000
-                mine = tuple(k for k, kv in sorted(now.items()) if kv.lease == id_)
-                return LeaseTimeToLiveResponse(id_, left, ttl, mine if keys else ())
+                return LeaseRevokeResponse(len(deleted))
+            case LeaseKeepAliveRequest(lease_id):
+                if lease_id not in self.leases:
+                    return LeaseKeepAliveResponse(lease_id, 0)
+                ttl, _ = self.leases[lease_id]
+                self.leases[lease_id] = (ttl, self.now_ms + ttl * 1000)
+                return LeaseKeepAliveResponse(lease_id, ttl)
+            case LeaseTimeToLiveRequest(lease_id, keys):
+                if lease_id not in self.leases:
+                    return LeaseTimeToLiveResponse(lease_id, -1)
+                ttl, deadline_ms = self.leases[lease_id]
+                remaining_s = (deadline_ms - self.now_ms) // 1000
+                attached = tuple(key for key, kv in sorted(now.items()) if kv.lease == lease_id)
+                return LeaseTimeToLiveResponse(lease_id, remaining_s, ttl, attached if keys else ())
             case LeaseLeasesRequest():
-                order = sorted((deadline, id_) for id_, (_, deadline) in self.leases.items())
-                return LeaseLeasesResponse(tuple(id_ for _, id_ in order))
+                order = sorted(
+                    (deadline, lease_id) for lease_id, (_, deadline) in self.leases.items()
+                )
+                return LeaseLeasesResponse(tuple(lease_id for _, lease_id in order))
         raise AssertionError(f"the twin does not know {operation!r}")
 
     def watch(self, start: int, low: bytes, end: bytes) -> list[Change]:
         """The changes from revision `start` onward, with previous values if they are still kept."""
-        return [
-            change
-            if change.kv.mod_revision > self.compacted
-            else Change(change.kind, change.kv, None)
-            for changes in self.changes[start:]
-            for change in changes
-            if wanted(change.kv.key, low, end)
-        ]
+        events = []
+        for changes in self.changes[start:]:
+            for change in changes:
+                if is_in_range(change.kv.key, low, end):
+                    is_kept = change.kv.mod_revision > self.compacted
+                    prev_kv = change.prev_kv if is_kept else None
+                    events.append(Change(change.kind, change.kv, prev_kv))
+        return events

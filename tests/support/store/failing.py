@@ -97,10 +97,10 @@ def of_member(member: int, operation: Operation) -> Envelope:
 
 def fail_to_put(bug: pytest.MonkeyPatch, key: bytes = b"bad") -> None:
     """A put raises an exception after it has written the key."""
-    proper = Mvcc.put
+    original_put = Mvcc.put
 
     def broken(self: Mvcc, *arguments: Any) -> Any:
-        result = proper(self, *arguments)
+        result = original_put(self, *arguments)
         if self.records.get(b"\x11" + key) is not None:
             raise ValueError("planted")
         return result

@@ -10,11 +10,16 @@ def pass_time(store: KeyStore, now_ms: int) -> None:
     store.advance(now_ms)
     leases = store.leases
     ends = sorted(
-        (one.stamp_ms + one.ttl * 1000, id_, one.ttl, (one.renewal, id_))
-        for id_, one in leases.items()
+        (lease.stamp_ms + lease.ttl * 1000, lease_id, lease) for lease_id, lease in leases.items()
     )
-    expired = tuple(renewal for end_ms, _, _, renewal in ends if end_ms <= now_ms)
-    halfway = tuple(renewal for end_ms, _, ttl, renewal in ends if end_ms - ttl * 500 <= now_ms)
+    expired = []
+    halfway = []
+    for end_ms, lease_id, lease in ends:
+        half_ttl_ms = lease.ttl * 500
+        if end_ms <= now_ms:
+            expired.append((lease.renewal, lease_id))
+        if end_ms - half_ttl_ms <= now_ms:
+            halfway.append((lease.renewal, lease_id))
     if halfway:
         sequence = 1 + sum(voter.sequence for voter in leases.voters().values())
-        leases.vote(b"", LeaseVote(sequence, 1, now_ms, expired, halfway))
+        leases.vote(b"", LeaseVote(sequence, 1, now_ms, tuple(expired), tuple(halfway)))

@@ -49,7 +49,8 @@ class WhoAmI(Machine):
 
 WHO_AM_I = MachineSetting(f"{__name__}:WhoAmI", 1)
 TALLY = MachineSetting(f"{__name__}:Tally", 1)
-BANK_1, BANK_2 = (MachineSetting(f"{__name__}:Bank", version) for version in (1, 2))
+BANK_1 = MachineSetting(f"{__name__}:Bank", 1)
+BANK_2 = MachineSetting(f"{__name__}:Bank", 2)
 
 
 def with_machine(record: EpochRecord, machine: MachineSetting | None) -> EpochRecord:

@@ -24,7 +24,7 @@ from support.store.machines import with_machine
 
 MIB = 1024**2
 SITES = ("paris", "ohio", "tokyo", "perth")
-PREFIXES = (Prefix("shared/", MIB, SITES), *(Prefix(f"{s}/", MIB, (s,)) for s in SITES))
+PREFIXES = (Prefix("shared/", MIB, SITES), *(Prefix(f"{site}/", MIB, (site,)) for site in SITES))
 
 
 def key_of(client: str) -> bytes:
@@ -77,9 +77,9 @@ class SitesStore(Driver):
         self._sequences: Counter[int] = Counter()
 
     def change(self, *arguments: Any, **fields: Any) -> SitesStore:
-        self.store.enter(
-            with_machine(with_sites(self.store.record, *arguments, **fields), self._machine)
-        )
+        """Begin the next epoch. Takes the arguments of `with_sites`."""
+        record = with_sites(self.store.record, *arguments, **fields)
+        self.store.enter(with_machine(record, self._machine))
         return self
 
     def restarted(self) -> Store:
@@ -91,12 +91,14 @@ class SitesStore(Driver):
 
     def try_open(self, name: str) -> Any:
         opening = OpenSession(self.store.applied_index.to_bytes(16, "big"), self.stamp_ms)
-        return results_of(self.one(_envelope(name, EnvelopeBody(0, 0, 0, (opening,)))))[0]
+        request = _envelope(name, EnvelopeBody(0, 0, 0, (opening,)))
+        return results_of(self.one(request))[0]
 
     def request(self, name: str, *operations: Any) -> Envelope:
         if name not in self._sessions:
             self._sessions[name] = self.try_open(name).session
-        self._sequences[session := self._sessions[name]] += 1
+        session = self._sessions[name]
+        self._sequences[session] += 1
         sequence = self._sequences[session]
         return _envelope(name, EnvelopeBody(session, sequence, sequence - 1, operations))
 

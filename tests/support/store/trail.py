@@ -67,18 +67,23 @@ class TrailCheck:
         keys = self._store.key_store.keys
         rows = self.rows[self._checked :]
         start = max(self._revision + 1, keys.head.compacted)
-        before, self._revision, self._checked = self._revision, store.revision, len(self.rows)
-        names = {one.key: one.name for one in store.record.clients}
+        previous_revision = self._revision
+        self._revision = store.revision
+        self._checked = len(self.rows)
+
+        names = {client.key: client.name for client in store.record.clients}
         events = keys.events((start, 0), store.revision + 1)
         for request, change in rows:
-            assert (request.index, request.client) == (store.applied_index, names.get(signer, ""))
+            assert request.index == store.applied_index
+            assert request.client == names.get(signer, "")
             is_event = change.outcome == OK and change.operation in ON_KEYS and change.key
-            if not is_event or before < change.revision < start:
+            if not is_event or previous_revision < change.revision < start:
                 continue
-            seen = list(islice(events, change.count))
-            assert len(seen) == change.count, f"no watch sees {change}"
-            for (revision, _), event in seen:
-                assert (revision, event.deleted) == (change.revision, change.operation != "put")
+            row_events = list(islice(events, change.count))
+            assert len(row_events) == change.count, f"no watch sees {change}"
+            for (revision, _), event in row_events:
+                assert revision == change.revision
+                assert event.deleted == (change.operation != "put")
                 assert change.key <= event.key < (change.range_end or change.key + b"\0")
         assert next(events, None) is None, "the trail lacks an event"
 
@@ -87,10 +92,10 @@ class TrailCheck:
         stored = list(stored_rows(store))
         lost = newest_dropped(store)
         for log in set(map(_log, self.rows + stored)):
-            heard = [row for row in self.rows if _log(row) == log]
+            added = [row for row in self.rows if _log(row) == log]
             kept = [row for row in stored if _log(row) == log]
-            dropped = heard[: len(heard) - len(kept)]
-            assert dropped + kept == heard
+            dropped = added[: len(added) - len(kept)]
+            assert dropped + kept == added
             assert lost.get(log) == (point_of(dropped[-1]) if dropped else None)
 
 
@@ -104,4 +109,5 @@ def _log(row: Row) -> Log:
     if change.operation == "lease_expire":
         owner = change.owner.decode()
         return CHANGES, owner.partition("site:")[2], f"expired:{owner}"
-    return CHANGES if change.outcome == OK else ATTEMPTS, request.site, request.client
+    kind = CHANGES if change.outcome == OK else ATTEMPTS
+    return kind, request.site, request.client

@@ -12,17 +12,18 @@ async def main() -> None:
         print("ready", flush=True)
 
         watch = await client.watch_prefix(b"aio/k")
-        await asyncio.gather(*(client.put(b"aio/k%d" % at, b"%d" % at) for at in range(10)))
-        seen = set()
+        await asyncio.gather(
+            *(client.put(b"aio/k%d" % number, b"%d" % number) for number in range(10))
+        )
+        watched_keys = set()
         async for event in watch:
-            seen.add(event.kv.key)
-            if len(seen) == 10:
+            watched_keys.add(event.kv.key)
+            if len(watched_keys) == 10:
                 break
         await watch.cancel()
         print("ok: a watch sees every write")
-        assert {kv.value for kv in await client.get_prefix(b"aio/k")} == {
-            b"%d" % at for at in range(10)
-        }
+        values = {kv.value for kv in await client.get_prefix(b"aio/k")}
+        assert values == {b"%d" % number for number in range(10)}
         print("ok: a prefix is read")
 
         assert await client.replace(b"aio/k1", b"1", b"one")

@@ -11,22 +11,24 @@ def main() -> None:
     print("ready", flush=True)
 
     events, cancel = client.watch_prefix("py/k")
-    for at in range(10):
-        client.put(f"py/k{at}", str(at))
-    seen = [next(events).key.decode() for _ in range(10)]
+    for number in range(10):
+        client.put(f"py/k{number}", str(number))
+    watched_keys = [next(events).key.decode() for _ in range(10)]
     cancel()
-    assert seen == [f"py/k{at}" for at in range(10)], seen
+    assert watched_keys == [f"py/k{number}" for number in range(10)], watched_keys
     print("ok: a watch sees every write in order")
-    assert [value for value, _ in client.get_prefix("py/k")] == [b"%d" % at for at in range(10)]
+    assert [value for value, _ in client.get_prefix("py/k")] == [
+        b"%d" % number for number in range(10)
+    ]
     print("ok: a prefix is read")
 
     transactions = client.transactions
-    done, _ = client.transaction(
+    succeeded, _ = client.transaction(
         compare=[transactions.value("py/k1") == "1"],
         success=[transactions.put("py/k1", "one")],
         failure=[transactions.delete("py/k1")],
     )
-    assert done
+    assert succeeded
     assert not client.replace("py/k1", "1", "two")
     assert client.get("py/k1")[0] == b"one"
     print("ok: transactions compare and write")
