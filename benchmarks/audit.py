@@ -74,7 +74,7 @@ def run(*words: str) -> Run:
 
 def measure(name: str, *words: str) -> Run:
     """Print the median of three runs."""
-    median = sorted(run(*words) for _ in range(3))[1]
+    _, median, _ = sorted(run(*words) for _ in range(3))
     print(f"| {name} | {median.seconds:.1f} s | {median.memory_mib:.0f} MiB |", flush=True)
     return median
 
@@ -93,7 +93,7 @@ def meets_marks(rows: int, *source: str) -> bool:
         week.seconds <= QUESTION_S_MAX
         and verify.seconds <= VERIFY_S_MAX
         and year.seconds <= DOUBLING_MAX * half.seconds
-        and max(done.memory_mib for done in (week, year, verify)) <= MEMORY_MIB_MAX
+        and max(result.memory_mib for result in (week, year, verify)) <= MEMORY_MIB_MAX
     )
 
 

@@ -71,7 +71,7 @@ class Session:
     def read(cls, path: Path) -> Session:
         trace = json.loads(gzip.decompress(path.read_bytes()))
         if "txns" in trace:
-            steps = [(one["agent"], one["parents"], one["patches"]) for one in trace["txns"]]
+            steps = [(txn["agent"], txn["parents"], txn["patches"]) for txn in trace["txns"]]
         else:
             steps = [(0, [], [patch]) for patch in trace["patches"]]
         return cls(path.name.removesuffix(".json.gz"), steps, trace["end_content"])
@@ -80,27 +80,30 @@ class Session:
     def has_one_author(self) -> bool:
         return not any(author for author, _, _ in self.steps)
 
-    def replay(self, new: Callable[[int], Any]) -> Any:
+    def replay(self, new_copy: Callable[[int], Any]) -> Any:
         """Replay on one copy for each author. Returns a copy that has all edits."""
-        copies = [new(author) for author in range(1 + max(step[0] for step in self.steps))]
+        authors = 1 + max(author for author, _, _ in self.steps)
+        copies = [new_copy(author) for author in range(authors)]
         known: list[set[int]] = [set() for _ in copies]
         updates = []
 
-        def bring(author: int, stack: list[int]) -> None:
+        def catch_up(author: int, stack: list[int]) -> None:
             missing = []
             while stack:
-                if (number := stack.pop()) not in known[author]:
+                number = stack.pop()
+                if number not in known[author]:
                     known[author].add(number)
                     missing.append(number)
-                    stack += self.steps[number][1]
+                    _, parents, _ = self.steps[number]
+                    stack += parents
             for number in sorted(missing):
                 copies[author].receive(updates[number])
 
         for number, (author, parents, patches) in enumerate(self.steps):
-            bring(author, list(parents))
+            catch_up(author, list(parents))
             updates.append(copies[author].edit(patches))
             known[author].add(number)
-        bring(0, list(range(len(updates))))
+        catch_up(0, list(range(len(updates))))
         assert copies[0].text() == self.text, f"{self.name} ends with another text"
         return copies[0]
 
@@ -145,7 +148,8 @@ class PycrdtCopy:
     def __init__(self, author: int = 0) -> None:
         # Ids decide the order of concurrent inserts. These are as long as pycrdt's random ones.
         self.document: Any = pycrdt.Doc(client_id=2**52 + author)
-        self.document["text"] = self._text = pycrdt.Text()
+        self._text = pycrdt.Text()
+        self.document["text"] = self._text
         self._update = b""
         self._is_ascii = True
         self.document.observe(lambda event: setattr(self, "_update", event.update))
@@ -209,6 +213,7 @@ def new_client(genesis: EpochRecord, key: Ed25519Signer, name: str, text: str) -
             assert doc.view() == {"text": text}, f"{name} shows another text"
             open_s = time.perf_counter() - began_s
             open_cpu_s = time.process_time() - began_cpu_s
+
         stored = doc.document.dump()
         copy = DwcpCopy(name, 0)
         began_s = time.perf_counter()
@@ -234,30 +239,33 @@ async def in_new_process(work: Callable[..., T], *arguments: Any) -> T:
         return await asyncio.wrap_future(pool.submit(work, *arguments))
 
 
-async def install(here: Cluster, session: Session) -> None:
+async def install(running: Cluster, session: Session) -> None:
     """Give the members a session's image, and let them agree on it."""
     heads, image = await in_new_process(compacted, session)
-    async with here.client(0) as client:
+    async with running.client(0) as client:
         await client.execute(DocumentCreateRequest(session.name))
-    stores = [thread.member.store for thread in here.documents().values()]
-    await until(lambda: all(one.find(session.name).incarnation for one in stores), what="created")
+    stores = [thread.member.store for thread in running.documents().values()]
+    await until(
+        lambda: all(store.find(session.name).incarnation for store in stores), what="created"
+    )
     incarnation = stores[0].find(session.name).incarnation
     frontier = Frontier(heads, image_digest(image), incarnation=incarnation)
-    members = [replica.running for replica in here.tasks.running.values() if replica.running]
+    members = [replica.running for replica in running.tasks.running.values() if replica.running]
     for member in members:
         adopt = partial(member.documents.member.adopt, {session.name: image})
         await member.documents._run_in_turn("benchmark", adopt)
         member.documents.frontier_voter.send_vote(session.name, frontier)
-    await until(
-        lambda: all((session.name, frontier) in m.store.key_store.frontiers.all() for m in members),
-        what="the members agree",
-        timeout_s=WAIT_S,
-    )
+
+    def have_agreed() -> bool:
+        frontiers = (member.store.key_store.frontiers.all() for member in members)
+        return all((session.name, frontier) in agreed for agreed in frontiers)
+
+    await until(have_agreed, what="the members agree", timeout_s=WAIT_S)
 
 
-async def send(here: Cluster, name: str, steps: list[list[Any]]) -> None:
+async def send(running: Cluster, name: str, steps: list[list[Any]]) -> None:
     """Send each step's patches as an edit, and wait until the members have compacted enough."""
-    async with here.client(0) as client:
+    async with running.client(0) as client:
         doc = client.doc(name)
         await doc.synced(WAIT_S * 1000)
         for number, patches in enumerate(steps, 1):
@@ -265,29 +273,30 @@ async def send(here: Cluster, name: str, steps: list[list[Any]]) -> None:
                 patch(edit, patches)
             if number % 100 == 0 or number == len(steps):
                 await doc.safe(WAIT_S * 1000)
-        stores = [thread.member.store for thread in here.documents().values()]
-        await until(
-            lambda: all(
-                one.heads == doc.heads and one.operations_bytes < IDLE_WORTH_BYTES
-                for one in (store.find(name) for store in stores)
-            ),
-            what="the members compact",
-            timeout_s=WAIT_S,
-        )
+        stores = [thread.member.store for thread in running.documents().values()]
+
+        def have_compacted() -> bool:
+            copies = (store.find(name) for store in stores)
+            return all(
+                copy.heads == doc.heads and copy.operations_bytes < IDLE_WORTH_BYTES
+                for copy in copies
+            )
+
+        await until(have_compacted, what="the members compact", timeout_s=WAIT_S)
 
 
-async def measure(here: Cluster, session: Session, rounds: int, *, live: bool) -> dict[str, Any]:
+async def measure(running: Cluster, session: Session, rounds: int, *, live: bool) -> dict[str, Any]:
     """One session's figures, as medians."""
     name = session.name
     text = session.text
     state = await in_new_process(pycrdt_state, session)
     if live:
-        await send(here, name, [patches for _, _, patches in session.steps])
+        await send(running, name, [patches for _, _, patches in session.steps])
     else:
-        await install(here, session)
-    client = partial(in_new_process, new_client, here.genesis, here.keys[1], name)
+        await install(running, session)
+    client = partial(in_new_process, new_client, running.genesis, running.keys[1], name)
     runs = [await client(text) | {"pycrdt_load_s": pycrdt_load_s(state)} for _ in range(rounds)]
-    await send(here, name, [[(0, 0, "x")]] * LATER_EDITS)
+    await send(running, name, [[(0, 0, "x")]] * LATER_EDITS)
     for run in runs:
         later = await client("x" * LATER_EDITS + text)
         run |= {f"later_{key}": later[key] for key in ("size_bytes", "open_s", "open_cpu_s")}
@@ -298,10 +307,10 @@ async def measure(here: Cluster, session: Session, rounds: int, *, live: bool) -
 async def measure_all(paths: list[Path], rounds: int, *, live: bool) -> list[dict[str, Any]]:
     rows = []
     with TemporaryDirectory() as directory:
-        async with cluster(Path(directory)) as here:
+        async with cluster(Path(directory)) as running:
             for session in map(Session.read, paths):
                 if not live or session.has_one_author:
-                    rows.append(await measure(here, session, rounds, live=live))
+                    rows.append(await measure(running, session, rounds, live=live))
                     click.echo(json.dumps(rows[-1]), err=True)
     return rows
 
@@ -329,7 +338,8 @@ def table(rows: list[dict[str, Any]]) -> str:
     for row in rows:
         numbers = [row["edits"], row["size_bytes"] / 1000, row["pycrdt_bytes"] / 1000]
         numbers += [row[key] * 1000 for key in times]
-        lines.append(f"| {row['session']} | {' | '.join(f'{one:,.0f}' for one in numbers)} |")
+        cells = " | ".join(f"{number:,.0f}" for number in numbers)
+        lines.append(f"| {row['session']} | {cells} |")
     return "\n".join(lines)
 
 
@@ -344,10 +354,12 @@ def plot(rows: list[dict[str, Any]]) -> str:
         ),
         '<rect width="100%" height="100%" fill="white"/>',
     ]
-    for at, row in enumerate(rows):
-        lines.append(f'<text x="190" y="{34 + 44 * at}" text-anchor="end">{row["session"]}</text>')
+    for number, row in enumerate(rows):
+        lines.append(
+            f'<text x="190" y="{34 + 44 * number}" text-anchor="end">{row["session"]}</text>'
+        )
         for offset, (name, key, colour) in enumerate(bars):
-            y = 14 + 44 * at + 17 * offset
+            y = 14 + 44 * number + 17 * offset
             width = round(row[key] * scale)
             lines += [
                 f'<rect x="200" y="{y}" width="{width}" height="15" fill="{colour}"/>',
@@ -363,7 +375,8 @@ def write_page(rows: list[dict[str, Any]], load: int) -> None:
     if load > cores:
         note += f" The machine was overloaded (load average {load}), so an idle one is faster."
     before, _, rest = PAGE.read_text().partition(BEGIN)
-    PAGE.write_text(f"{before}{BEGIN}\n{table(rows)}\n\n{note}\n{END}{rest.partition(END)[2]}")
+    _, _, after = rest.partition(END)
+    PAGE.write_text(f"{before}{BEGIN}\n{table(rows)}\n\n{note}\n{END}{after}")
     PAGE.with_suffix(".svg").write_text(plot(rows))
 
 

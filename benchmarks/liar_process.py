@@ -26,7 +26,7 @@ class RealTime:
         asyncio.get_running_loop().call_later(delay_ms / 1000, action, *args)
 
 
-def possess(member: Any, strategy: str) -> None:
+def insert_liar(member: Any, strategy: str) -> None:
     """Insert a liar between a running member's engine and its connections."""
     liar = GOALS[strategy].liar(Context(member.genesis, member.me, member.signer, Random(0)))
     send = member.send
@@ -34,7 +34,7 @@ def possess(member: Any, strategy: str) -> None:
     admit = member.admission.admit
     entered = member._entered
 
-    def say(out: Outbound) -> None:
+    def send_as_liar(out: Outbound) -> None:
         send([out])
 
     def enter(event: Any) -> None:
@@ -42,7 +42,7 @@ def possess(member: Any, strategy: str) -> None:
         liar.enter(member.record)
 
     liar.attach_engine(member.engine.core)
-    liar.join(say, member.engine.inbox.put, RealTime())  # type: ignore[arg-type]
+    liar.join(send_as_liar, member.engine.inbox.put, RealTime())  # type: ignore[arg-type]
     member.send = lambda outbound: send(liar.send(outbound))
     member._entered = enter
     member.intake.receive = lambda sender, message, size_bytes: (
@@ -52,7 +52,8 @@ def possess(member: Any, strategy: str) -> None:
         admit(envelope, *more, **named) if liar.accepts_request(envelope) else None
     )
     if not liar.sends_replies():
-        member.admission.replies.deliver = member.admission.replies.deliver_shared = lambda *_: None
+        member.admission.replies.deliver = lambda *_: None
+        member.admission.replies.deliver_shared = lambda *_: None
 
 
 def run(strategy: str, arguments: list[str]) -> int:
@@ -60,7 +61,7 @@ def run(strategy: str, arguments: list[str]) -> int:
     start_parts = RunningReplica.start_parts
 
     def lying(member: RunningReplica, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
-        possess(member, strategy)
+        insert_liar(member, strategy)
         return start_parts(member, group)
 
     RunningReplica.start_parts = lying  # type: ignore[method-assign,assignment]

@@ -69,7 +69,8 @@ async def write(client: Client, seconds: float) -> tuple[int, float]:
     while (began_s := time.monotonic()) < end_s:
         with suppress(errors.DWCPError):
             await client.put("key", "value", timeout_ms=int(2000 * WAIT_S_MAX))
-            writes += time.monotonic() <= end_s
+            if time.monotonic() <= end_s:
+                writes += 1
         longest_s = max(longest_s, time.monotonic() - began_s)
     return writes, longest_s
 
@@ -80,8 +81,9 @@ async def measure(folder: Path, protocol: Protocol, strategy: str, seconds: floa
         places = cluster.places
         if strategy != DOWN:
             number = 0 if GOALS[strategy].leads else 3
-            places[number] = liar = LyingPlace(**vars(places[number]))
+            liar = LyingPlace(**vars(places[number]))
             liar.strategy = strategy
+            places[number] = liar
         cluster.start_all()
         async with Http() as http:
             for place in places:
@@ -90,6 +92,7 @@ async def measure(folder: Path, protocol: Protocol, strategy: str, seconds: floa
             operator.protocol = protocol
             operator.modes = ModePolicy(first="Internet" if protocol == "pbft" else "Datacenter")
             genesis = await operator.bootstrap(places, Settings())
+
             before = await http.status(places[1])
             if before["primary"] != places[0].name:
                 return None
@@ -98,7 +101,7 @@ async def measure(folder: Path, protocol: Protocol, strategy: str, seconds: floa
             async with Client.connect(genesis.record, cluster.client) as client:
                 writes, longest_s = await write(client, seconds)
             after = await http.status(places[1])
-    kept = (after["epoch"], after["primary"]) == (before["epoch"], before["primary"])
+    kept = after["epoch"] == before["epoch"] and after["primary"] == before["primary"]
     return Cell(writes, longest_s, "kept" if kept else "replaced")
 
 
@@ -106,7 +109,8 @@ def run(protocol: Protocol, strategy: str, seconds: float) -> Cell:
     """Measure one cell in a temporary folder."""
     for _ in range(STARTS_MAX):
         with tempfile.TemporaryDirectory() as folder:
-            if cell := asyncio.run(measure(Path(folder), protocol, strategy, seconds)):
+            cell = asyncio.run(measure(Path(folder), protocol, strategy, seconds))
+            if cell:
                 return cell
     raise SystemExit("the first member keeps losing the lead at the start: use an idle machine")
 
@@ -121,6 +125,7 @@ def main() -> int:
     parser.add_argument("--strategies", nargs="+", choices=list(GOALS), default=list(GOALS))
     parser.add_argument("--write", action="store_true", help=f"update {PAGE.name}")
     options = parser.parse_args()
+
     rows = [
         "| protocol | member | writes | share | longest wait | first leader |",
         "|---|---|---:|---:|---:|---|",
@@ -139,6 +144,7 @@ def main() -> int:
                 f"{cell.longest_s:.2f} s | {cell.end} |"
             )
             print(rows[-1], "" if is_met else "missed", flush=True)
+
     if options.write:
         git = ["git", "-C", str(ROOT), "rev-parse", "--short", "HEAD"]
         commit = subprocess.run(git, check=True, capture_output=True, text=True).stdout.strip()

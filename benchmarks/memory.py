@@ -32,7 +32,7 @@ from support.replica.harness import Http, Operator, Processes
 
 KEYS = 10_000
 VALUE = bytes(256)
-TOGETHER = 64
+PUTS_PER_REQUEST = 64
 COMPACT_EVERY = 50_000
 SAMPLES = 20
 MIB = 1024 * 1024
@@ -73,20 +73,22 @@ class Writers:
         self.compacted = 0
 
     async def write(self, number: int) -> None:
-        at = number
+        first = number
         while self.left > 0:
-            self.left -= TOGETHER
-            puts = [PutRequest(b"k%06d" % ((at + n) % KEYS), VALUE) for n in range(TOGETHER)]
-            at += 7919
+            self.left -= PUTS_PER_REQUEST
+            puts = [
+                PutRequest(b"k%06d" % ((first + n) % KEYS), VALUE) for n in range(PUTS_PER_REQUEST)
+            ]
+            first += 7919
             answer = await self.client.execute(*puts, timeout_ms=120_000)
             assert not any(isinstance(result, Failure) for result in answer.results)
-            self.done += TOGETHER
+            self.done += PUTS_PER_REQUEST
             if answer.header.revision - self.compacted >= COMPACT_EVERY:
                 self.compacted = answer.header.revision
                 await self.client.compact(self.compacted - KEYS, timeout_ms=120_000)
 
 
-def sample(processes: Processes, done: int, since_s: float) -> Sample:
+def take_sample(processes: Processes, done: int, since_s: float) -> Sample:
     return Sample(
         done,
         time.monotonic() - since_s,
@@ -108,34 +110,36 @@ async def measure(processes: Processes, operations: int, tasks: int) -> list[Sam
         since_s = time.monotonic()
         work = [asyncio.create_task(writers.write(n)) for n in range(tasks)]
         for step in range(1, SAMPLES + 1):
-            while writers.done < operations * step // SAMPLES and not all(t.done() for t in work):
+            while writers.done < operations * step // SAMPLES and not all(
+                task.done() for task in work
+            ):
                 await asyncio.sleep(0.2)
-            samples.append(sample(processes, writers.done, since_s))
+            samples.append(take_sample(processes, writers.done, since_s))
             print(line(samples[-1]), flush=True)
         await asyncio.gather(*work)
     return samples
 
 
-def line(one: Sample) -> str:
-    spans = ((one.anonymous, one.log, one.state),)
-    cells = [f"{low / MIB:.0f} to {high / MIB:.0f}" for span in spans for low, high in span]
-    return f"| {one.operations:,} | {one.seconds:.0f} | {' | '.join(cells)} |"
+def line(sample: Sample) -> str:
+    spans = (sample.anonymous, sample.log, sample.state)
+    cells = [f"{low / MIB:.0f} to {high / MIB:.0f}" for low, high in spans]
+    return f"| {sample.operations:,} | {sample.seconds:.0f} | {' | '.join(cells)} |"
 
 
 def growth(samples: list[Sample]) -> float:
     """The ratio of the peak memory in the last quarter to that in the second quarter."""
     quarter = len(samples) // 4
-    early = max(one.anonymous[1] for one in samples[quarter : 2 * quarter])
-    return max(one.anonymous[1] for one in samples[-quarter:]) / early
+    peaks = [max(sample.anonymous) for sample in samples]
+    return max(peaks[-quarter:]) / max(peaks[quarter : 2 * quarter])
 
 
 def page(samples: list[Sample], commit: str) -> str:
     total = samples[-1]
     about = (
-        f"{total.operations:,} puts of {len(VALUE)} bytes on {KEYS:,} keys, {TOGETHER} in an "
-        f"envelope, four replica processes and the client on one machine with {os.cpu_count()} "
-        f"cores, in {total.seconds:.0f} s, at commit {commit}. The largest memory in the last "
-        f"quarter was {growth(samples):.2f} times that in the second."
+        f"{total.operations:,} puts of {len(VALUE)} bytes on {KEYS:,} keys, {PUTS_PER_REQUEST} in "
+        "an envelope, four replica processes and the client on one machine with "
+        f"{os.cpu_count()} cores, in {total.seconds:.0f} s, at commit {commit}. The largest memory "
+        f"in the last quarter was {growth(samples):.2f} times that in the second."
     )
     head = "| operations | seconds | anonymous memory, MiB | log, MiB | state, MiB |"
     return "\n".join([about, "", head, "|---|---|---|---|---|", *map(line, samples)])

@@ -66,7 +66,7 @@ class Control:
             assert answer.status == 200, reply
             return reply
 
-    async def follows(self) -> None:
+    async def wait_until_following(self) -> None:
         """Wait until the follower has all keys."""
         async with asyncio.timeout(READY_S):
             while True:
@@ -89,7 +89,7 @@ async def steps(control: Control, load: Load, dwcp: Dwcp, seconds: float) -> lis
         took_ms = 1000 * (time.monotonic() - began_s)
         await asyncio.sleep(seconds)
         pause_ms = 0 if "reads" in path else answer["pause_ms"]
-        await control.follows()
+        await control.wait_until_following()
         lines.append(Line(name, took_ms, pause_ms, load.worst_ms()))
         print(lines[-1].text(), flush=True)
 
@@ -112,11 +112,11 @@ async def steps(control: Control, load: Load, dwcp: Dwcp, seconds: float) -> lis
     return lines
 
 
-async def run(options: argparse.Namespace, place: Path) -> str:
-    """Measure, and return the page's part."""
-    dwcp = Dwcp(place / "dwcp", "raft", "Crash", members=3)
+async def run(options: argparse.Namespace, root: Path) -> str:
+    """Measure, and return the results as Markdown."""
+    dwcp = Dwcp(root / "dwcp", "raft", "Crash", members=3)
     try:
-        async with etcd_server(place) as etcd, aiohttp.ClientSession() as http:
+        async with etcd_server(root) as etcd, aiohttp.ClientSession() as http:
             channel = GrpcChannel([etcd.url])
             pairs = ((f"key/{n:07}", VALUE) for n in range(options.keys))
             await write(RemoteStore("etcd", channel), pairs)
@@ -125,7 +125,7 @@ async def run(options: argparse.Namespace, place: Path) -> str:
             began_s = time.monotonic()
             address, url = dwcp.start_migration(etcd.url)
             control = Control(http, url)
-            await control.follows()
+            await control.wait_until_following()
             copied_s = time.monotonic() - began_s
             print(f"copied {options.keys:,} keys in {copied_s:.1f} s", flush=True)
             load = Load(address, options.rate, options.keys // 2, READS_PER_S)

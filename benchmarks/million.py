@@ -34,7 +34,7 @@ from dwcp_sim.page import rewritten
 from support.replica.harness import Http, Operator, Place, Processes
 
 FEW = 10_000
-TOGETHER = 64
+PUTS_PER_REQUEST = 64
 TASKS = 16
 PUTS = 200_000
 """Enough for several checkpoints, so that every run includes their cost."""
@@ -50,12 +50,17 @@ def key(number: int) -> bytes:
 
 async def put_all(client: Client, numbers: Sequence[int], tasks: int) -> float:
     """Put these keys, and return the seconds that it took."""
-    left = iter([numbers[i : i + TOGETHER] for i in range(0, len(numbers), TOGETHER)])
+    batches = iter(
+        [
+            numbers[start : start + PUTS_PER_REQUEST]
+            for start in range(0, len(numbers), PUTS_PER_REQUEST)
+        ]
+    )
     dice = random.Random(1)
 
     async def work() -> None:
-        for part in left:
-            puts = [PutRequest(key(number), dice.randbytes(256)) for number in part]
+        for batch in batches:
+            puts = [PutRequest(key(number), dice.randbytes(256)) for number in batch]
             answer = await client.execute(*puts, timeout_ms=120_000)
             assert not any(isinstance(result, Failure) for result in answer.results)
 
@@ -72,7 +77,7 @@ async def cost_us(processes: Processes, client: Client, numbers: Sequence[int]) 
 
 
 def cpu_s(processes: Processes) -> float:
-    times = [psutil.Process(p.pid).cpu_times() for p in processes._running.values()]
+    times = [psutil.Process(process.pid).cpu_times() for process in processes._running.values()]
     return sum(used.user + used.system for used in times)
 
 
@@ -128,26 +133,30 @@ async def measure(
         operator = Operator(http, [processes.client])
         settings = Settings(checkpoint_interval=100, request_timeout_ms=10_000)
         genesis = await operator.bootstrap(processes.places, settings)
-    seen: list[tuple[str, str]] = []
+    figures: list[tuple[str, str]] = []
     dice = random.Random(2)
 
     def note(name: str, value: str) -> None:
-        seen.append((name, value))
+        figures.append((name, value))
         print(f"{name}: {value}", flush=True)
 
     async with Client.connect(genesis, processes.client) as client:
         await put_all(client, range(FEW), TASKS)
         few_us = await cost_us(processes, client, [dice.randrange(FEW) for _ in range(PUTS)])
         note(COST.format(FEW), f"{few_us:.0f}")
+
         filled_s = await put_all(client, range(FEW, keys), TASKS)
         note(f"puts per second on the way to {keys:,} keys", f"{(keys - FEW) / filled_s:,.0f}")
         many_us = await cost_us(processes, client, [dice.randrange(keys) for _ in range(PUTS)])
         note(COST.format(keys), f"{many_us:.0f}")
         note("ratio of the two", f"{many_us / few_us:.2f}")
-        note("MiB of anonymous memory after the puts, at most", f"{memory(processes)[0]:,.0f}")
+        anonymous, _ = memory(processes)
+        note("MiB of anonymous memory after the puts, at most", f"{anonymous:,.0f}")
+
         count, range_s = await range_all(client)
         assert count == keys, f"{count} keys were found"
         note(f"s to read all keys, {PAGE:,} in a page", f"{range_s:.1f}")
+
         began_s = time.monotonic()
         status = await client.range(b"million/", count_only=True, timeout_ms=120_000)
         await client.compact(status.header.revision, timeout_ms=120_000)
@@ -155,12 +164,15 @@ async def measure(
         anonymous, resident = memory(processes)
         note("MiB of anonymous memory after reading all keys, at most", f"{anonymous:,.0f}")
         note("MiB of resident memory, with the state's file, at most", f"{resident:,.0f}")
+
         ready_s = await restart(processes, processes.places[3])
         note("s from SIGKILL until the replica is ready again", f"{ready_s:.1f}")
-    return seen, [TargetResult(f"MiB of a replica with {keys:,} keys", anonymous, "at most", 400)]
+    return figures, [
+        TargetResult(f"MiB of a replica with {keys:,} keys", anonymous, "at most", 400)
+    ]
 
 
-def page(seen: list[tuple[str, str]], keys: int) -> str:
+def page(figures: list[tuple[str, str]], keys: int) -> str:
     commit = subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=True
     ).stdout.strip()
@@ -169,9 +181,8 @@ def page(seen: list[tuple[str, str]], keys: int) -> str:
         f"with {os.cpu_count()} cores, at commit {commit} (`python benchmarks/million.py --keys "
         f"{keys} --write docs/reference/memory.md`)."
     )
-    return "\n".join(
-        [about, "", "| what | measured |", "|---|---|", *(f"| {n} | {v} |" for n, v in seen)]
-    )
+    rows = [f"| {name} | {value} |" for name, value in figures]
+    return "\n".join([about, "", "| what | measured |", "|---|---|", *rows])
 
 
 def main() -> None:
@@ -181,11 +192,11 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory, Processes(Path(directory)) as processes:
         processes.start_all()
-        seen, targets = asyncio.run(measure(processes, options.keys))
+        figures, targets = asyncio.run(measure(processes, options.keys))
     if options.write is not None:
         text = options.write.read_text()
-        options.write.write_text(rewritten(text, "million", page(seen, options.keys)))
-        save("million", targets, figures=seen)
+        options.write.write_text(rewritten(text, "million", page(figures, options.keys)))
+        save("million", targets, figures=figures)
 
 
 if __name__ == "__main__":

@@ -102,18 +102,21 @@ class Signer:
         return await scale.answer(member, request)
 
     async def _find(self, address: str) -> scale.Member | None:
-        if (pod := self._pods.get(address)) is None:
+        pod = self._pods.get(address)
+        if pod is None:
             return None
-        secrets = [v["secret"] for v in pod["spec"]["volumes"] if "secret" in v]
-        where = pod["metadata"]["namespace"]
-        held = await self._api.get(SECRET, where, secrets[0]["secretName"]) if secrets else None
-        if held is None:
+        secrets = [volume["secret"] for volume in pod["spec"]["volumes"] if "secret" in volume]
+        namespace = pod["metadata"]["namespace"]
+        secret = (
+            await self._api.get(SECRET, namespace, secrets[0]["secretName"]) if secrets else None
+        )
+        if secret is None:
             return None
-        member = scale.Member(pod["metadata"]["name"], base64.b64decode(held["data"]["token"]))
+        member = scale.Member(pod["metadata"]["name"], base64.b64decode(secret["data"]["token"]))
         return self._members.setdefault(address, member)
 
 
-async def be_signer() -> None:
+async def run_signer() -> None:
     async with await KubeApi.connect() as api:
         signer = Signer(api)
         app = web.Application()
@@ -130,7 +133,7 @@ async def be_signer() -> None:
 
 
 def node() -> dict[str, Any]:
-    room = {"cpu": "4k", "memory": "4Ti", "pods": "5k"}
+    capacity = {"cpu": "4k", "memory": "4Ti", "pods": "5k"}
     return {
         "apiVersion": "v1",
         "kind": "Node",
@@ -140,7 +143,7 @@ def node() -> dict[str, Any]:
             "annotations": {"kwok.x-k8s.io/node": "fake"},
         },
         "spec": {"podCIDR": NETWORK, "podCIDRs": [NETWORK]},
-        "status": {"capacity": room, "allocatable": room},
+        "status": {"capacity": capacity, "allocatable": capacity},
     }
 
 
@@ -195,7 +198,7 @@ async def prepare(api: KubeApi, clusters: int) -> None:
 
 @contextmanager
 def process(*words: str, ready: bool = False) -> Iterator[None]:
-    """Run a process during the block. Unless it is quiet, it prints "up" when it is ready."""
+    """Run a process during the block. With `ready`, first wait until it prints "up"."""
     streams = {"stdout": subprocess.PIPE} if ready else {"stderr": subprocess.DEVNULL}
     started = subprocess.Popen(words, **streams)
     try:
@@ -218,40 +221,38 @@ async def measure(clusters: int, seconds: float) -> dict[str, float]:
     reconciler.RequestCheck = scale.PassingCheck
     memo = kopf.Memo()
     stop = asyncio.Event()
-    async with await KubeApi.connect() as other:
-        await prepare(other, clusters)
+    async with await KubeApi.connect() as api:
+        await prepare(api, clusters)
         running = asyncio.create_task(kopf.operator(clusterwide=True, memo=memo, stop_flag=stop))
         try:
-            return await observe(other, memo, clusters, seconds)
+            return await observe(api, memo, clusters, seconds)
         finally:
             stop.set()
             await running
 
 
-async def observe(
-    other: KubeApi, memo: kopf.Memo, clusters: int, seconds: float
-) -> dict[str, float]:
-    began = time.monotonic()
-    while (there := await scale.available(other)) < clusters:
-        assert time.monotonic() - began < PATIENCE_S, f"{there} of {clusters} are available"
+async def observe(api: KubeApi, memo: kopf.Memo, clusters: int, seconds: float) -> dict[str, float]:
+    began_s = time.monotonic()
+    while (available := await scale.available(api)) < clusters:
+        assert time.monotonic() - began_s < PATIENCE_S, f"{available} of {clusters} are available"
         await asyncio.sleep(2)
-    made_s = time.monotonic() - began
+    available_s = time.monotonic() - began_s
     await asyncio.sleep(15)  # wait until the initial burst of rounds is over
     metrics = memo.operator.metrics
-    me = psutil.Process()
+    own_process = psutil.Process()
     metrics.rounds.clear()
-    before = Counted.requests
-    cpu_s = sum(me.cpu_times()[:2])
+    requests_before = Counted.requests
+    cpu_s = sum(own_process.cpu_times()[:2])
     await asyncio.sleep(seconds)
-    asked = Counted.requests - before
-    used_s = sum(me.cpu_times()[:2]) - cpu_s
+    requests = Counted.requests - requests_before
+    used_s = sum(own_process.cpu_times()[:2]) - cpu_s
     return {
         "clusters": clusters,
-        "available_s": round(made_s, 1),
+        "available_s": round(available_s, 1),
         "p50_s": scale.quantile(metrics, 0.5),
         "p99_s": scale.quantile(metrics, 0.99),
-        "requests_per_cluster_minute": round(asked / clusters / seconds * 60, 1),
-        "memory_mib": round(me.memory_info().rss / scale.MIB, 1),
+        "requests_per_cluster_minute": round(requests / clusters / seconds * 60, 1),
+        "memory_mib": round(own_process.memory_info().rss / scale.MIB, 1),
         "cpu_share": round(used_s / seconds, 2),
     }
 
@@ -293,7 +294,7 @@ def main() -> None:
     parser.add_argument("--signer", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.signer:
-        asyncio.run(be_signer())
+        asyncio.run(run_signer())
         return
     if options.kwok is None:
         sys.exit(in_sandbox(sys.argv[1:]))

@@ -72,8 +72,8 @@ class Member:
 
     def identity(self) -> bytes:
         certificate = hashlib.sha256(self.name.encode()).digest()
-        shown = Identity.signed(self.name, certificate, self._signer, self._token)
-        return msgspec.json.encode(shown)
+        identity = Identity.signed(self.name, certificate, self._signer, self._token)
+        return msgspec.json.encode(identity)
 
     def offered(self, body: bytes) -> bytes:
         offer = msgspec.msgpack.decode(body, type=SignedGenesis)
@@ -150,13 +150,15 @@ class World:
         self.requests += 1
         parts = request.path.split("/")
         if "namespaces" not in parts:
-            pods = [
-                o for s in self._servers.values() for k, o in s.objects.items() if k[0] == parts[-1]
-            ]
-            return web.json_response({"kind": "List", "items": pods})
+            items = []
+            for server in self._servers.values():
+                items += [
+                    body for (plural, _, _), body in server.objects.items() if plural == parts[-1]
+                ]
+            return web.json_response({"kind": "List", "items": items})
         # one fake API server per namespace, because listing scans all objects
-        where = parts[parts.index("namespaces") + 1]
-        server = self._servers.setdefault(where, ApiServer())
+        namespace = parts[parts.index("namespaces") + 1]
+        server = self._servers.setdefault(namespace, ApiServer())
         answer = await server.handle(request)
         if request.method == "POST" and request.path.endswith("/pods"):
             for (kind, _, _), pod in list(server.objects.items()):
@@ -168,10 +170,14 @@ class World:
         number = next(self._addresses)
         address = f"127.{1 + number // 62500}.{number // 250 % 250}.{number % 250 + 1}"
         name = pod["metadata"]["name"]
-        where = pod["metadata"]["namespace"]
-        (secret,) = (v["secret"]["secretName"] for v in pod["spec"]["volumes"] if "secret" in v)
-        held = server.objects["secrets", where, secret]["data"]["token"]
-        self._members[address] = Member(name, base64.b64decode(held))
+        namespace = pod["metadata"]["namespace"]
+        (secret,) = (
+            volume["secret"]["secretName"]
+            for volume in pod["spec"]["volumes"]
+            if "secret" in volume
+        )
+        token = server.objects["secrets", namespace, secret]["data"]["token"]
+        self._members[address] = Member(name, base64.b64decode(token))
         ready = {"type": "Ready", "status": "True", "lastTransitionTime": now()}
         pod["status"] = {"phase": "Running", "podIP": address, "conditions": [ready]}
 
@@ -181,7 +187,7 @@ class World:
         return await answer(member, request)
 
 
-async def be_world() -> None:
+async def run_world() -> None:
     world = World()
     for handler, host, port, tls in (
         (world.api, "127.0.0.1", API_PORT, None),
@@ -235,10 +241,10 @@ def quantile(metrics: OperatorMetrics, share: float) -> float:
     for metric in metrics.rounds.collect():
         for sample in metric.samples:
             if sample.name.endswith("_bucket"):
-                at = float(sample.labels["le"])
-                buckets[at] = buckets.get(at, 0.0) + sample.value
+                bound_s = float(sample.labels["le"])
+                buckets[bound_s] = buckets.get(bound_s, 0.0) + sample.value
     total = max(buckets.values())
-    return min(at for at, count in sorted(buckets.items()) if count >= share * total)
+    return min(bound_s for bound_s, count in sorted(buckets.items()) if count >= share * total)
 
 
 async def measure(clusters: int, seconds: float) -> dict[str, float]:
@@ -261,7 +267,7 @@ async def measure(clusters: int, seconds: float) -> dict[str, float]:
 
         for number in range(clusters):
             await api.create(resource(number))
-        began = time.monotonic()
+        began_s = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
             loops = Loops(metrics)
             for number in range(clusters):
@@ -269,12 +275,12 @@ async def measure(clusters: int, seconds: float) -> dict[str, float]:
                 tasks.create_task(loops.run(name, make(name.namespace, name.name)))
             while await available(api) < clusters:
                 await asyncio.sleep(1)
-            made_s = time.monotonic() - began
+            available_s = time.monotonic() - began_s
             await asyncio.sleep(15)  # wait until the initial burst of rounds is over
             figures = await steady(http, metrics, clusters, seconds)
             for task in asyncio.all_tasks() - {asyncio.current_task()}:
                 task.cancel()
-    return {"clusters": clusters, "available_s": round(made_s, 1), **figures}
+    return {"clusters": clusters, "available_s": round(available_s, 1), **figures}
 
 
 async def available(api: KubeApi) -> int:
@@ -291,18 +297,18 @@ async def steady(
     http: aiohttp.ClientSession, metrics: OperatorMetrics, clusters: int, seconds: float
 ) -> dict[str, float]:
     metrics.rounds.clear()
-    me = psutil.Process()
-    before = await count(http)
-    cpu_s = me.cpu_times()
+    own_process = psutil.Process()
+    requests_before = await count(http)
+    cpu_before = own_process.cpu_times()
     await asyncio.sleep(seconds)
-    asked = await count(http) - before
-    used = me.cpu_times()
-    spent_s = used.user + used.system - cpu_s.user - cpu_s.system
+    requests = await count(http) - requests_before
+    cpu_after = own_process.cpu_times()
+    spent_s = cpu_after.user + cpu_after.system - cpu_before.user - cpu_before.system
     return {
         "p50_s": quantile(metrics, 0.5),
         "p99_s": quantile(metrics, 0.99),
-        "requests_per_cluster_minute": round(asked / clusters / seconds * 60, 1),
-        "memory_mib": round(me.memory_info().rss / MIB, 1),
+        "requests_per_cluster_minute": round(requests / clusters / seconds * 60, 1),
+        "memory_mib": round(own_process.memory_info().rss / MIB, 1),
         "cpu_share": round(spent_s / seconds, 2),
     }
 
@@ -343,7 +349,7 @@ def main() -> None:
     parser.add_argument("--world", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.world:
-        asyncio.run(be_world())
+        asyncio.run(run_world())
         return
     rows = []
     for clusters in options.clusters:

@@ -58,7 +58,8 @@ class Part:
 
     def line(self) -> str:
         ordered = sorted(self.pauses_ms)
-        p50, p99 = (ordered[min(len(ordered) - 1, int(len(ordered) * p))] for p in (0.5, 0.99))
+        p50 = ordered[int(len(ordered) * 0.5)]
+        p99 = ordered[int(len(ordered) * 0.99)]
         rate = self.operations / self.seconds
         return (
             f"| {self.what} | {len(ordered)} | {p50:.0f} | {p99:.0f} | {ordered[-1]:.0f} | "
@@ -68,14 +69,16 @@ class Part:
 
 
 def dwcp(data: Path, command: str, *arguments: str) -> str:
-    whole = [*COMMAND, command, "--data", str(data), *arguments]
-    return subprocess.run(whole, capture_output=True, text=True, timeout=120, check=True).stdout
+    words = [*COMMAND, command, "--data", str(data), *arguments]
+    return subprocess.run(words, capture_output=True, text=True, timeout=120, check=True).stdout
 
 
 async def set_mode(data: Path, mode: str) -> int:
     """Set spec.mode, and return the epoch in which that mode runs."""
-    change = (Layout(data), SetMode(mode), SERVICE_S_MAX, lambda _line: None)
-    return int((await asyncio.to_thread(make, *change)).status["epoch"])
+    result = await asyncio.to_thread(
+        make, Layout(data), SetMode(mode), SERVICE_S_MAX, lambda _line: None
+    )
+    return int(result.status["epoch"])
 
 
 async def switches(data: Path, seconds: float) -> Part:
@@ -127,13 +130,18 @@ async def leading(data: Path, killed: int) -> dict[str, Any]:
     """The leader, once all members are ready and agree on it. The status lags behind a kill."""
     deadline_s = time.monotonic() + READY_S_MAX
     while time.monotonic() < deadline_s:
-        tree = json.loads(await asyncio.to_thread(dwcp, data, "status", "-o", "json"))
-        leaders = [m for m in tree["members"] if m["role"] == "leader" and m["pid"]]
-        if len(leaders) == 1 and all(m["ready"] and m["pid"] != killed for m in tree["members"]):
+        status = json.loads(await asyncio.to_thread(dwcp, data, "status", "-o", "json"))
+        leaders = [
+            member for member in status["members"] if member["role"] == "leader" and member["pid"]
+        ]
+        are_all_back = all(
+            member["ready"] and member["pid"] != killed for member in status["members"]
+        )
+        if len(leaders) == 1 and are_all_back:
             leader: dict[str, Any] = leaders[0]
             return leader
         await asyncio.sleep(0.2)
-    raise AssertionError(f"no leader within {READY_S_MAX} s: {tree}")
+    raise AssertionError(f"no leader within {READY_S_MAX} s: {status}")
 
 
 async def answers_again(load: Steady, since_s: float) -> None:

@@ -68,8 +68,8 @@ def on_kubernetes(options: argparse.Namespace) -> Rolled:
 
 def dwcp(data: Path, command: str, *arguments: str) -> None:
     """Run the command line; CalledProcessError when it fails."""
-    whole = [*COMMAND, command, "--data", str(data), *arguments]
-    subprocess.run(whole, stdout=subprocess.DEVNULL, timeout=RESTART_S_MAX + 10, check=True)
+    words = [*COMMAND, command, "--data", str(data), *arguments]
+    subprocess.run(words, stdout=subprocess.DEVNULL, timeout=RESTART_S_MAX + 10, check=True)
 
 
 def locally(mode: str, updates: int) -> Rolled:
@@ -108,9 +108,13 @@ async def _restart(data: Path, updates: int) -> Written:
             await asyncio.to_thread(dwcp, data, "restart", "--timeout", str(RESTART_S_MAX))
         await load.end()
         lost, _ = await load.lost_and_repeated()
-    gaps = ((round((b - a) * 1000), b + offset_s) for a, b in pairwise(load.answers))
+    gaps = (
+        (round((end_s - start_s) * 1000), end_s + offset_s)
+        for start_s, end_s in pairwise(load.answers)
+    )
     pauses = heapq.nlargest(50, gaps)
-    return Written(load.operations, lost, pauses[0][0], pauses)
+    longest_ms, _ = pauses[0]
+    return Written(load.operations, lost, longest_ms, pauses)
 
 
 def _crashes(data: Path) -> list[str]:
@@ -135,20 +139,22 @@ def main() -> int:
         mode = "" if options.mode == "Auto" else f", mode {options.mode}"
         runs = {f"on Kubernetes{mode}": on_kubernetes(options)}
     else:
-        each = max(1, options.updates // len(MODES))
+        updates_per_mode = max(1, options.updates // len(MODES))
         with ThreadPoolExecutor() as pool:
-            results = pool.map(locally, MODES, [each] * len(MODES))
-            runs = {f"of local processes, mode {m}": r for m, r in zip(MODES, results, strict=True)}
+            results = pool.map(locally, MODES, [updates_per_mode] * len(MODES))
+            runs = {
+                f"of local processes, mode {mode}": rolled
+                for mode, rolled in zip(MODES, results, strict=True)
+            }
     for what, rolled in runs.items():
         print(f"\nSeven members {what}\n{rolled.report()}", flush=True)
         reliability.note(f"rolling updates of seven members {what}", rolled.written, rolled.cost)
     if options.write:
         reliability.write()
-    return int(
-        any(
-            r.crashes or r.written.lost or r.written.pause_ms >= PAUSE_MS_MAX for r in runs.values()
-        )
-    )
+    for rolled in runs.values():
+        if rolled.crashes or rolled.written.lost or rolled.written.pause_ms >= PAUSE_MS_MAX:
+            return 1
+    return 0
 
 
 if __name__ == "__main__":

@@ -110,7 +110,7 @@ class Soak:
                     self._edit("other"),
                     self._measure(http),
                 )
-                await asyncio.wait([background.create_task(one) for one in work])
+                await asyncio.wait([background.create_task(coroutine) for coroutine in work])
                 watching.cancel()
             await self._check_documents()
 
@@ -167,10 +167,11 @@ class Soak:
     async def _end_epochs(self) -> None:
         """Order epochs that change nothing, so that their records need not be kept."""
         root = self._layout.root
-        genesis = record = load_genesis(root).record
+        genesis = load_genesis(root).record
+        record = genesis
         admin = admin_key_of(root, genesis)
         async with http_session() as http:
-            probes = {one.name: Probe.of(http, one, pinned) for one in genesis.members}
+            probes = {member.name: Probe.of(http, member, pinned) for member in genesis.members}
             async for _ in self._paced("epochs", self.goals["epochs"]):
                 order = mode_order(genesis, record, admin, record.settings.modes, record.protocol)
                 with suppress(MemberError):  # the last order may have taken effect meanwhile
@@ -206,7 +207,8 @@ class Soak:
                         edit.increment("edits")
                         edit.set(author, self.done[author])
                         edit.insert("body", 0, "word ")
-                        if (length := edit.length("body", "text")) > 500:
+                        length = edit.length("body", "text")
+                        if length > 500:
                             edit.delete("body", 500, length - 500)
                     await self._write(doc.safe())
                     self.done[author] += 1
@@ -218,7 +220,8 @@ class Soak:
         async with self._client() as client:
             doc = client.doc("notes")
             await doc.synced()
-            if (edits := doc.view()["edits"]) != self.done["edits"]:
+            edits = doc.view()["edits"]
+            if edits != self.done["edits"]:
                 self.failures[f"the document has {edits} of {self.done['edits']} edits"] += 1
 
     async def _watch(self) -> None:
@@ -253,7 +256,10 @@ class Soak:
             for status in statuses:
                 for reason, count in status["leaderChanges"].items():
                     self.leader_changes[reason] = max(count, self.leader_changes.get(reason, 0))
-            disk = {m.name: shutil.disk_usage(self._layout.volume(m.name)).used for m in members}
+            disk = {
+                member.name: shutil.disk_usage(self._layout.volume(member.name)).used
+                for member in members
+            }
             memory = {name: process.memory_info() for name, process in processes.items()}
             self.samples.append(
                 Sample(
@@ -268,7 +274,8 @@ class Soak:
 
 def _progress_line(soak: Soak) -> str:
     last = soak.samples[-1]
-    disk, memory = ([round(mib) for mib in part.values()] for part in (last.disk, last.memory))
+    disk = [round(mib) for mib in last.disk.values()]
+    memory = [round(mib) for mib in last.memory.values()]
     troubles = f"{soak.leader_changes} {dict(soak.failures)} slowest {soak.slowest_s:.1f} s"
     return f"{last.progress:4.0%} {dict(soak.done)} disk {disk} memory {memory} {troubles}"
 
@@ -311,12 +318,18 @@ Lines = dict[str, list[tuple[float, float]]]
 def lines_of(samples: list[Sample], part: str) -> Lines:
     """The points of each line of the plot."""
     names = getattr(samples[0], part)
-    return {name: [(s.progress, getattr(s, part)[name]) for s in samples] for name in names}
+    return {
+        name: [(sample.progress, getattr(sample, part)[name]) for sample in samples]
+        for name in names
+    }
 
 
 def peaks(points: list[tuple[float, float]]) -> list[float]:
     """The highest value in each quarter of the run."""
-    return [max(mib for at, mib in points if min(3, int(at * 4)) == n) for n in range(4)]
+    quarters: list[list[float]] = [[], [], [], []]
+    for progress, mib in points:
+        quarters[min(3, int(progress * 4))].append(mib)
+    return [max(quarter) for quarter in quarters]
 
 
 def plot(parts: dict[str, Lines]) -> str:
@@ -338,8 +351,8 @@ def plot(parts: dict[str, Lines]) -> str:
             svg.append(f'<text x="{x}" y="{base + 16}" text-anchor="middle">{25 * step}%</text>')
         for row, ((name, points), colour) in enumerate(zip(lines.items(), colours, strict=False)):
             columns: dict[int, float] = {}
-            for at, mib in points:  # the highest value for every other pixel
-                x = 50 + 2 * round(310 * min(at, 1))
+            for progress, mib in points:  # the highest value for every other pixel
+                x = 50 + 2 * round(310 * min(progress, 1))
                 columns[x] = max(mib, columns.get(x, 0))
             path = " ".join(f"{x},{base - 168 * mib / top:.1f}" for x, mib in columns.items())
             svg.append(f'<polyline points="{path}" fill="none" stroke="{colour}"/>')
@@ -351,14 +364,18 @@ def report(soak: Soak, parts: dict[str, Lines], minutes: float) -> tuple[str, li
     """The results as Markdown, and what is wrong."""
     done = soak.done
     problems = [f"{count} times: {what}" for what, count in soak.failures.items()]
-    unplanned = {why: count for why, count in soak.leader_changes.items() if why not in PLANNED}
-    problems += [f"{count} changes of leader: {why}" for why, count in unplanned.items()]
+    unplanned = {
+        reason: count for reason, count in soak.leader_changes.items() if reason not in PLANNED
+    }
+    problems += [f"{count} changes of leader: {reason}" for reason, count in unplanned.items()]
     rows = ["| peak in MiB | first quarter | second | third | fourth |", "|---|---|---|---|---|"]
     for part, lines in parts.items():
         for name, points in lines.items():
             quarters = peaks(points)
-            rows.append(f"| {part.lower()}, {name} | {' | '.join(f'{q:.0f}' for q in quarters)} |")
-            if quarters[3] > quarters[2] * (1 + GROWTH_MAX) + NOISE_MIB:
+            cells = " | ".join(f"{mib:.0f}" for mib in quarters)
+            rows.append(f"| {part.lower()}, {name} | {cells} |")
+            *_, third, fourth = quarters
+            if fourth > third * (1 + GROWTH_MAX) + NOISE_MIB:
                 problems.append(f"{part} of {name} is not flat")
     text = (
         f"{done['bytes'] / 1e9:.1f} GB of overwrites, {done['entries']:,} log entries and "

@@ -54,11 +54,11 @@ def measure(directory: Path, count: int, puts: int) -> None:
     taken_s = run(keys, records, [dice.randrange(count) for _ in range(puts)], dice)
     records.close()
     began_s = time.perf_counter()
-    again = LmdbRecords(directory)
-    KeyStore(again)
-    root = again.digest().hex()[:12]
+    reopened = LmdbRecords(directory)
+    KeyStore(reopened)
+    root = reopened.digest().hex()[:12]
     opened_s = time.perf_counter() - began_s
-    again.close()
+    reopened.close()
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
     print(
         f"{count:>9,} keys: {taken_s / puts * 1e6:6.1f} us a put "

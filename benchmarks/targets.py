@@ -80,7 +80,7 @@ class Row:
     """One site, measured: with one client, and with many."""
 
     site: Site
-    one: dict[str, Any]
+    single: dict[str, Any]
     many: dict[str, Any]
 
     def targets(self) -> list[TargetResult]:
@@ -114,9 +114,9 @@ async def measured(site: Site, seconds: float) -> Row:
             (root / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
             processes.client.save(root / "client.key")
             await http.all_ready(places)
-            one = await asyncio.to_thread(bench, root, 1, seconds)
+            single = await asyncio.to_thread(bench, root, 1, seconds)
             many = await asyncio.to_thread(bench, root, MANY, seconds)
-            row = Row(site, one, many)
+            row = Row(site, single, many)
             print(*(outcome.row() for outcome in row.targets()), sep="\n", flush=True)
             return row
 
@@ -125,10 +125,10 @@ def bench(data: Path, clients: int, seconds: float, warmup_s: float = 3) -> dict
     """The figures of `dwcp bench write`. Raises CalledProcessError when nobody answers."""
     command = [*COMMAND, "bench", "write", "--data", str(data), "-o", "json"]
     command += ["--clients", str(clients), "--seconds", str(seconds), "--warmup", str(warmup_s)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if not done.stdout:
-        raise subprocess.CalledProcessError(done.returncode, command, stderr=done.stderr)
-    summary: dict[str, Any] = json.loads(done.stdout)
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if not result.stdout:
+        raise subprocess.CalledProcessError(result.returncode, command, stderr=result.stderr)
+    summary: dict[str, Any] = json.loads(result.stdout)
     return summary
 
 
@@ -140,7 +140,7 @@ def main() -> None:
     with asyncio.Runner(loop_factory=EventLoop) as runner:
         rows = [runner.run(measured(site, options.seconds)) for site in SITES]
     if options.write:
-        figures = [{"mode": row.site.mode, "one": row.one, "many": row.many} for row in rows]
+        figures = [{"mode": row.site.mode, "one": row.single, "many": row.many} for row in rows]
         save("modes", [outcome for row in rows for outcome in row.targets()], figures)
 
 

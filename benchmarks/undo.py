@@ -75,8 +75,8 @@ class Trial:
         self.memory_mib = max(self.memory_mib, usage.ru_maxrss / 1024)
 
     async def check(self) -> None:
-        found = await self.client.range(prefix="app/", count_only=True)
-        assert found.count == len(self.keys)
+        counted = await self.client.range(prefix="app/", count_only=True)
+        assert counted.count == len(self.keys)
         async for kv in self.client.scan(prefix="app/"):
             assert kv.value == self.value_of(kv.key), kv.key
 

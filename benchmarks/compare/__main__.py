@@ -44,14 +44,14 @@ T = TypeVar("T")
 
 
 async def start(
-    name: str, place: Path, stack: ExitStack, settings: Settings, *, tls: bool
+    name: str, directory: Path, stack: ExitStack, settings: Settings, *, tls: bool
 ) -> System:
     """Start a system, which ends with the stack."""
     if name == ETCD:
-        return await stack.enter_context(closing(Etcd(place))).start(tls=tls)
+        return await stack.enter_context(closing(Etcd(directory))).start(tls=tls)
     if name == COMET:
-        return await stack.enter_context(closing(Comet(place))).start()
-    cluster = stack.enter_context(closing(Dwcp(place, "pbft" if name == INTERNET else "raft")))
+        return await stack.enter_context(closing(Comet(directory))).start()
+    cluster = stack.enter_context(closing(Dwcp(directory, "pbft" if name == INTERNET else "raft")))
     system = await cluster.start(settings)
     return await cluster.start_gateway(system, tls=tls) if name == GATEWAY else system
 
@@ -61,13 +61,13 @@ def running(
     names: Sequence[str], parent: Path | None, settings: Settings = DEFAULTS
 ) -> Iterator[list[System]]:
     """New systems. If the gateway is among them, all serve etcd's API with TLS."""
-    with tempfile.TemporaryDirectory(dir=parent) as place, ExitStack() as stack:
-        yield [
-            asyncio.run(
-                start(name, Path(place, str(number)), stack, settings, tls=GATEWAY in names)
-            )
-            for number, name in enumerate(names)
-        ]
+    with tempfile.TemporaryDirectory(dir=parent) as root, ExitStack() as stack:
+        systems = []
+        for number, name in enumerate(names):
+            directory = Path(root, str(number))
+            starting = start(name, directory, stack, settings, tls=GATEWAY in names)
+            systems.append(asyncio.run(starting))
+        yield systems
 
 
 def interleaved(systems: Sequence[T], rounds: int) -> Iterator[Sequence[T]]:
@@ -91,7 +91,7 @@ def measure(cases: Sequence[str], options: argparse.Namespace) -> Iterator[Cost]
                 except (grpc.RpcError, AssertionError, TimeoutError) as error:
                     print(f"{cost.system}, {case}: {error!r:.400}")
                     cost.failed += 1
-                print({name: one for name, one in asdict(cost).items() if one}, flush=True)
+                print({name: value for name, value in asdict(cost).items() if value}, flush=True)
                 yield cost
 
 
@@ -107,28 +107,28 @@ def run(part: str, groups: Sequence[Sequence[str]], options: argparse.Namespace)
     """Measure a part, print its targets, and write its data file if that was asked for."""
     if groups:
         figures = [cost for cases in groups for cost in measure(cases, options)]
-        reached = list(targets.of_cases(figures, CASES))
+        outcomes = list(targets.of_cases(figures, CASES))
         cases = {cost.case: CASES[cost.case] for cost in figures}
-        about = {"cases": {name: [one.words, one.ratio_max] for name, one in cases.items()}}
+        about = {"cases": {name: [case.words, case.ratio_max] for name, case in cases.items()}}
         if part == "etcd":
             about["goal"] = goal.measure(options.rounds, options.place)
     else:
         figures = rates(part, options)
-        reached = list(targets.of_loads(figures, part))
+        outcomes = list(targets.of_loads(figures, part))
         about = {"keys": loads.KEYS}
-    print(*(outcome.row() for outcome in reached), sep="\n", flush=True)
+    print(*(outcome.row() for outcome in outcomes), sep="\n", flush=True)
     if options.write:
         about |= {"rounds": options.rounds, "commit": results.commit(options.commit)}
-        results.save(part, reached, [asdict(figure) for figure in figures], **about)
+        results.save(part, outcomes, [asdict(figure) for figure in figures], **about)
 
 
 def run_regions(options: argparse.Namespace) -> None:
     """Like `run`, for the part that has one round of a fixed length."""
     measured = regions.measure(options.place)
-    reached = list(targets.of_regions(measured))
-    print(*(outcome.row() for outcome in reached), sep="\n", flush=True)
+    outcomes = list(targets.of_regions(measured))
+    print(*(outcome.row() for outcome in outcomes), sep="\n", flush=True)
     if options.write:
-        results.save(REGIONS, reached, commit=results.commit(options.commit), **measured)
+        results.save(REGIONS, outcomes, commit=results.commit(options.commit), **measured)
 
 
 def main() -> None:
@@ -145,6 +145,7 @@ def main() -> None:
     parser.add_argument("--place", type=Path, help="the data directory, on the disk to be measured")
     parser.add_argument("--write", action="store_true", help="keep the results, and update pages")
     options = parser.parse_args()
+
     if not set(options.names) <= {*PARTS, *CASES}:
         parser.error(f"name {known}")
     if REGIONS in options.names and os.geteuid() != 0:
@@ -155,8 +156,10 @@ def main() -> None:
         options.commit = results.commit()
         if options.commit.endswith(results.CHANGED):
             parser.error("--write records the commit that it measures: commit your changes first")
-    for part in filter(options.names.__contains__, LOCAL_PARTS):
-        run(part, GROUPS.get(part, ()), options)
+
+    for part in LOCAL_PARTS:
+        if part in options.names:
+            run(part, GROUPS.get(part, ()), options)
     if REGIONS in options.names:
         run_regions(options)
     named = [name for name in CASES if name in options.names]

@@ -39,12 +39,12 @@ def dwcp(directory: str, start: Barrier, seconds: float) -> tuple[list[float], i
         async with Client.from_directory(directory) as client:
             await client.put(_key(0), VALUE)
             await asyncio.to_thread(start.wait, PATIENCE_S)
-            taken: list[float] = []
+            latencies_s: list[float] = []
             end_s = time.perf_counter() + seconds
             while (began_s := time.perf_counter()) < end_s:
-                await client.put(_key(len(taken)), VALUE)
-                taken.append(time.perf_counter() - began_s)
-            return taken, 0
+                await client.put(_key(len(latencies_s)), VALUE)
+                latencies_s.append(time.perf_counter() - began_s)
+            return latencies_s, 0
 
     with asyncio.Runner(loop_factory=EventLoop) as runner:
         return runner.run(run())
@@ -58,17 +58,17 @@ def etcd(address: str, start: Barrier, seconds: float) -> tuple[list[float], int
         )
         put(pb.PutRequest(key=_key(0), value=VALUE), wait_for_ready=True)
         start.wait(PATIENCE_S)
-        taken: list[float] = []
+        latencies_s: list[float] = []
         errors = 0
         end_s = time.perf_counter() + seconds
         while (began_s := time.perf_counter()) < end_s:
             try:
-                put(pb.PutRequest(key=_key(len(taken)), value=VALUE))
+                put(pb.PutRequest(key=_key(len(latencies_s)), value=VALUE))
             except grpc.RpcError:
                 errors += 1
             else:
-                taken.append(time.perf_counter() - began_s)
-        return taken, errors
+                latencies_s.append(time.perf_counter() - began_s)
+        return latencies_s, errors
 
 
 def _key(number: int) -> bytes:
@@ -84,17 +84,19 @@ def main() -> None:
     fork = multiprocessing.get_context("fork")
     start = fork.Barrier(int(clients))
     results = fork.Queue()
-    work = ({"dwcp": dwcp, "etcd": etcd}[kind], target, start, float(seconds), results)
+    caller = {"dwcp": dwcp, "etcd": etcd}[kind]
+    work = (caller, target, start, float(seconds), results)
     processes = [fork.Process(target=_work, args=work, daemon=True) for _ in range(int(clients))]
     for process in processes:
         process.start()
+
     latencies = Latencies()
     errors = 0
     for _ in processes:
-        taken, failed = results.get(timeout=PATIENCE_S * 2)
+        latencies_s, failed = results.get(timeout=PATIENCE_S * 2)
         errors += failed
-        for one in taken:
-            latencies.add(one)
+        for latency_s in latencies_s:
+            latencies.add(latency_s)
     p50_ms = latencies.percentile_ms(50)
     p99_ms = latencies.percentile_ms(99)
     summary = {"operations": latencies.count, "errors": errors, "p50_ms": p50_ms, "p99_ms": p99_ms}

@@ -43,10 +43,12 @@ def send(
         "connections": connections,
         "seconds": seconds,
     }
-    command = [ensure("load") / "load", *(f"-{name}={one}" for name, one in options.items()), load]
+    flags = [f"-{name}={value}" for name, value in options.items()]
+    command = [ensure("load") / "load", *flags, load]
     environment = {**os.environ, "SSL_CERT_FILE": str(system.authority)}
     store.wait_until_quiet()
     term = store.term()
+
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as program:
         program.stdout.readline()
         before_s = system.cpu_s()
@@ -57,6 +59,7 @@ def send(
     assert program.returncode == 0, "the load program has failed"
     result = json.loads(line)
     assert result["operations"], "no operation has completed"
+
     cost.seconds = round(took_s, 3)
     cost.cpu_s = round(used_s / result["operations"], 8)
     cost.per_second = round(result["operations"] / took_s, 1)
@@ -71,7 +74,8 @@ def _idle(store: Store, cost: Cost) -> None:
     store.wait_until_quiet()
     with store.timed(cost):
         time.sleep(PERIODIC_S)
-    cost.seconds, cost.cpu_s = PERIODIC_S, round(cost.cpu_s / PERIODIC_S, 5)
+    cost.seconds = PERIODIC_S
+    cost.cpu_s = round(cost.cpu_s / PERIODIC_S, 5)
 
 
 def _case(words: str, load: str, callers: int, connections: int, ratio_max: float | None) -> Case:

@@ -22,21 +22,21 @@ SECONDS: Final = 20
 def measure(rounds: int, parent: Path | None) -> dict[str, Any]:
     """Let two clusters take turns. Returns the settings and the figures, for a data file."""
     figures = []
-    with tempfile.TemporaryDirectory(dir=parent) as place, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(dir=parent) as root, ExitStack() as stack:
         directories = {}
         for trust, members in MEMBERS.items():
-            cluster = stack.enter_context(closing(Dwcp(Path(place, trust), "raft", trust, members)))
+            cluster = stack.enter_context(closing(Dwcp(Path(root, trust), "raft", trust, members)))
             asyncio.run(cluster.start())
             directories[trust] = cluster.directory
         for _ in range(rounds):
             for trust, directory in directories.items():
-                ran = asyncio.run(loads.dwcp(directory, CALLERS, SECONDS, keys=KEYS))
+                result = asyncio.run(loads.dwcp(directory, CALLERS, SECONDS, keys=KEYS))
                 figure = {
                     "trust": trust,
-                    "per_second": ran.ops_per_second,
-                    "p50_ms": ran.p50_ms,
-                    "p99_ms": ran.p99_ms,
-                    "failed": ran.errors,
+                    "per_second": result.ops_per_second,
+                    "p50_ms": result.p50_ms,
+                    "p99_ms": result.p99_ms,
+                    "failed": result.errors,
                 }
                 print(figure, flush=True)
                 figures.append(figure)

@@ -64,15 +64,15 @@ class Store:
         self._channel = _connect(system)
         self._filled: set[bytes] = set()
         spawn = multiprocessing.get_context("spawn")
-        self._pipe, theirs = spawn.Pipe()
-        self._writer = spawn.Process(target=_write, args=(system, theirs), daemon=True)
+        self._pipe, writer_pipe = spawn.Pipe()
+        self._writer = spawn.Process(target=_write, args=(system, writer_pipe), daemon=True)
         self._writer.start()
-        theirs.close()
+        writer_pipe.close()
         self._pipe.recv()
-        usual = Cost(system.name, "only the other client's writes")
-        with self.beside_writes(usual, WRITE_PAUSE_S), self.timed(usual):
+        baseline = Cost(system.name, "only the other client's writes")
+        with self.beside_writes(baseline, WRITE_PAUSE_S), self.timed(baseline):
             time.sleep(2 * QUIET_S)
-        self._quiet_cpu_s = 1.5 * usual.cpu_s / 2 + 0.02
+        self._quiet_cpu_s = 1.5 * baseline.cpu_s / 2 + 0.02
         """The servers count as quiet if they need less than this in QUIET_S."""
 
     def close(self) -> None:
@@ -103,18 +103,18 @@ class Store:
 
     def fill(self, prefix: bytes, keys: int, value_bytes: int, lease: int = 0) -> None:
         """Write keys with random values."""
-        together = max(1, min(TRANSACTION_KEYS, 512 * KIB // value_bytes))
+        keys_per_txn = max(1, min(TRANSACTION_KEYS, 512 * KIB // value_bytes))
 
         def write(first: int) -> None:
             request = pb.TxnRequest()
-            for number in range(first, min(keys, first + together)):
+            for number in range(first, min(keys, first + keys_per_txn)):
                 key = b"%s%08d" % (prefix, number)
                 value = os.urandom(value_bytes)
                 request.success.add(request_put=pb.PutRequest(key=key, value=value, lease=lease))
             self.call("KV/Txn", request, pb.TxnResponse)
 
         with ThreadPoolExecutor(8 if value_bytes <= SMALL_BYTES else 2) as pool:
-            list(pool.map(write, range(0, keys, together)))
+            list(pool.map(write, range(0, keys, keys_per_txn)))
 
     def fill_once(self, keys: int, value_bytes: int) -> bytes:
         """The prefix of such keys, which all cases and rounds share."""
@@ -206,16 +206,16 @@ def _span(prefix: bytes) -> dict[str, bytes]:
 def _read_pages(store: Store, first: pb.RangeRequest, keys: int) -> None:
     """List as a Kubernetes API server does: every page at the revision of the first."""
     request = pb.RangeRequest.FromString(first.SerializeToString())
-    left = keys
+    remaining = keys
     while True:
         page = store.call("KV/Range", request, pb.RangeResponse)
-        assert page.count == left, f"a page counts {page.count} keys instead of {left}"
-        left -= len(page.kvs)
+        assert page.count == remaining, f"a page counts {page.count} keys instead of {remaining}"
+        remaining -= len(page.kvs)
         if not page.more:
             break
         request.key = page.kvs[-1].key + b"\0"
         request.revision = request.revision or page.header.revision
-    assert not left, f"{left} keys are missing"
+    assert not remaining, f"{remaining} keys are missing"
 
 
 def _list(
@@ -269,7 +269,8 @@ def _removing(store: Store, cost: Cost, prefix: bytes) -> Iterator[None]:
             yield
         cost.cpu_s = round(store.wait_until_quiet() - before_s, 4)
     count = pb.RangeRequest(**_span(prefix), count_only=True)
-    cost.failed += store.call("KV/Range", count, pb.RangeResponse).count != 0
+    if store.call("KV/Range", count, pb.RangeResponse).count != 0:
+        cost.failed += 1
 
 
 def _delete(store: Store, cost: Cost) -> None:

@@ -7,6 +7,7 @@ import base64
 import json
 import random
 import re
+import resource
 import secrets
 import sys
 import time
@@ -45,7 +46,7 @@ class Figure:
 
 
 @dataclass
-class Ran:
+class LoadResult:
     """The output of a load generator."""
 
     operations: float
@@ -54,36 +55,39 @@ class Ran:
     p99_ms: float | None
     errors: int
     folded: float = 1.0
+    """The mean number of operations in one request."""
 
 
 async def measured(system: System, load: str, clients: int, work: Any) -> Figure:
     """Run a load, and measure the servers' resource usage during it."""
-    cpu = system.cpu_s()
-    fsyncs = system.fsyncs()
-    mine = children_cpu_s()
-    ran = await work
-    cpu = system.cpu_s() - cpu
-    after = system.fsyncs()
-    thousands = max(ran.operations, 1) / 1000
-    waited = None if after is None or fsyncs is None else round((after - fsyncs) / thousands, 2)
+    cpu_before_s = system.cpu_s()
+    fsyncs_before = system.fsyncs()
+    client_cpu_before_s = children_cpu_s()
+    result = await work
+    cpu_s = system.cpu_s() - cpu_before_s
+    fsyncs_after = system.fsyncs()
+
+    thousands = max(result.operations, 1) / 1000
+    fsyncs_per_1000 = None
+    if fsyncs_before is not None and fsyncs_after is not None:
+        fsyncs_per_1000 = round((fsyncs_after - fsyncs_before) / thousands, 2)
     return Figure(
         system.name,
         load,
         clients,
-        round(ran.ops_per_second, 1),
-        ran.p50_ms,
-        ran.p99_ms,
-        ran.errors,
-        round(cpu / thousands, 4),
-        round((children_cpu_s() - mine) / thousands, 4),
-        waited,
-        round(ran.folded, 1),
+        round(result.ops_per_second, 1),
+        result.p50_ms,
+        result.p99_ms,
+        result.errors,
+        round(cpu_s / thousands, 4),
+        round((children_cpu_s() - client_cpu_before_s) / thousands, 4),
+        fsyncs_per_1000,
+        round(result.folded, 1),
     )
 
 
 def children_cpu_s() -> float:
     """The CPU time of this process and of its finished child processes."""
-    import resource
 
     usages = (resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
     return sum(used.ru_utime + used.ru_stime for used in usages)
@@ -96,18 +100,18 @@ async def program(*command: str | Path, seconds: float) -> str:
     )
     try:
         async with asyncio.timeout(seconds):
-            out, problem = await process.communicate()
+            output, errors = await process.communicate()
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
-    assert process.returncode in (0, 1), problem.decode()
-    return out.decode()
+    assert process.returncode in (0, 1), errors.decode()
+    return output.decode()
 
 
 async def dwcp(
     directory: Path | str, clients: int, seconds: float, *more: str, keys: int = KEYS
-) -> Ran:
+) -> LoadResult:
     """`dwcp bench write`. By default, its client batches pending operations into envelopes."""
     text = await program(
         sys.executable,
@@ -135,7 +139,7 @@ async def dwcp(
     summary = json.loads(text)
     # the servers worked while warming up, too
     operations = summary["ops_per_second"] * (seconds + WARMUP_S)
-    return Ran(
+    return LoadResult(
         operations,
         summary["ops_per_second"],
         summary["p50_ms"],
@@ -145,7 +149,7 @@ async def dwcp(
     )
 
 
-async def processes(kind: str, target: Path | str, clients: int, seconds: float) -> Ran:
+async def processes(kind: str, target: Path | str, clients: int, seconds: float) -> LoadResult:
     """Client processes of `kind` (callers.py), which all begin at the same time."""
     text = await program(
         sys.executable,
@@ -158,7 +162,7 @@ async def processes(kind: str, target: Path | str, clients: int, seconds: float)
         seconds=seconds + 120,
     )
     summary = json.loads(text)
-    return Ran(
+    return LoadResult(
         summary["operations"],
         summary["operations"] / seconds,
         summary["p50_ms"],
@@ -178,14 +182,14 @@ async def etcd(
     *,
     together: int = 1,
     seconds: float,
-) -> Ran:
+) -> LoadResult:
     """Run etcd's `benchmark` for a total of operations, or transactions of several puts."""
     kind = ["put", *SIZES, "--key-space-size", str(KEYS)]
     if together > 1:
         kind = ["txn-put", "--txn-ops", str(together), *SIZES, "--key-space-size", str(KEYS)]
     total = max(total // together, clients, OPERATIONS_MIN)
     text = await _benchmark(endpoints, clients, [*kind, "--total", str(total)], seconds)
-    return _ran(text, total, together)
+    return _parse_summary(text, total, together)
 
 
 async def _benchmark(
@@ -205,21 +209,22 @@ async def _benchmark(
     )
 
 
-def _ran(text: str, total: int, together: int) -> Ran:
+def _parse_summary(text: str, total: int, together: int) -> LoadResult:
     """Parse the program's first summary."""
-    rate = float(_one(r"Requests/sec:\s+(\S+)", text)) * together
+    rate = float(_find(r"Requests/sec:\s+(\S+)", text)) * together
     errors = sum(int(n) for n in re.findall(r"^\s+\[(\d+)\]\s", text, re.MULTILINE))
-    p50, p99 = (float(_one(rf"{p}% in ([\d.e-]+)", text)) * 1000 for p in (50, 99))
-    return Ran(total * together, rate, round(p50, 3), round(p99, 3), errors, together)
+    p50_ms = float(_find(r"50% in ([\d.e-]+)", text)) * 1000
+    p99_ms = float(_find(r"99% in ([\d.e-]+)", text)) * 1000
+    return LoadResult(total * together, rate, round(p50_ms, 3), round(p99_ms, 3), errors, together)
 
 
-def _one(pattern: str, text: str) -> str:
+def _find(pattern: str, text: str) -> str:
     match = re.search(pattern, text)
     assert match is not None, f"no {pattern} in {text}"
     return match[1]
 
 
-async def comet(addresses: Sequence[str], clients: int, seconds: float) -> Ran:
+async def comet(addresses: Sequence[str], clients: int, seconds: float) -> LoadResult:
     """Load CometBFT. Each client waits until its transaction appears in a block.
 
     Transactions are sent over one WebSocket per validator. Blocks come from the first one.
@@ -229,17 +234,19 @@ async def comet(addresses: Sequence[str], clients: int, seconds: float) -> Ran:
         sockets = [
             await http.ws_connect(f"http://{rpc}/websocket", max_msg_size=0) for rpc in addresses
         ]
-        ask = {"query": "tm.event='NewBlock'"}
-        await sockets[0].send_json(_call("subscribe", ask))
+        subscription = {"query": "tm.event='NewBlock'"}
+        await sockets[0].send_json(_call("subscribe", subscription))
         readers = [asyncio.create_task(load.read(socket)) for socket in sockets]
-        await asyncio.gather(*(load.one(n, sockets[n % 4]) for n in range(clients)))
+        await asyncio.gather(
+            *(load.run_client(number, sockets[number % 4]) for number in range(clients))
+        )
         for reader in readers:
             reader.cancel()
         await asyncio.wait(readers)
         for socket in sockets:
             await socket.close()
     latencies = load.latencies
-    return Ran(
+    return LoadResult(
         latencies.count * (seconds + WARMUP_S) / seconds,
         latencies.count / seconds,
         latencies.percentile_ms(50),
@@ -258,16 +265,16 @@ class _CometLoad:
         self._end_s = self._began_s + seconds
         self._waiting: dict[str, asyncio.Future[None]] = {}
 
-    async def one(self, number: int, socket: aiohttp.ClientWebSocketResponse) -> None:
-        """One client."""
+    async def run_client(self, number: int, socket: aiohttp.ClientWebSocketResponse) -> None:
+        """Send one transaction after the other, until the time is up."""
         dice = random.Random(secrets.randbits(64))
         while (sent_s := time.perf_counter()) < self._end_s:
             key = f"{number:04}{dice.randrange(KEYS):05}{dice.randrange(2**40):010x}"
             # the application takes printable text: as many bytes as the others' value
-            tx = base64.b64encode(
-                f"{key}={dice.randbytes(VALUE_BYTES // 2).hex()}".encode()
-            ).decode()
-            done = self._waiting[tx] = asyncio.get_running_loop().create_future()
+            value = dice.randbytes(VALUE_BYTES // 2).hex()
+            tx = base64.b64encode(f"{key}={value}".encode()).decode()
+            done = asyncio.get_running_loop().create_future()
+            self._waiting[tx] = done
             await socket.send_json(_call("broadcast_tx_async", {"tx": tx}))
             try:
                 async with asyncio.timeout(10):
@@ -297,4 +304,4 @@ def _call(method: str, parameters: dict[str, str]) -> dict[str, Any]:
     return {"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}
 
 
-__all__ = ["Figure", "Ran", "comet", "dwcp", "etcd", "measured", "processes"]
+__all__ = ["Figure", "LoadResult", "comet", "dwcp", "etcd", "measured", "processes"]

@@ -7,7 +7,7 @@ from itertools import product
 from typing import Any, Final
 
 from compare import loads
-from compare.loads import Figure, Ran, measured
+from compare.loads import Figure, LoadResult, measured
 from compare.page import COMET, DATACENTER, ETCD, INTERNET
 from compare.systems import System
 
@@ -45,7 +45,7 @@ class Rates:
             await self._measure(system, "puts of client processes", PROCESSES, work)
 
     async def _measure(
-        self, system: System, load: str, clients: int, work: Coroutine[Any, Any, Ran]
+        self, system: System, load: str, clients: int, work: Coroutine[Any, Any, LoadResult]
     ) -> None:
         """Measure one load. If it fails, print the error and record no result."""
         try:
@@ -56,19 +56,19 @@ class Rates:
         self.figures.append(figure)
         print(figure, flush=True)
 
-    async def _benchmark(self, system: System, clients: int) -> Coroutine[Any, Any, Ran]:
+    async def _benchmark(self, system: System, clients: int) -> Coroutine[Any, Any, LoadResult]:
         """Prepare a run of etcd's benchmark. It needs a total, so short runs estimate the rate."""
         address = system.addresses[:1]
-        place = (system.name, clients)
+        load_key = (system.name, clients)
 
-        async def run(total: int) -> Ran:
-            ran = await loads.etcd(address, clients, total, seconds=self._seconds)
-            self._estimates[place] = ran.ops_per_second
-            return ran
+        async def run(total: int) -> LoadResult:
+            result = await loads.etcd(address, clients, total, seconds=self._seconds)
+            self._estimates[load_key] = result.ops_per_second
+            return result
 
         if system.name not in self._filled:
             await loads.etcd(address, 8, loads.KEYS, together=FILLED_TOGETHER, seconds=60)
             self._filled.add(system.name)
-        if place not in self._estimates:
+        if load_key not in self._estimates:
             await run(clients * 8)
-        return run(int(self._estimates[place] * self._seconds))
+        return run(int(self._estimates[load_key] * self._seconds))

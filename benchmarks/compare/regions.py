@@ -55,13 +55,13 @@ class Deployment(Cluster):
     name: str
     wanted_leader: str
 
-    def __init__(self, place: Path, stack: ExitStack) -> None:
+    def __init__(self, root: Path, stack: ExitStack) -> None:
         super().__init__()
         self.network = stack.enter_context(internet(geography.ONE_WAY_MS))
         self._hosts = dict(zip(REGIONS, self.network.hosts, strict=True))
-        self._place = place / self.name
-        self._place.mkdir()
-        self._authority = Authority(self._place)
+        self._directory = root / self.name
+        self._directory.mkdir()
+        self._authority = Authority(self._directory)
         stack.enter_context(closing(self))
 
     def endpoint(self, region: str) -> str:
@@ -98,7 +98,7 @@ class Deployment(Cluster):
         return self._run(region, command, stdin)
 
     def _run(self, region: str, command: Sequence[str | Path], stdin: str = "") -> str:
-        environment = {"PATH": os.environ["PATH"], "SSL_CERT_FILE": str(self._place / "ca.crt")}
+        environment = {"PATH": os.environ["PATH"], "SSL_CERT_FILE": str(self._directory / "ca.crt")}
         entered = [*self._hosts[region].enter, *command]
         return subprocess.check_output(entered, input=stdin, env=environment, text=True)
 
@@ -109,13 +109,13 @@ class DwcpSites(Deployment):
     name = DWCP
     wanted_leader = geography.best_leader(REGIONS, geography.dwcp_put_ms)
 
-    def __init__(self, place: Path, stack: ExitStack) -> None:
-        super().__init__(place, stack)
+    def __init__(self, root: Path, stack: ExitStack) -> None:
+        super().__init__(root, stack)
         names = [region.lower() for region in REGIONS]
         # The first site in the alphabet leads, unless it starts late. This saves the restarts.
         names[REGIONS.index(self.wanted_leader)] = "a"
         self._regions = dict(zip(names, REGIONS, strict=True))
-        self._sites = stack.enter_context(sites_on(self.network, self._place, names))
+        self._sites = stack.enter_context(sites_on(self.network, self._directory, names))
         prefixes = [{"prefix": PREFIX, "quota": "64Mi", "write": names}]
         agree(self._sites, policy_of(self._sites, prefixes=prefixes))
         self._move_leader()
@@ -124,7 +124,7 @@ class DwcpSites(Deployment):
             command = [*site.command, "gateway", "--data", site.root]
             command += ["--listen", self.endpoint(region)]
             command += ["--tls-certificate", files.certificate, "--tls-key", files.key]
-            self._start(self._place / f"{region}.log", command)
+            self._start(self._directory / f"{region}.log", command)
         for region in REGIONS:
             self.status(region)
 
@@ -157,23 +157,23 @@ class EtcdMembers(Deployment):
     name = ETCD
     wanted_leader = geography.best_leader(ETCD_REGIONS, geography.etcd_ms)
 
-    def __init__(self, place: Path, stack: ExitStack) -> None:
-        super().__init__(place, stack)
+    def __init__(self, root: Path, stack: ExitStack) -> None:
+        super().__init__(root, stack)
         peers = {region: self._url(region, PEER_PORT) for region in ETCD_REGIONS}
         for region in ETCD_REGIONS:
             host = self._hosts[region]
             command = etcd_command(
-                self._place / region,
+                self._directory / region,
                 peers,
                 client_url=self._url(region, CLIENT_PORT),
                 http_url=self._url(region, HTTP_PORT),
                 tls=self._authority.issue(region, host.ip),
             )
             command += [f"--heartbeat-interval={HEARTBEAT_MS}", f"--election-timeout={ELECTION_MS}"]
-            self._start(self._place / f"{region}.log", [*host.enter, *command])
+            self._start(self._directory / f"{region}.log", [*host.enter, *command])
         self._ids = {region: self.status(region)["header"]["member_id"] for region in ETCD_REGIONS}
         for region in ETCD_REGIONS:
-            check_no_advice(self._place / f"{region}.log")
+            check_no_advice(self._directory / f"{region}.log")
         self._etcdctl(self.leader(), "move-leader", f"{self._ids[self.wanted_leader]:x}")
 
     def endpoint(self, region: str) -> str:
@@ -195,8 +195,8 @@ class EtcdMembers(Deployment):
 
 def measure(parent: Path | None) -> dict[str, Any]:
     """The content of the data file. Raises AssertionError if the stores are not stable."""
-    with tempfile.TemporaryDirectory(dir=parent) as place, ExitStack() as stack:
-        stores = [DwcpSites(Path(place), stack), EtcdMembers(Path(place), stack)]
+    with tempfile.TemporaryDirectory(dir=parent) as root, ExitStack() as stack:
+        stores = [DwcpSites(Path(root), stack), EtcdMembers(Path(root), stack)]
         for store in stores:
             store.fill()
             _check_leader(store)

@@ -97,7 +97,7 @@ class Dwcp(Cluster):
 
     def __init__(
         self,
-        place: Path,
+        root: Path,
         protocol: Literal["raft", "pbft"],
         trust: Trust = "Byzantine",
         members: int = 4,
@@ -105,10 +105,10 @@ class Dwcp(Cluster):
         super().__init__()
         self.protocol = protocol
         self._trust = trust
-        self.directory = place / "client"
+        self.directory = root / "client"
         self.directory.mkdir(parents=True)
-        self._place = place
-        self._processes = Processes(place, members)
+        self._root = root
+        self._processes = Processes(root, members)
         self.gateway = ""
 
     async def start(self, settings: Settings = DEFAULTS) -> System:
@@ -124,6 +124,7 @@ class Dwcp(Cluster):
             genesis = await operator.bootstrap(places, settings)
         (self.directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
         self._processes.client.save(self.directory / "client.key")
+
         name = {"raft": "DWCP Datacenter", "pbft": "DWCP Internet"}[self.protocol]
         about = f"4 replicas, {self.protocol}, Byzantine trust: 2 equal signed replies answer"
         urls = [f"{place.url}/metrics" for place in places]
@@ -138,10 +139,10 @@ class Dwcp(Cluster):
         code = "from dwcp_cli import main; main()"
         command = [sys.executable, "-c", code, "gateway", "--data", str(self.directory)]
         if tls:
-            files = Authority(self._place).issue("gateway")
+            files = Authority(self._root).issue("gateway")
             command += ["--tls-certificate", files.certificate, "--tls-key", files.key]
-            replicas = replace(replicas, authority=self._place / "ca.crt")
-        pid = self._start(self._place / "gateway.log", [*command, "--listen", self.gateway])
+            replicas = replace(replicas, authority=self._root / "ca.crt")
+        pid = self._start(self._root / "gateway.log", [*command, "--listen", self.gateway])
         scheme = "https" if tls else "http"
         await wait_for_page(f"{scheme}://{self.gateway}/health", lambda text: '"true"' in text)
         about = f"`dwcp gateway` and {replicas.about}"
@@ -152,10 +153,11 @@ class Dwcp(Cluster):
 
     def start_migration(self, source: str) -> tuple[str, str]:
         """`dwcp migrate proxy` in front of an etcd; its address, and the URL that controls it."""
-        address, control = (f"127.0.0.1:{free_port()}" for _ in range(2))
+        address = f"127.0.0.1:{free_port()}"
+        control = f"127.0.0.1:{free_port()}"
         code = "from dwcp_cli import main; main()"
         self._start(
-            self._place / "proxy.log",
+            self._root / "proxy.log",
             [
                 sys.executable,
                 "-c",
@@ -191,29 +193,33 @@ class Etcd(Cluster):
     On a shared port with TLS, gRPC goes through Go's HTTP server, which is much slower.
     """
 
-    def __init__(self, place: Path) -> None:
+    def __init__(self, root: Path) -> None:
         super().__init__()
-        self._place = place
+        self._root = root
 
     async def start(self, *, tls: bool = False) -> System:
         """Raises AssertionError when they are not ready in time, or advise other settings."""
-        self._place.mkdir(parents=True)
+        self._root.mkdir(parents=True)
         scheme = "https" if tls else "http"
-        files = Authority(self._place).issue("etcd") if tls else None
-        authority = self._place / "ca.crt" if tls else None
-        peers = {f"m{n}": f"{scheme}://127.0.0.1:{free_port()}" for n in range(3)}
+        files = Authority(self._root).issue("etcd") if tls else None
+        authority = self._root / "ca.crt" if tls else None
+        peers = {f"m{number}": f"{scheme}://127.0.0.1:{free_port()}" for number in range(3)}
         clients = [f"{scheme}://127.0.0.1:{free_port()}" for _ in range(3)]
         http_urls = [f"{scheme}://127.0.0.1:{free_port()}" for _ in range(3)]
-        logs = [self._place / f"m{n}.log" for n in range(3)]
+        logs = [self._root / f"m{number}.log" for number in range(3)]
+
         pids = []
-        for n, name in enumerate(peers):
-            command = etcd_command(self._place / name, peers, clients[n], http_urls[n], files)
-            pids.append(self._start(logs[n], command))
+        for number, name in enumerate(peers):
+            command = etcd_command(
+                self._root / name, peers, clients[number], http_urls[number], files
+            )
+            pids.append(self._start(logs[number], command))
         for url in http_urls:
             await wait_for_page(f"{url}/health", lambda text: '"health":"true"' in text)
         for log in logs:
             check_no_advice(log)
-        leader_http_url = min(http_urls, key=_follows)
+
+        leader_http_url = min(http_urls, key=_is_follower)
         leader = clients[http_urls.index(leader_http_url)]
         about = "3 members, fsync on; clients ask the leader, which is fastest"
         counters = (
@@ -221,9 +227,8 @@ class Etcd(Cluster):
             "etcd_disk_backend_commit_duration_seconds_count",
         )
         metrics = [f"{url}/metrics" for url in http_urls]
-        return System(
-            "etcd", about, pids, metrics, counters, [leader.partition("://")[2]], authority
-        )
+        address = leader.removeprefix(f"{scheme}://")
+        return System("etcd", about, pids, metrics, counters, [address], authority)
 
 
 def etcd_command(
@@ -255,7 +260,7 @@ def check_no_advice(log: Path) -> None:
             raise AssertionError(f"etcd advises against our settings. Change them: {line}")
 
 
-def _follows(url: str) -> bool:
+def _is_follower(url: str) -> bool:
     """True if this member of etcd is not the leader."""
     with urllib.request.urlopen(f"{url}/metrics", timeout=10, context=client_context()) as answer:
         return b"\netcd_server_is_leader 1" not in answer.read()
@@ -264,22 +269,22 @@ def _follows(url: str) -> bool:
 class Comet(Cluster):
     """Four validators with the built-in key-value application."""
 
-    def __init__(self, place: Path) -> None:
+    def __init__(self, root: Path) -> None:
         super().__init__()
-        self._place = place
+        self._root = root
         self.rpc: list[str] = []
 
     async def start(self) -> System:
         """Raises AssertionError when they are not ready in time."""
         program = ensure("cometbft") / "cometbft"
-        done = subprocess.run(
+        result = subprocess.run(
             [
                 program,
                 "testnet",
                 "--v",
                 "4",
                 "--o",
-                self._place,
+                self._root,
                 "--starting-ip-address",
                 "127.0.0.1",
                 "--populate-persistent-peers=false",
@@ -288,27 +293,31 @@ class Comet(Cluster):
             text=True,
             check=False,
         )
-        assert done.returncode == 0, done.stderr
+        assert result.returncode == 0, result.stderr
+
         p2p = [free_port() for _ in range(4)]
         ids = [
             subprocess.run(
-                [program, "show-node-id", "--home", self._place / f"node{n}"],
+                [program, "show-node-id", "--home", self._root / f"node{number}"],
                 capture_output=True,
                 text=True,
                 check=True,
             ).stdout.strip()
-            for n in range(4)
+            for number in range(4)
         ]
-        peers = ",".join(f"{i}@127.0.0.1:{p}" for i, p in zip(ids, p2p, strict=True))
+        peers = ",".join(
+            f"{node_id}@127.0.0.1:{port}" for node_id, port in zip(ids, p2p, strict=True)
+        )
+
         pids = []
-        for n in range(4):
+        for number in range(4):
             rpc = free_port()
             self.rpc.append(f"127.0.0.1:{rpc}")
-            home = self._place / f"node{n}"
+            home = self._root / f"node{number}"
             _configure(home / "config" / "config.toml", peers)
             pids.append(
                 self._start(
-                    self._place / f"node{n}.log",
+                    self._root / f"node{number}.log",
                     [
                         program,
                         "start",
@@ -321,10 +330,11 @@ class Comet(Cluster):
                         "--rpc.laddr",
                         f"tcp://127.0.0.1:{rpc}",
                         "--p2p.laddr",
-                        f"tcp://127.0.0.1:{p2p[n]}",
+                        f"tcp://127.0.0.1:{p2p[number]}",
                     ],
                 )
             )
+
         await wait_for_page(
             f"http://{self.rpc[0]}/status",
             lambda text: int(json.loads(text)["result"]["sync_info"]["latest_block_height"]) >= 1,

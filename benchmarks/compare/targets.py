@@ -24,32 +24,37 @@ def of_cases(costs: Sequence[Cost], cases: Mapping[str, Case]) -> Iterator[Targe
         case = cases[name]
         if case.ratio_max is None:
             continue
-        mine = [cost for cost in ours if cost.case == name]
-        theirs = [cost for cost in costs if (cost.system, cost.case) == (ETCD, name)]
+        dwcp_rounds = [cost for cost in ours if cost.case == name]
+        etcd_rounds = [cost for cost in costs if (cost.system, cost.case) == (ETCD, name)]
         unit = "processor time" if case.field == "cpu_s" else "time"
-        has_failed = any(cost.failed for cost in (*mine, *theirs))  # work that fails can be cheap
-        measured = None if has_failed else _median_ratio(mine, theirs, case.field)
+        has_failed = any(
+            cost.failed for cost in (*dwcp_rounds, *etcd_rounds)
+        )  # work that fails can be cheap
+        measured = None if has_failed else _median_ratio(dwcp_rounds, etcd_rounds, case.field)
         yield TargetResult(f"{case.words}: {unit} / etcd's", measured, "at most", case.ratio_max)
-        slowest_s = max(slowest_s, median(cost.slowest_write_s for cost in mine))
+        slowest_s = max(slowest_s, median(cost.slowest_write_s for cost in dwcp_rounds))
     if slowest_s:  # only some cases have another client
         words = "another client's slowest write in the worst case, s"
         yield TargetResult(words, slowest_s, "at most", 0.25)
     yield TargetResult("failed calls, all rounds", sum(cost.failed for cost in ours), "at most", 0)
-    yield TargetResult(
-        "leader changes, all rounds", sum(c.leader_changes for c in ours), "at most", 0
-    )
+    leader_changes = sum(cost.leader_changes for cost in ours)
+    yield TargetResult("leader changes, all rounds", leader_changes, "at most", 0)
 
 
 def of_loads(figures: Sequence[Figure], part: str) -> Iterator[TargetResult]:
     """The targets of a part that measures rates."""
 
-    def of(load: Load) -> list[Figure]:
-        return [f for f in figures if (f.system, f.load, f.clients) == load]
+    def rounds_of(load: Load) -> list[Figure]:
+        return [
+            figure for figure in figures if (figure.system, figure.load, figure.clients) == load
+        ]
 
     def rate(load: str, clients: int, target: float, ours: str, theirs: str = ETCD) -> TargetResult:
-        pair = of((ours, load, clients)), of((theirs, load, clients))
+        our_rounds = rounds_of((ours, load, clients))
+        their_rounds = rounds_of((theirs, load, clients))
+        ratio = _median_ratio(our_rounds, their_rounds, "ops_per_second")
         words = f"{load}, {clients:,} in parallel: rate of {ours} / {theirs}"
-        return TargetResult(words, _median_ratio(*pair, "ops_per_second"), "at least", target)
+        return TargetResult(words, ratio, "at least", target)
 
     if part == "python":
         yield from (rate("puts", clients, 1.2, DATACENTER) for clients in (64, 256, 1000))
@@ -73,5 +78,8 @@ def _median_ratio(ours: Sequence[object], theirs: Sequence[object], field: str) 
     """The median of the rounds' ratios. None if a round has no result."""
     if not ours or len(ours) != len(theirs):
         return None
-    pairs = zip(ours, theirs, strict=True)
-    return round(median(getattr(one, field) / getattr(other, field) for one, other in pairs), 3)
+    ratios = [
+        getattr(our_round, field) / getattr(their_round, field)
+        for our_round, their_round in zip(ours, theirs, strict=True)
+    ]
+    return round(median(ratios), 3)

@@ -31,6 +31,8 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
 
+from typing import NamedTuple
+
 from steady_leader import start
 
 from dwcp import Client, errors
@@ -47,7 +49,10 @@ from support.cli.local import Local, local_cluster
 from support.cli.pauses import moments
 from support.replica.ports import free_port
 
-DEADLINE_S = TTL_S = 5
+DEADLINE_S = 5
+TTL_S = 5
+WINDOW_S = 5
+"""Rates are also printed for each period of this length."""
 CALLERS = 128
 FACTOR = 4
 SHARE_MIN = 0.8
@@ -65,8 +70,8 @@ def requests(kind: str) -> list:
         puts = [pb.PutRequest(key=b"k/%d" % n, value=bytes(64)) for n in range(50 * 64)]
         parts = [pb.RequestOp(request_put=put) for put in puts]
         return [pb.TxnRequest(success=parts[n::50]) for n in range(50)]
-    same = {"key": b"r/", "range_end": b"r0", "serializable": kind == "serializable"}
-    return [pb.RangeRequest(min_mod_revision=2**40 + n, **same) for n in range(1000)]
+    common = {"key": b"r/", "range_end": b"r0", "serializable": kind == "serializable"}
+    return [pb.RangeRequest(min_mod_revision=2**40 + n, **common) for n in range(1000)]
 
 
 class ThroughGateway:
@@ -112,6 +117,12 @@ class ThroughClient:
 Route = ThroughGateway | ThroughClient
 
 
+class CallResult(NamedTuple):
+    outcome: str
+    """One of "in time", "late", "refused" and "failed"."""
+    took_s: float
+
+
 async def open_route(stack: AsyncExitStack, cluster: Local, kind: str, through: str) -> Route:
     """Start a gateway or a client, and wait until it answers."""
     if through == "clients":
@@ -123,49 +134,54 @@ async def open_route(stack: AsyncExitStack, cluster: Local, kind: str, through: 
         gateway = await asyncio.create_subprocess_exec(*command, stdout=subprocess.DEVNULL)
         stack.push_async_callback(gateway.wait)
         stack.callback(gateway.terminate)
-        stack.push_async_callback((channel := GrpcChannel([address])).close)
+        channel = GrpcChannel([address])
+        stack.push_async_callback(channel.close)
         route = ThroughGateway(channel, kind)
     async with asyncio.timeout(30):
-        while (await timed(route))[0] != "in time":
+        while (await timed(route)).outcome != "in time":
             await asyncio.sleep(0.1)
     return route
 
 
-async def timed(route: Route) -> tuple[str, float]:
+async def timed(route: Route) -> CallResult:
     """How a call ended, and how many seconds it took."""
     began_s = time.monotonic()
-    ended = "in time"
+    outcome = "in time"
     try:
         await route.call()
     except errors.DWCPError as error:
-        ended = "refused" if OVERLOADED in str(error) else "failed"
+        outcome = "refused" if OVERLOADED in str(error) else "failed"
     took_s = time.monotonic() - began_s
-    return "late" if took_s > DEADLINE_S - 0.01 else ended, took_s
+    if took_s > DEADLINE_S - 0.01:
+        outcome = "late"
+    return CallResult(outcome, took_s)
 
 
 async def latency_ms(route: Route) -> float:
     """The median of a few calls, one after the other. It is infinite if one fails."""
-    ends, times = zip(*[await timed(route) for _ in range(9)], strict=True)
-    return 1000 * median(times) if set(ends) == {"in time"} else float("inf")
+    results = [await timed(route) for _ in range(9)]
+    if any(result.outcome != "in time" for result in results):
+        return float("inf")
+    return 1000 * median(result.took_s for result in results)
 
 
 async def capacity_per_s(routes: list[Route], seconds: int) -> float:
     """The rate of callers that wait for their answers."""
     began_s = time.monotonic()
-    ends = []
+    answers_by_window = Counter[float]()
 
     async def caller(route: Route) -> None:
         while time.monotonic() < began_s + seconds:
-            if (await timed(route))[0] == "in time":
-                ends.append((time.monotonic() - began_s) // 5)
+            result = await timed(route)
+            if result.outcome == "in time":
+                answers_by_window[(time.monotonic() - began_s) // WINDOW_S] += 1
             else:
                 await asyncio.sleep(0.5)
 
     await asyncio.gather(*(caller(routes[n % len(routes)]) for n in range(CALLERS)))
-    print(
-        "  capacity by 5 s:", ", ".join(f"{ends.count(n) / 5:.0f}/s" for n in range(seconds // 5))
-    )
-    return len(ends) / (time.monotonic() - began_s)
+    rates = [answers_by_window[window] / WINDOW_S for window in range(seconds // WINDOW_S)]
+    print(f"  capacity by {WINDOW_S} s:", ", ".join(f"{rate:.0f}/s" for rate in rates))
+    return answers_by_window.total() / (time.monotonic() - began_s)
 
 
 async def hold(route: Route, lease: int) -> None:
@@ -181,30 +197,39 @@ async def overload(routes: list[Route], client: Client, seconds: int) -> bool:
     """Measure one load and print the figures. Returns True if they meet the targets."""
     before_ms = await latency_ms(routes[0])
     capacity = await capacity_per_s(routes, min(seconds, CAPACITY_S))
-    holder = asyncio.create_task(hold(routes[0], (await client.lease_grant(TTL_S)).id))
+    lease = await client.lease_grant(TTL_S)
+    holder = asyncio.create_task(hold(routes[0], lease.id))
     began_s = time.monotonic()
-    ends = Counter[str]()
-    good = []
+    outcomes = Counter[str]()
+    in_time = []
 
     async def call(route: Route) -> None:
-        ended, took_s = await timed(route)
-        ends[ended] += 1
-        if ended == "in time" and (at_s := time.monotonic() - began_s) < seconds:
-            good.append((at_s, took_s))
+        outcome, took_s = await timed(route)
+        outcomes[outcome] += 1
+        at_s = time.monotonic() - began_s
+        if outcome == "in time" and at_s < seconds:
+            in_time.append((at_s, took_s))
 
     async with asyncio.TaskGroup() as calls:
         for number in range(int(seconds * FACTOR * capacity)):
-            if (wait_s := began_s + number / FACTOR / capacity - time.monotonic()) > 0:
+            wait_s = began_s + number / FACTOR / capacity - time.monotonic()
+            if wait_s > 0:
                 await asyncio.sleep(max(wait_s, 0.02))
             calls.create_task(call(routes[number % len(routes)]))
         await asyncio.sleep(began_s + seconds + 2 - time.monotonic())
-        is_drained = ends.total() == number + 1
+        is_drained = outcomes.total() == number + 1
         after_ms = await latency_ms(routes[0])
-    is_kept = holder.cancel()
-    share = len(good) / seconds / capacity
-    print(f"  capacity {capacity:.0f}/s, answered in time {share:.0%} of it; calls: {dict(ends)}")
-    parts = [[took for at, took in good if at // 5 == n] for n in range(seconds // 5)]
-    print("  by 5 s:", ", ".join(f"{len(p) / 5:.0f}/s in {median(p or [0]):.1f} s" for p in parts))
+
+    is_kept = holder.cancel()  # the task ends by itself only if the lease has expired
+    share = len(in_time) / seconds / capacity
+    print(
+        f"  capacity {capacity:.0f}/s, answered in time {share:.0%} of it; calls: {dict(outcomes)}"
+    )
+    windows = []
+    for window in range(seconds // WINDOW_S):
+        times_s = [took_s for at_s, took_s in in_time if at_s // WINDOW_S == window]
+        windows.append(f"{len(times_s) / WINDOW_S:.0f}/s in {median(times_s or [0]):.1f} s")
+    print(f"  by {WINDOW_S} s:", ", ".join(windows))
     print(f"  latency {before_ms:.0f} ms before, {after_ms:.0f} ms after")
     print(f"  all calls ended within 2 s: {is_drained}; lease kept: {is_kept}")
     return share >= SHARE_MIN and is_kept and is_drained and after_ms <= 2 * before_ms
@@ -244,7 +269,11 @@ def main() -> int:
         logged = sorted(moments((cluster.root / "logs").glob("*-[0-9].log")))
     if not logged:
         sys.exit("the members' logs were not found")
-    changes = [m for m in logged if m.at_s >= began_s and not m.what.startswith("state-transfer")]
+    changes = [
+        moment
+        for moment in logged
+        if moment.at_s >= began_s and not moment.what.startswith("state-transfer")
+    ]
     for change in changes:
         print(f"{change.at_s - began_s:6.1f} s  {change.member} {change.what}")
     print(

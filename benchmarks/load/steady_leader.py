@@ -73,7 +73,11 @@ def main() -> int:
     if not logged:
         sys.exit("the members' logs were not found")
     # Each new term, epoch or process is in the log, also if the lead has returned since.
-    changes = [m for m in logged if m.at_s >= began_s and not m.what.startswith("state-transfer")]
+    changes = [
+        moment
+        for moment in logged
+        if moment.at_s >= began_s and not moment.what.startswith("state-transfer")
+    ]
     for kind, count in full.done.items():
         print(f"{count:,} {kind}, the slowest in {full.longest_s[kind]:.1f} s")
     for error, count in full.errors.items():
