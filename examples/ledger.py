@@ -55,10 +55,10 @@ class Ledger(Machine):
     def apply(self, command: bytes, moment: Moment) -> bytes:  # noqa: ARG002 - needs no time
         """Execute a command. Raises CommandRefusedError if it is invalid or cannot be paid."""
         try:
-            asked: Deposit | Move | Balance = _commands.decode(command)
+            request: Deposit | Move | Balance = _commands.decode(command)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise CommandRefusedError("not a Deposit, Move or Balance") from error
-        match asked:
+        match request:
             case Deposit(account, amount):
                 return self._change(account, _positive(amount))
             case Move(source, target, amount):
@@ -70,14 +70,14 @@ class Ledger(Machine):
             case Balance(account):
                 return self._change(account, 0)
 
-    def _change(self, account: str, by: int) -> bytes:
+    def _change(self, account: str, amount: int) -> bytes:
         key = _key(account)
-        balance = int(self.records.get(key) or b"0") + by
+        balance = int(self.records.get(key) or b"0") + amount
         if balance < 0:
             raise CommandRefusedError(
-                f"{account} has only {balance - by}", code=Code.FAILED_PRECONDITION
+                f"{account} has only {balance - amount}", code=Code.FAILED_PRECONDITION
             )
-        if by:
+        if amount:
             self.records.set(key, b"%d" % balance)
         return b"%d" % balance
 
@@ -100,9 +100,9 @@ async def main(directory: str) -> None:
     encode = msgspec.msgpack.encode
     async with Client.from_directory(directory) as client:
         await client.command(encode(Deposit("ann", 100)))
-        left = await client.command(encode(Move("ann", "bob", 30)))
-        has = await client.command(encode(Balance("bob")))
-        print(f"ann has {left.decode()}, bob has {has.decode()}")
+        ann_balance = await client.command(encode(Move("ann", "bob", 30)))
+        bob_balance = await client.command(encode(Balance("bob")))
+        print(f"ann has {ann_balance.decode()}, bob has {bob_balance.decode()}")
 
 
 if __name__ == "__main__":

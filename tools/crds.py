@@ -89,21 +89,21 @@ def definition() -> Schema:
 def _served(root: Schema) -> Schema:
     """The schema without the defaults that would only lengthen `kubectl get -o yaml`."""
     for name, field in root["properties"]["spec"]["properties"].items():
-        _describe_defaults(field, keeps=True)
+        _describe_defaults(field, keeps_default=True)
         if name not in FILLED_IN:
             field.pop("default", None)
     for field in root["properties"]["status"]["properties"].values():
-        _describe_defaults(field, keeps=False)
+        _describe_defaults(field, keeps_default=False)
     return root
 
 
-def _describe_defaults(node: Schema, *, keeps: bool) -> None:
+def _describe_defaults(node: Schema, *, keeps_default: bool) -> None:
     """Name each default in its description, which is all that `kubectl explain` shows."""
-    default = node.get("default") if keeps else node.pop("default", None)
+    default = node.get("default") if keeps_default else node.pop("default", None)
     if default not in (None, "", [], {}) and "description" in node:
         node["description"] += f" Default: {json.dumps(default)}."
     for child in node.get("items", node).get("properties", {}).values():
-        _describe_defaults(child, keeps=keeps)
+        _describe_defaults(child, keeps_default=keeps_default)
 
 
 def backup_definition() -> Schema:
@@ -111,19 +111,19 @@ def backup_definition() -> Schema:
     return _definition(backups, [], _version(backup_schema(), {"status": {}}, BACKUP_COLUMNS))
 
 
-def _definition(named: ModuleType, categories: list[str], version: Schema) -> Schema:
+def _definition(module: ModuleType, categories: list[str], version: Schema) -> Schema:
     names = {
-        "kind": named.KIND,
-        "listKind": f"{named.KIND}List",
-        "plural": named.PLURAL,
-        "singular": named.SINGULAR,
-        "shortNames": list(named.SHORT_NAMES),
+        "kind": module.KIND,
+        "listKind": f"{module.KIND}List",
+        "plural": module.PLURAL,
+        "singular": module.SINGULAR,
+        "shortNames": list(module.SHORT_NAMES),
         **({"categories": categories} if categories else {}),
     }
     return {
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
-        "metadata": {"name": f"{named.PLURAL}.{resources.GROUP}"},
+        "metadata": {"name": f"{module.PLURAL}.{resources.GROUP}"},
         "spec": {
             "group": resources.GROUP,
             "scope": "Namespaced",
@@ -172,7 +172,7 @@ def schema() -> Schema:
     root = model_schema(DWCPCluster)
     _describe_restrictions(root["properties"]["spec"], "spec")
     # A policy stays as it was written, because sites have different versions of the CRD.
-    _describe_defaults(root["properties"]["spec"]["properties"]["policy"], keeps=False)
+    _describe_defaults(root["properties"]["spec"]["properties"]["policy"], keeps_default=False)
     root["properties"]["spec"]["x-kubernetes-validations"] = list(_spec_rules())
     root["x-kubernetes-validations"] = list(_root_rules())
     return root
@@ -231,39 +231,39 @@ def model_schema(model: type[BaseModel]) -> Schema:
 def _structural(node: Schema, definitions: Mapping[str, Schema]) -> Schema:
     """One node of a JSON schema as Kubernetes wants it: no references, titles or null types."""
     node = _resolved(node, definitions)
-    out: Schema = {}
+    result: Schema = {}
     for key in ("description", "type", "format", "default", "enum", "pattern"):
         if key in node and not (key == "default" and node[key] is None):
-            out[key] = " ".join(node[key].split()) if key == "description" else node[key]
+            result[key] = " ".join(node[key].split()) if key == "description" else node[key]
     if "const" in node:
-        out["enum"] = [node["const"]]
+        result["enum"] = [node["const"]]
     for key, value in node.items():
-        if key in out or key in _DROPPED or key in ("$defs", "const", "properties", "items"):
+        if key in result or key in _DROPPED or key in ("$defs", "const", "properties", "items"):
             continue
         if key != "default":
-            out[key] = value
+            result[key] = value
     if isinstance(node.get("additionalProperties"), dict):
-        out["additionalProperties"] = _structural(node["additionalProperties"], definitions)
+        result["additionalProperties"] = _structural(node["additionalProperties"], definitions)
     if "items" in node:
-        out["items"] = _structural(node["items"], definitions)
+        result["items"] = _structural(node["items"], definitions)
     if "properties" in node:
-        out["properties"] = {
+        result["properties"] = {
             name: _with_list_key(name, _structural(child, definitions))
             for name, child in node["properties"].items()
         }
-    return out
+    return result
 
 
 def _resolved(node: Schema, definitions: Mapping[str, Schema]) -> Schema:
     """The node with its reference, or the non-null branch of its union, inlined."""
     if "anyOf" in node and "x-kubernetes-int-or-string" not in node:
-        branches = [b for b in node["anyOf"] if b.get("type") != "null"]
+        branches = [branch for branch in node["anyOf"] if branch.get("type") != "null"]
         assert len(branches) == 1, f"a union that Kubernetes cannot express: {node}"
-        rest = {k: v for k, v in node.items() if k != "anyOf"}
+        rest = {key: value for key, value in node.items() if key != "anyOf"}
         return _resolved({**branches[0], **rest}, definitions)
     if "$ref" in node:
         target = definitions[node["$ref"].rsplit("/", 1)[1]]
-        rest = {k: v for k, v in node.items() if k != "$ref"}
+        rest = {key: value for key, value in node.items() if key != "$ref"}
         return _resolved({**target, **rest}, definitions)
     return node
 
@@ -350,10 +350,12 @@ def _duration_rule(field: str, valid: rules.Durations) -> Schema:
 
 
 def _store_rules() -> Iterator[Schema]:
-    size, retention, quota = (
-        f"int(quantity(self.{field}).asApproximateFloat())"
-        for field in ("storage.size", "logRetention", "quota")
-    )
+    def in_bytes(field: str) -> str:
+        return f"int(quantity(self.{field}).asApproximateFloat())"
+
+    size = in_bytes("storage.size")
+    retention = in_bytes("logRetention")
+    quota = in_bytes("quota")
     usable = f"({size} - (has(self.logRetention) ? {retention} : 0))"
     yield _rule(f"{usable} >= {VOLUME_BYTES_MIN}", f"spec{store.VOLUME_TOO_SMALL}", ".storage.size")
     for most, problem in (
@@ -478,7 +480,8 @@ def _unchanged(path: tuple[str, ...]) -> str:
     """True when the field is absent on both sides or equal on both."""
     new = ".".join(("self", *path))
     old = ".".join(("oldSelf", *path))
-    has_new, has_old = (_has(root, path) for root in ("self", "oldSelf"))
+    has_new = _has("self", path)
+    has_old = _has("oldSelf", path)
     return f"{has_new} == {has_old} && (!{has_new} || {new} == {old})"
 
 

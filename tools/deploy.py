@@ -119,15 +119,15 @@ def platform_flags(nodes: Sequence[Any], flags: Sequence[str]) -> list[str]:
     """Build for the nodes' architecture, which may not be that of this machine."""
     if any(flag.startswith("--platform") for flag in flags):
         return []
-    found = sorted({node["status"]["nodeInfo"]["architecture"] for node in nodes})
-    if len(found) > 1:
+    architectures = sorted({node["status"]["nodeInfo"]["architecture"] for node in nodes})
+    if len(architectures) > 1:
         sys.exit(
-            f"The cluster has {' and '.join(found)} nodes, and `make deploy` builds for only one "
-            f"architecture: use the image of a release ({GUIDE})."
+            f"The cluster has {' and '.join(architectures)} nodes, and `make deploy` builds for "
+            f"only one architecture: use the image of a release ({GUIDE})."
         )
-    if not found:
+    if not architectures:
         sys.exit("The cluster has no nodes yet: add BUILD_FLAGS=--platform=linux/amd64 (or arm64).")
-    return [f"--platform=linux/{found[0]}"]
+    return [f"--platform=linux/{architectures[0]}"]
 
 
 def source_tag(root: Path, flags: Sequence[str] = ()) -> str:
@@ -137,9 +137,8 @@ def source_tag(root: Path, flags: Sequence[str] = ()) -> str:
     allowed = (path for pattern in patterns for path in root.glob(pattern))
     digest = hashlib.sha256(shlex.join(flags).encode())
     for path in sorted(path for top in allowed for path in (top, *top.rglob("*"))):
-        if path.is_file() and not {"__pycache__", "node_modules"} & set(
-            path.relative_to(root).parts
-        ):
+        is_generated = {"__pycache__", "node_modules"} & set(path.relative_to(root).parts)
+        if path.is_file() and not is_generated:
             digest.update(f"{path.relative_to(root)}\0".encode())
             digest.update(hashlib.sha256(path.read_bytes()).digest())
     return digest.hexdigest()[:12]
@@ -147,8 +146,11 @@ def source_tag(root: Path, flags: Sequence[str] = ()) -> str:
 
 def has_default(storage_classes: Sequence[Any]) -> bool:
     """Whether one of these StorageClasses is the default."""
-    annotations = (one["metadata"].get("annotations", {}) for one in storage_classes)
-    return any(a.get("storageclass.kubernetes.io/is-default-class") == "true" for a in annotations)
+    for storage_class in storage_classes:
+        annotations = storage_class["metadata"].get("annotations", {})
+        if annotations.get("storageclass.kubernetes.io/is-default-class") == "true":
+            return True
+    return False
 
 
 def deploy() -> None:
@@ -176,7 +178,7 @@ def deploy() -> None:
     _check_no_unfinished_change(context)
     run(*install, "--dry-run=server")  # finds wrong flags, and an operator installed in another way
 
-    images = [f"{repository}:{one}" for one in (tag, own_tag) if one]
+    images = [f"{repository}:{name}" for name in (tag, own_tag) if name]
     _build(builder, images, flags)
     if wanted:
         for image in images:
@@ -198,12 +200,13 @@ def undeploy() -> None:
     if local is None or not local.is_confirmed():
         _confirm(context, "Remove the operator")
     run(*context.helm, "uninstall", RELEASE, "--ignore-not-found", "--cascade=foreground")
-    left = [one["metadata"] for one in context.get("deployments", "--all-namespaces", OPERATORS)]
-    others = [one for one in left if "deletionTimestamp" not in one]
-    if others != left:  # Helm 4's own --wait sometimes returns early, or fails
+    deployments = context.get("deployments", "--all-namespaces", OPERATORS)
+    remaining = [deployment["metadata"] for deployment in deployments]
+    others = [metadata for metadata in remaining if "deletionTimestamp" not in metadata]
+    if others != remaining:  # Helm 4's own --wait sometimes returns early, or fails
         run(*context.kubectl, "wait", "--for=delete", f"deployment/{RELEASE}", "--timeout=2m")
-    for other in others:
-        name = f"{other['namespace']}/{other['name']}"
+    for metadata in others:
+        name = f"{metadata['namespace']}/{metadata['name']}"
         print(f"The operator {name} stays, because it was installed in another way ({GUIDE}).")
     if not others:
         print("The operator is removed. Clusters keep running and keep their data.")
@@ -322,10 +325,14 @@ def _wait_until_ready(context: Context) -> None:
 
 def pull_failure(objects: Sequence[Any]) -> str:
     """Why a Pod of the newest ReplicaSet gets no image. Pods of earlier attempts do not count."""
-    sets = [one["metadata"] for one in objects if one["kind"] == "ReplicaSet"]
-    sets.sort(key=lambda one: int(one["annotations"]["deployment.kubernetes.io/revision"]))
+    replica_sets = [
+        resource["metadata"] for resource in objects if resource["kind"] == "ReplicaSet"
+    ]
+    replica_sets.sort(
+        key=lambda metadata: int(metadata["annotations"]["deployment.kubernetes.io/revision"])
+    )
     for pod in objects:
-        if sets and pod["metadata"].get("generateName") == f"{sets[-1]['name']}-":
+        if replica_sets and pod["metadata"].get("generateName") == f"{replica_sets[-1]['name']}-":
             for container in pod["status"].get("containerStatuses", []):
                 waiting = container["state"].get("waiting", {})
                 if waiting.get("reason") in PULL_FAILURES:
@@ -354,10 +361,10 @@ def _require(program: str) -> None:
 def _ask(*command: str) -> str | None:
     """The output of a short command, or None if it fails."""
     try:
-        done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)  # noqa: S603
+        result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)  # noqa: S603
     except (OSError, subprocess.SubprocessError):
         return None
-    return done.stdout.strip()
+    return result.stdout.strip()
 
 
 def _step(*command: str, advice: str) -> None:

@@ -34,9 +34,12 @@ def build_image(wheel: Path, version: str, archive: Path) -> list[tuple[str, str
     """Write one OCI archive with both architectures. Return its Debian packages and versions."""
     with tempfile.TemporaryDirectory() as temporary:
         work = Path(temporary)
-        packages = {one for name in MACHINES for one in _unpack_debian(name, work / name / "base")}
+        packages: set[tuple[str, str]] = set()
+        for name in MACHINES:
+            packages.update(_unpack_debian(name, work / name / "base"))
         (native,) = (name for name, machine in MACHINES.items() if machine == platform.machine())
-        last_stage = (ROOT / "Dockerfile").read_text().rpartition("\nFROM ")[2].partition("\n")[2]
+        _, _, after_from = (ROOT / "Dockerfile").read_text().rpartition("\nFROM ")
+        _base_image, _, last_stage = after_from.partition("\n")
         (work / "Dockerfile").write_text(f"FROM scratch\nCOPY base /\n{last_stage}")
         buildah = (
             "buildah",

@@ -21,11 +21,13 @@ def chart_objects(repository: str) -> list[dict[str, Any]]:
     """The chart's objects, without Helm's labels. `repository` is the image, without a tag."""
     image = f"--set-string=image.repository={repository}"
     rendered = run("helm", "template", NAME, CHART, f"--namespace={NAMESPACE}", image)
-    objects = [one for one in yaml.safe_load_all(rendered) if one]
-    pods = [one["spec"]["template"] for one in objects if one["kind"] == "Deployment"]
-    for one in (*objects, *pods):
+    objects = [resource for resource in yaml.safe_load_all(rendered) if resource]
+    pods = [
+        resource["spec"]["template"] for resource in objects if resource["kind"] == "Deployment"
+    ]
+    for resource in (*objects, *pods):
         for label in ("app.kubernetes.io/managed-by", "helm.sh/chart"):
-            one["metadata"].get("labels", {}).pop(label, None)
+            resource["metadata"].get("labels", {}).pop(label, None)
     return objects
 
 

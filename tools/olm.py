@@ -65,7 +65,9 @@ def _cluster_service_version(repository: str) -> dict[str, Any]:
             "name": f"{NAME}.v{version}",
             "labels": {f"operatorframework.io/{name}": "supported" for name in platforms},
             "annotations": {
-                "alm-examples": json.dumps([yaml.safe_load(p.read_text()) for p in examples]),
+                "alm-examples": json.dumps(
+                    [yaml.safe_load(example.read_text()) for example in examples]
+                ),
                 "capabilities": "Full Lifecycle",
                 "categories": "Database",
                 "containerImage": f"{repository}:{version}",
@@ -101,10 +103,10 @@ def _owned(path: Path) -> dict[str, str]:
 def _installation(repository: str) -> dict[str, Any]:
     """Convert the chart's Deployment and roles. OLM decides in which namespaces they apply."""
     objects = [resource for resource in chart_objects(repository) if not _is_user_role(resource)]
-    rules = [rule for one in objects for rule in one.get("rules", ())]
-    (deployment,) = (one["spec"] for one in objects if one["kind"] == "Deployment")
+    rules = [rule for resource in objects for rule in resource.get("rules", ())]
+    (deployment,) = (resource["spec"] for resource in objects if resource["kind"] == "Deployment")
     pod = deployment["template"]
-    variables = {one["name"]: one for one in pod["spec"]["containers"][0]["env"]}
+    variables = {variable["name"]: variable for variable in pod["spec"]["containers"][0]["env"]}
     targets = {"fieldPath": "metadata.annotations['olm.targetNamespaces']"}
     del variables["DWCP_NAMESPACES"]["value"]
     variables["DWCP_NAMESPACES"]["valueFrom"] = {"fieldRef": targets}

@@ -71,10 +71,10 @@ def _named(name: str) -> Any:
 
 _LISTED: Final = [_named(name) for names in TOPICS.values() for name in names.split()]
 CLASSES: Final[tuple[type, ...]] = tuple(
-    one
-    for one in _LISTED
-    if isinstance(one, type)
-    and not one.__module__.startswith(("dwcp.wire", "dwcp.crdt.conflicts", "dwcp.machine"))
+    listed
+    for listed in _LISTED
+    if isinstance(listed, type)
+    and not listed.__module__.startswith(("dwcp.wire", "dwcp.crdt.conflicts", "dwcp.machine"))
 )
 """The classes that are written for applications, with complete docstrings."""
 FUNCTIONS: Final = (dwcp.prefix_end, dwcp.verify_receipt)
@@ -82,9 +82,9 @@ VALUES: Final = tuple(cls for cls in CLASSES if hasattr(cls, "__match_args__"))
 """Classes that describe each of their fields."""
 ERRORS: Final = (
     *(
-        one
-        for one in map(_named, dir(dwcp))
-        if isinstance(one, type) and issubclass(one, Exception)
+        exported
+        for exported in map(_named, dir(dwcp))
+        if isinstance(exported, type) and issubclass(exported, Exception)
     ),
     crdt.BadEdit,
     crdt.BadValue,
@@ -137,9 +137,13 @@ def client_page() -> Iterator[str]:
         if title in _INTRODUCTIONS:
             yield _INTRODUCTIONS[title]
         for name in names.split():
-            one = _named(name)
+            documented = _named(name)
             yield f"### {_heading(name)}"
-            yield from _class(one) if isinstance(one, type) else (_signature(one), *_described(one))
+            if isinstance(documented, type):
+                yield from _class(documented)
+            else:
+                yield _signature(documented)
+                yield from _described(documented)
     yield from _errors()
 
 
@@ -190,7 +194,11 @@ def _errors() -> Iterator[str]:
 
 def _properties(cls: type) -> Iterator[str]:
     members = members_of(cls).items()
-    texts = {name: inspect.getdoc(one) or "" for name, one in members if isinstance(one, property)}
+    texts = {
+        name: inspect.getdoc(member) or ""
+        for name, member in members
+        if isinstance(member, property)
+    }
     if texts:
         yield from ("**Properties**", _list(texts))
 
@@ -222,24 +230,27 @@ def _parameters(function: Any) -> list[str]:
     bases = reversed(function.__mro__) if hasattr(function, "__match_args__") else ()
     written = {name: hint for base in bases for name, hint in inspect.get_annotations(base).items()}
     parameters: list[str] = []
-    for one in inspect.signature(function).parameters.values():
-        if one.kind is one.KEYWORD_ONLY and not any(text[0] == "*" for text in parameters):
+    for parameter in inspect.signature(function).parameters.values():
+        has_star = any(text.startswith("*") for text in parameters)
+        if parameter.kind is parameter.KEYWORD_ONLY and not has_star:
             parameters.append("*")
-        if one.name != "self":
-            default = "" if one.default is one.empty else f" = {one.default!r}"
-            default = " = bytes(32)" if one.default == bytes(32) else default
-            star = "*" if one.kind is one.VAR_POSITIONAL else ""
-            annotation = re.sub(
-                r"Annotated\[(.+), Meta\(.*\)\]", r"\1", str(written.get(one.name, one.annotation))
-            )
+        if parameter.name != "self":
+            default = "" if parameter.default is parameter.empty else f" = {parameter.default!r}"
+            if parameter.default == bytes(32):
+                default = " = bytes(32)"
+            star = "*" if parameter.kind is parameter.VAR_POSITIONAL else ""
+            annotation = str(written.get(parameter.name, parameter.annotation))
+            annotation = re.sub(r"Annotated\[(.+), Meta\(.*\)\]", r"\1", annotation)
             annotation = re.sub(r"\b(Int64|Count)\b", "int", annotation)
-            parameters.append(f"{star}{one.name}: {annotation}{default}")
+            parameters.append(f"{star}{parameter.name}: {annotation}{default}")
     return parameters
 
 
 def _code(head: str, parameters: list[str], tail: str) -> str:
-    parameters = [one.replace("'", '"') for one in parameters]  # as ruff formats code
+    parameters = [parameter.replace("'", '"') for parameter in parameters]  # as ruff formats code
     text = f"{head}({', '.join(parameters)}){tail}"
     if len(text) > _WIDTH:
-        text = "\n".join([f"{head}(", *(f"    {one}," for one in parameters), f"){tail}"])
+        text = "\n".join(
+            [f"{head}(", *(f"    {parameter}," for parameter in parameters), f"){tail}"]
+        )
     return f"```python\n{text}\n```"

@@ -156,7 +156,10 @@ def errors_page() -> Iterator[str]:
         "[limits](limits.md), and [etcd's API](etcd-api.md) for the gateway."
     )
     known = [value for value in vars(failures).values() if isinstance(value, Failure)]
-    rows = ((f"`{f.message}`", f"{f.code} {Code(f.code).name}", ADVICE[f]) for f in known)
+    rows = (
+        (f"`{failure.message}`", f"{failure.code} {Code(failure.code).name}", ADVICE[failure])
+        for failure in known
+    )
     yield _table(("message", "gRPC code", "what to do"), rows)
     yield "## Reasons"
     yield (
@@ -198,7 +201,8 @@ def _exceptions() -> Iterator[tuple[str, ...]]:
 
 def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     def line(cells: Sequence[str]) -> str:
-        return "| " + " | ".join(" ".join(c.split()).replace("|", r"\|") for c in cells) + " |"
+        escaped = (" ".join(cell.split()).replace("|", r"\|") for cell in cells)
+        return f"| {' | '.join(escaped)} |"
 
     return "\n".join([line(head), "|---" * len(head) + "|", *map(line, rows)])
 

@@ -38,7 +38,8 @@ def project_version() -> str:
 
 def release_notes(changelog: str, version: str) -> str:
     """Return the newest section of the changelog that is not empty, without relative links."""
-    sections = (s.partition("\n") for s in re.split(r"^## ", changelog, flags=re.MULTILINE)[1:])
+    _introduction, *parts = re.split(r"^## ", changelog, flags=re.MULTILINE)
+    sections = (part.partition("\n") for part in parts)
     title, text = next((title, text.strip()) for title, _, text in sections if text.strip())
     if title == "Unreleased":
         title = f"{version} with unreleased changes"
@@ -59,11 +60,11 @@ def bill_of_materials(version: str, debian: Iterable[tuple[str, str]] = ()) -> d
         "components": [
             {
                 "type": "library",
-                "name": n,
-                "version": v,
-                "purl": f"pkg:{kind}/{quote(n)}@{quote(v, safe=':')}",
+                "name": name,
+                "version": package_version,
+                "purl": f"pkg:{kind}/{quote(name)}@{quote(package_version, safe=':')}",
             }
-            for kind, n, v in packages
+            for kind, name, package_version in packages
         ],
     }
 

@@ -90,7 +90,7 @@ def _page(
 ) -> str:
     properties = schema["properties"]
     rows = ["| Field | Type | Default | Description |", "|---|---|---|---|"]
-    validations = (r for n in (properties["spec"], schema) for r in n.get(_RULES, ()))
+    validations = [*properties["spec"].get(_RULES, ()), *schema.get(_RULES, ())]
     refused = [f"- {rule['message']}." for rule in validations if "messageExpression" not in rule]
     parts = {
         "spec": [*rows, *_rows(properties["spec"], "spec")],
@@ -100,24 +100,25 @@ def _page(
             f"- `{name}`: {text}." for name, _, _, text in columns
         ],
     }
-    lines = ("\n".join(part) for part in parts.values())
-    return "\n".join(
-        [head, *(f"## {name}\n\n{part}\n" for name, part in zip(parts, lines, strict=True))]
-    )
+    sections = [head]
+    for title, lines in parts.items():
+        body = "\n".join(lines)
+        sections.append(f"## {title}\n\n{body}\n")
+    return "\n".join(sections)
 
 
 def _rows(node: dict[str, Any], path: str) -> Iterator[str]:
     for name, child in node.get("properties", {}).items():
-        here = f"{path}.{name}"
+        child_path = f"{path}.{name}"
         default = f"`{json.dumps(child['default'])}`" if child.get("default") else ""
         description = str(child.get("description", "")).replace("|", "\\|")
-        yield f"| `{here}` | {_type(child)} | {default} | {description} |"
+        yield f"| `{child_path}` | {_type(child)} | {default} | {description} |"
         if name.lower().endswith("podtemplate"):
             continue  # these are Kubernetes' fields, which a guide lists
         if child.get("type") == "array":
-            yield from _rows(child["items"], f"{here}[]")
+            yield from _rows(child["items"], f"{child_path}[]")
         else:
-            yield from _rows(child, here)
+            yield from _rows(child, child_path)
 
 
 def _type(node: dict[str, Any]) -> str:

@@ -26,7 +26,9 @@ _OWN: Schema = {
 def values_schema() -> Schema:
     """JSON schema (draft 7) of the values."""
     spec = _closed(crds.schema()["properties"]["spec"])
-    spec["properties"]["replicas"]["enum"] = sorted({n for ns in SIZES.values() for n in ns})
+    spec["properties"]["replicas"]["enum"] = sorted(
+        {size for sizes in SIZES.values() for size in sizes}
+    )
     return {
         "$schema": "https://json-schema.org/draft-07/schema#",
         "type": "object",
@@ -42,15 +44,19 @@ def render() -> str:
 
 def _closed(node: Schema) -> Schema:
     """A schema node that refuses unknown fields and has no Kubernetes extensions."""
-    out = {k: v for k, v in node.items() if not k.startswith("x-kubernetes") and k != "default"}
+    result = {
+        key: value
+        for key, value in node.items()
+        if not key.startswith("x-kubernetes") and key != "default"
+    }
     if "properties" in node:
-        out["properties"] = {name: _closed(child) for name, child in node["properties"].items()}
-        out["additionalProperties"] = False
+        result["properties"] = {name: _closed(child) for name, child in node["properties"].items()}
+        result["additionalProperties"] = False
     elif isinstance(node.get("additionalProperties"), dict):
-        out["additionalProperties"] = _closed(node["additionalProperties"])
+        result["additionalProperties"] = _closed(node["additionalProperties"])
     if "items" in node:
-        out["items"] = _closed(node["items"])
-    return out
+        result["items"] = _closed(node["items"])
+    return result
 
 
 if __name__ == "__main__":
