@@ -32,11 +32,12 @@ from dwcp_runtime.progress import Progress
 class StoredGenesis:
     """The stored genesis, and the data that is kept with it.
 
-    `place` names the file or ConfigMap, for messages. `record` is the encoded genesis, and `epochs`
-    holds later epoch records. `published` is the clients' copy of the genesis, if it exists yet.
+    `location` names the file or ConfigMap, for messages. `record` is the encoded genesis, and
+    `epochs` holds later epoch records. `published` is the clients' copy of the genesis, if it
+    exists yet.
     """
 
-    place: str
+    location: str
     record: bytes
     epochs: bytes | None = None
     published: bytes | None = None

@@ -23,7 +23,7 @@ class Secret:
     """The files of one secret, or the reason why they are not available."""
 
     name: SecretId
-    place: str
+    location: str
     """Where the secret is stored, for use in messages."""
     files: Mapping[str, bytes]
     request: str | None = None
@@ -34,11 +34,11 @@ class Secret:
     def key(self, file: str = "") -> Ed25519Signer:
         """Read the key in `file`, by default the secret's main key file. Raises StoreError."""
         if self.problem:
-            raise StoreError(f"{self.place} with the {self.name.kind}'s key {self.problem}")
+            raise StoreError(f"{self.location} with the {self.name.kind}'s key {self.problem}")
         file = file or self.name.file
         with suppress(KeyError, ValueError):
             return Ed25519Signer(bytes.fromhex(self.files[file].decode("ascii")))
-        raise StoreError(f"{self.place} holds no key, or an invalid one: restore {file}")
+        raise StoreError(f"{self.location} holds no key, or an invalid one: restore {file}")
 
     def valid_key(self) -> Ed25519Signer | None:
         """The key, or None if it is missing or damaged."""

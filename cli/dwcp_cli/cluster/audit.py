@@ -188,7 +188,7 @@ def _check_bounds(wanted: Filter) -> None:
 
 def _check_client(history: History) -> None:
     """Refuse an unknown --client. An empty result would seem to prove that it did nothing."""
-    names = sorted({client.name for record in history.records for client in record.clients})
+    names = sorted({client.name for record in history.epoch_records for client in record.clients})
     if history.wanted.client in (None, *names):
         return
     if history.archive is None or not history.archive.restores:

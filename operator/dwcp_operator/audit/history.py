@@ -75,7 +75,7 @@ class History:
     location: Location | None
     wanted: Filter
     finding: Finding = field(init=False)
-    records: Sequence[EpochRecord] = ()
+    epoch_records: Sequence[EpochRecord] = ()
     archive: Archive | None = None
     revision: int = 0
     """The rows cover all changes up to this revision, except for those in `gaps`."""
@@ -114,7 +114,7 @@ class History:
                 self.revision = page.position.revision
                 self.progress = f"reading revision {self.revision:,}"
             self._pages = pages
-        self.records = tuple(driver_of(client).chain.records)
+        self.epoch_records = tuple(driver_of(client).chain.records)
         reason = f"the current members, of epoch {client.record.epoch}, vouch for these rows"
         self.finding = Finding(Verdict.PROVEN, reason)
 
@@ -136,7 +136,7 @@ class History:
         ((_, committed),) = checked.content.executed
         assert isinstance(committed, ArchiveCommitted), "no other kind is accepted"
         self.archive = committed.archive
-        self.records = checked.chain.records
+        self.epoch_records = checked.chain.records
         self.finding = weakest([checked.finding, trusted.judge_record(checked.chain.current)])
         self.revision = self.archive.position.revision
         self.is_offline = True

@@ -50,9 +50,9 @@ def summary(history: History) -> Fields:
     return {
         "operation": "covered",
         "verdict": history.finding.verdict.value,
-        "genesis": history.records[0].hash().hex(),
+        "genesis": history.epoch_records[0].hash().hex(),
         "upTo": history.revision,
-        "epoch": history.records[-1].epoch,
+        "epoch": history.epoch_records[-1].epoch,
         "offline": history.is_offline,
         "gaps": gaps,
         "notRecorded": NOT_RECORDED,
@@ -104,13 +104,13 @@ def _warnings(history: History) -> Iterator[str]:
             f"cluster, use --genesis {restore.genesis.hex()} in place of --data. That shows its "
             f"configuration, and any archived rows after revision {restore.archived_revision}"
         )
-    if any(history.records[0].previous) and not restores:
+    if any(history.epoch_records[0].previous) and not restores:
         yield "this cluster was restored: for earlier changes, audit the old cluster's archive"
 
 
 def rows(history: History) -> Iterator[Fields]:
     """Yield the rows that the user asked for, oldest first. Raises the errors of `History.rows`."""
-    records = history.records
+    records = history.epoch_records
     wanted = history.wanted
     restores = history.archive.restores if history.archive else ()
     first_revision = restores[-1].first_revision if restores else 0

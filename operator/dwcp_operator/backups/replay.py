@@ -219,14 +219,14 @@ class Replay:
         on_progress: OnProgress = ignore_progress,
     ) -> None:
         # The restored state is not encrypted, so keep it in a file that cannot outlive the process.
-        records = LmdbRecords.temporary()
-        weakref.finalize(self, records.close)
-        self._records = records
+        state_records = LmdbRecords.temporary()
+        weakref.finalize(self, state_records.close)
+        self._state_records = state_records
 
         def jump(last: int) -> int:
             return first_revision(last, revision) if starts_cluster else last + 1
 
-        self.importer = Importer(records, SHARED_VERIFIER, trusted, jump)
+        self.importer = Importer(state_records, SHARED_VERIFIER, trusted, jump)
         self._skips_documents = False
         self.document_lists = 0
         """How many lists of documents (`BackupWitnesses`) were read. Each stored file has one."""
@@ -320,7 +320,7 @@ class Replay:
             importer.signers.judge(self._trusted),
             importer,
             self.end,
-            state_bytes=self._records.used_bytes + self._records.held_bytes,
+            state_bytes=self._state_records.used_bytes + self._state_records.held_bytes,
         )
 
     def _select(self, part: BackupPart) -> Iterator[BackupPart]:

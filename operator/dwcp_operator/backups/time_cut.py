@@ -45,14 +45,16 @@ class TimeCut:
         Undecided entries are in neither list. They are held back for a later call.
         """
         before: list[Entry] = []
-        for place, (entry, batch) in enumerate(entries):
+        for position, (entry, batch) in enumerate(entries):
             self._undecided.append(entry)
             self._bytes += len(entry.body) + ENTRY_BYTES
             if batch.wall_ms <= self._at_ms:
                 before += self.take_undecided()
                 self.follow(batch)
             elif batch.stamp_ms > self._until_ms or self._bytes > UNDECIDED_BYTES_MAX:
-                return before, self.take_undecided() + [later for later, _ in entries[place + 1 :]]
+                return before, self.take_undecided() + [
+                    later for later, _ in entries[position + 1 :]
+                ]
         return before, []
 
     def take_undecided(self) -> list[Entry]:

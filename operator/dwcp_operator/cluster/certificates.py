@@ -32,7 +32,7 @@ def certificate_status(certificates: Certificates) -> tuple[CertificateStatus, .
 
 def certificate_concerns(certificates: Certificates, now_s: float) -> Iterator[Concern]:
     """Warn of each certificate that is invalid or overdue for renewal, in the order of expiry."""
-    for secret, file in sorted(certificates, key=lambda place: certificates[place].end_s):
+    for secret, file in sorted(certificates, key=lambda location: certificates[location].end_s):
         validity = certificates[secret, file]
         name = f"{file} in the Secret {secret}"
         if (problem := validity.problem(now_s)) is not None:

@@ -59,8 +59,10 @@ class ClusterGauges:
         current: dict[tuple[str, ...], Validity] = {}
         if exists:
             state = self._platform.state
-            owner = (state.cluster.metadata.namespace, state.cluster.metadata.name)
-            current = {(*owner, *place): validity for place, validity in state.certificates.items()}
+            cluster = (state.cluster.metadata.namespace, state.cluster.metadata.name)
+            current = {
+                (*cluster, *location): validity for location, validity in state.certificates.items()
+            }
         if current != self._certificates:
             self._metrics.replace_certificates(self._certificates, current)
         self._certificates = current

@@ -83,7 +83,7 @@ class Genesis:
             self.chain = None
             self.published = False
             return
-        signed = self._checked(stored.record, stored.place)
+        signed = self._checked(stored.record, stored.location)
         status = self._platform.state.status
         if self.signed is None or self.signed.record.hash() != signed.record.hash():
             chain = _chain(signed, stored.epochs)
@@ -101,7 +101,7 @@ class Genesis:
             # Ignore a damaged copy. We will fetch the signatures from the members, and write the
             # copy again.
             with suppress(StoreError):
-                self.collect(self._checked(stored.published, stored.place))
+                self.collect(self._checked(stored.published, stored.location))
 
     def forget_unpublished_records(self) -> None:
         """Drop the records that exist only in memory, so that they are fetched again."""
@@ -180,8 +180,8 @@ class Genesis:
         if self.chain.current.epoch > 0:  # members that join later don't sign the genesis
             signed = frozenset(member.name for member in members)
         else:
-            places = zip(members, self.signed.member_sigs, strict=True)
-            signed = frozenset(member.name for member, sig in places if sig)
+            signatures = zip(members, self.signed.member_sigs, strict=True)
+            signed = frozenset(member.name for member, sig in signatures if sig)
         return GenesisHeld(
             hash=self.signed.record.hash(),
             identities={member.name: member.identity for member in members},
@@ -354,16 +354,16 @@ class Genesis:
         self.published = True
         return changed
 
-    def _checked(self, data: bytes, place: str) -> SignedGenesis:
+    def _checked(self, data: bytes, location: str) -> SignedGenesis:
         try:
             signed = decode_genesis(data)
         except OtherFormatError as error:
-            raise StoreError(f"{place}: {error}") from None
+            raise StoreError(f"{location}: {error}") from None
         except msgspec.DecodeError as error:
-            raise StoreError(f"{place} is damaged ({error}): restore it") from None
+            raise StoreError(f"{location} is damaged ({error}): restore it") from None
         problem = check_genesis(signed, Ed25519Verifier()) or self._foreign(signed.record)
         if problem is not None:
-            raise StoreError(f"{place} does not belong to this cluster: {problem}: restore it")
+            raise StoreError(f"{location} does not belong to this cluster: {problem}: restore it")
         return signed
 
     def _foreign(self, record: EpochRecord) -> str | None:

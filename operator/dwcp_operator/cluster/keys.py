@@ -99,15 +99,15 @@ class Keyring:
             # must restore a lost key if it belongs to the admin, to the first client in the spec,
             # or to a client with a published copy.
             for secret in missing:
-                if secret.name == ADMIN or secret.name.owner in (clients[0], *published):
+                if secret.name == ADMIN or secret.name.holder in (clients[0], *published):
                     raise StoreError(
-                        f"{secret.place} of an existing cluster is missing: restore it"
+                        f"{secret.location} of an existing cluster is missing: restore it"
                     )
         for secret in missing:
             if secret.name == ADMIN:
                 await self._platform.put_secret(ADMIN, {ADMIN.file: new_key()})
             else:
-                await self.replace_client(secret.name.owner)
+                await self.replace_client(secret.name.holder)
         for member in state.members:
             await self.ensure_token(member)
 
@@ -185,7 +185,7 @@ class Keyring:
         # Without this check, anybody with write access to the copy could choose the client's key.
         if (key := copy.valid_key()) and key.public_key == public_key:
             await self._platform.put_secret(name, {name.file: copy.files[name.file]}, copy.request)
-            note = f"restored {self.client_secret(client).place} from {copy.place}"
+            note = f"restored {self.client_secret(client).location} from {copy.location}"
             await self._platform.report(EventReason.SECRET_RESTORED, note)
 
     async def remove_client(self, client: str) -> None:

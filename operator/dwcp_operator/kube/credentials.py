@@ -21,12 +21,12 @@ from dwcp_runtime.expiry import Validity, validity_of
 
 def as_secret(subject: Subject, name: SecretId, held: Object | None) -> Secret:
     """Convert a Kubernetes Secret to our own type. `held` is None if the Secret is missing."""
-    place = f"the Secret {subject.secret(name)}"
+    location = f"the Secret {subject.secret(name)}"
     if held is None:
-        return Secret(name, place, {}, problem=MISSING)
+        return Secret(name, location, {}, problem=MISSING)
     annotations = held["metadata"].get("annotations") or {}
     request = annotations.get(name.annotation)
-    return Secret(name, place, secrets.data_of(held), request)
+    return Secret(name, location, secrets.data_of(held), request)
 
 
 def secret_in(snapshot: KubeSnapshot, name: SecretId) -> Secret:
@@ -77,4 +77,4 @@ def certificates(snapshot: KubeSnapshot, now_s: float) -> dict[tuple[str, str], 
         for file, pem in sorted(secrets.data_of(secret).items())
         if file in (secrets.CERTIFICATE, secrets.AUTHORITY)
     }
-    return {place: validity for place, validity in validities.items() if validity is not None}
+    return {location: validity for location, validity in validities.items() if validity is not None}

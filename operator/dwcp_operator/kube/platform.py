@@ -686,7 +686,7 @@ class KubePlatform:
         else:
             return None
         return StoredGenesis(
-            place=f"the ConfigMap {subject.genesis_map}",
+            location=f"the ConfigMap {subject.genesis_map}",
             record=record,
             epochs=epochs,
             published=self._published_files().get(secrets.GENESIS),

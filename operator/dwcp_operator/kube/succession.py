@@ -63,7 +63,7 @@ async def claims_of(api: KubeApi, old: Subject) -> dict[str, Object]:
 async def renewed_keys(api: KubeApi, snapshot: KubeSnapshot) -> list[str]:
     """Name the keys that the successor cannot take over. Raises ApiError and StoreError."""
     return [
-        f"{name.kind} {name.owner}".strip() async for name, key in _keys(api, snapshot) if not key
+        f"{name.kind} {name.holder}".strip() async for name, key in _keys(api, snapshot) if not key
     ]
 
 

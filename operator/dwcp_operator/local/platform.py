@@ -255,14 +255,14 @@ class LocalPlatform:
     def member(self, name: str) -> MemberObserved:
         """The state of the member's directory and process."""
         run = self._processes.poll(name)
-        place = self._ports(name)
+        ports = self._ports(name)
         ready_ms = 0 if run.ready_since is None else _ms_since(run.ready_since)
         running = run.process is not None
         return MemberObserved(
             name=name,
             volume=Volume.PRESENT if self._has_volume(name) else Volume.ABSENT,
             running=running,
-            endpoint="" if place is None else place.client_url,
+            endpoint="" if ports is None else ports.client_url,
             attempts=run.attempts,
             last_exit=run.last_exit,
             cause=run.cause,
@@ -280,10 +280,10 @@ class LocalPlatform:
         Always False once the genesis is written, because the genesis fixes the members' addresses.
         """
         site = self._cluster.spec.site
-        place = self._ports(name)
-        if site is None or place is None or self._stored_genesis is not None:
+        ports = self._ports(name)
+        if site is None or ports is None or self._stored_genesis is not None:
             return False
-        return place.client_url not in slot_urls(site.address)
+        return ports.client_url not in slot_urls(site.address)
 
     def _take_slot(self, name: str, address: str) -> None:
         """Give a member the first free slot. Raises ActionError.
@@ -300,8 +300,8 @@ class LocalPlatform:
         if port is None:
             raise ActionError(f"all ports of {address} are in use: replace fewer members at once")
         host, _ = split_address(address)
-        place = MemberPorts(name, port, port + 1, host=host)
-        self._store(members=(*others, place))
+        ports = MemberPorts(name, port, port + 1, host=host)
+        self._store(members=(*others, ports))
 
     def _has_volume(self, name: str) -> bool:
         volume = self._layout.volume(name)
@@ -313,10 +313,10 @@ class LocalPlatform:
 
     def contact(self, name: str) -> MemberContact:
         """Return the member's addresses. They are empty until its volume is created."""
-        if (place := self._ports(name)) is None:
+        if (ports := self._ports(name)) is None:
             return MemberContact("", "", None)
-        url = place.client_url
-        return MemberContact(place.peer_address, url, inside_url(url))
+        url = ports.client_url
+        return MemberContact(ports.peer_address, url, inside_url(url))
 
     def genesis_on_volume(self, name: str) -> bytes | None:
         """The genesis in the member's directory."""
@@ -356,15 +356,15 @@ class LocalPlatform:
         """Start the member's process. Placement is ignored, because there is only one machine."""
         if (site := self._cluster.spec.site) and self._must_move(name):
             self._take_slot(name, site.address)
-        place = self._ports(name)
-        if place is None:
+        ports = self._ports(name)
+        if ports is None:
             raise ActionError(f"{name} has no ports: its volume must be created first")
-        if place in self._file.stopped:  # a pending order has made it a member after all
+        if ports in self._file.stopped:  # a pending order has made it a member after all
             stopped = _without(self._file.stopped, name)
-            self._store(members=(*self._file.members, place), stopped=stopped)
+            self._store(members=(*self._file.members, ports), stopped=stopped)
         if not published:
             await Keyring(self).ensure_token(name)
-        command = member_command(self._layout, self._file, place)
+        command = member_command(self._layout, self._file, ports)
         command += template.arguments()
         if site is not None:
             command += ["--site-key", site_public_key(self.secret(SITE), self.status).hex()]
@@ -373,7 +373,7 @@ class LocalPlatform:
         if self._layout.origin.exists() and name not in self._joining:
             command += ["--restore", str(self._layout.backup)]
         tracing = tracing_variables(template.tracing, f"{self._file.name}-member")
-        self._processes.start(place, command, revision=template.revision, variables=tracing)
+        self._processes.start(ports, command, revision=template.revision, variables=tracing)
 
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
         """Ask the member to stop. The reconcile loop will start it again.
@@ -431,7 +431,7 @@ class LocalPlatform:
 
     def _paths(self, name: SecretId) -> dict[str, Path]:
         layout = self._layout
-        is_first = name.owner == self._cluster.spec.client_names[0]
+        is_first = name.holder == self._cluster.spec.client_names[0]
         match name.kind:
             case "admin":
                 # A rotation writes the new admin key to a separate file, and later moves the key
@@ -441,9 +441,9 @@ class LocalPlatform:
             case "site":
                 return {name.file: layout.site_key}
             case "client":
-                return {name.file: layout.client_key(0 if is_first else 1, name.owner)}
+                return {name.file: layout.client_key(0 if is_first else 1, name.holder)}
             case "token":
-                return {name.file: layout.token(name.owner)}
+                return {name.file: layout.token(name.holder)}
         return {}  # clients read the data directory itself, so nothing is published
 
     def secret(self, name: SecretId) -> Secret:

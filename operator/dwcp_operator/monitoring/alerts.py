@@ -398,8 +398,10 @@ def _certificate_alerts(scope: Scope) -> Iterator[Rule]:
         in_use = f"min{scope.by('certificate')}(dwcp_{name}{{{scope.servers}}}) < time()"
         if cluster is None:
             return in_use
-        owner = f'certificate_namespace="{cluster.namespace}",certificate_cluster="{cluster.name}"'
-        return f"{in_use} or min by (secret, file) (dwcp_operator_{name}{{{owner}}}) < time()"
+        of_cluster = (
+            f'certificate_namespace="{cluster.namespace}",certificate_cluster="{cluster.name}"'
+        )
+        return f"{in_use} or min by (secret, file) (dwcp_operator_{name}{{{of_cluster}}}) < time()"
 
     yield _alert(
         "DWCPCertificateExpiring",

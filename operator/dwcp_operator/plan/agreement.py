@@ -165,7 +165,7 @@ def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tu
     Evidence against a member counts as proven if f+1 other members report it.
     """
     witnesses: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
-    place: dict[tuple[str, str], str] = {}
+    log_positions: dict[tuple[str, str], str] = {}
     for witness, report in sorted(reports.items()):
         for seen in report.evidence:
             key = (seen.member, seen.kind)
@@ -173,12 +173,12 @@ def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tu
             if witness not in (*witnesses[key], seen.member):
                 witnesses[key].append(witness)
             term = "" if seen.kind == FORGED_ANSWER else f"term {seen.view}, "
-            place.setdefault(key, f"{term}index {seen.index}")
+            log_positions.setdefault(key, f"{term}index {seen.index}")
     proven: dict[str, str] = {}
     claimed = []
     for key, names in sorted(witnesses.items()):
         member, kind = key
-        sentence = f"{member}: {kind} ({place[key]}), shown by {', '.join(names)}"
+        sentence = f"{member}: {kind} ({log_positions[key]}), shown by {', '.join(names)}"
         if len(names) > f:
             if kind != FORGED_ANSWER or member not in proven:  # a lie in consensus is more serious
                 proven[member] = sentence

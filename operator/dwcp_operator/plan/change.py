@@ -64,9 +64,9 @@ def wanted_change(desired: Desired, observed: Observed) -> MembershipChange | No
         return None
     joining = _joining(desired, observed, need)
     # A new member takes the position of a leaving one. Any others go to the end.
-    places = iter(joining)
-    kept = [name if name not in going else next(places, None) for name in present]
-    members = (*(name for name in kept if name is not None), *places)
+    newcomers = iter(joining)
+    kept = [name if name not in going else next(newcomers, None) for name in present]
+    members = (*(name for name in kept if name is not None), *newcomers)
     return MembershipChange(going, joining, members)
 
 

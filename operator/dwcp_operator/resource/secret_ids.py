@@ -24,10 +24,10 @@ from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION
 
 
 class SecretId(NamedTuple):
-    """Names one of a cluster's secrets. `owner` is the name of its client or member."""
+    """Names one of a cluster's secrets. `holder` is the name of its client or member."""
 
     kind: Literal["admin", "site", "client", "published", "token"]
-    owner: str = ""
+    holder: str = ""
 
     @property
     def file(self) -> str:
@@ -37,7 +37,7 @@ class SecretId(NamedTuple):
     @property
     def annotation(self) -> str:
         """The annotation with which users rotate this key. Only admin and client keys have one."""
-        return ROTATE_ADMIN_KEY_ANNOTATION if self == ADMIN else rotation_annotation(self.owner)
+        return ROTATE_ADMIN_KEY_ANNOTATION if self == ADMIN else rotation_annotation(self.holder)
 
 
 ADMIN: Final = SecretId("admin")

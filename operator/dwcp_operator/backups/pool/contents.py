@@ -45,7 +45,7 @@ from dwcp_runtime.wire.backup import ResultMarks
 _NO_KEY: Final = "it has no member's key"
 _PROBLEM_BYTES_MAX: Final = 300
 _UNDECODABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
-_decode_record: Final = msgspec.msgpack.Decoder(Record).decode
+_decode_wal_record: Final = msgspec.msgpack.Decoder(Record).decode
 
 
 @dataclass(slots=True)
@@ -165,11 +165,11 @@ class Contents:
                 pass
 
     def _add_log_record(self, volume: Volume, data: bytes) -> None:
-        for record in expanded((_decode_record(data),)):
+        for wal_record in expanded((_decode_wal_record(data),)):
             volume.has_log = True
-            self._log_pool.add(volume.number, record)
-            if isinstance(record, EpochBegun):
-                volume.epochs.append(record.certified)
+            self._log_pool.add(volume.number, wal_record)
+            if isinstance(wal_record, EpochBegun):
+                volume.epochs.append(wal_record.certified)
 
     def _records_on(self, volume: Volume, on_progress: OnProgress) -> RecordStream:
         task = f"reading the volume {volume.source.name}"
@@ -220,8 +220,9 @@ class Contents:
                 histories[volume.source.name] = TrustedHistory.of(own)
             except RefutedError as error:
                 volume.refusal = str(error)
-        # A volume can have records that it cannot prove alone, because an earlier one is damaged.
-        # The records that are proven so far go first, so that such a record cannot displace them.
+        # A volume can have epoch records that it cannot prove alone, because an earlier one is
+        # damaged. The records that are proven so far go first, so that such a record cannot
+        # displace them.
         proven = (chain_of(genesis, volume.epochs).certified for volume in self.volumes)
         chain = chain_of(genesis, chained.from_iterable(proven))
         others = chained.from_iterable(volume.epochs for volume in self.volumes)

@@ -1,4 +1,4 @@
-"""Puts the longest proven log together from the log records of all volumes.
+"""Puts the longest proven log together from the WAL records of all volumes.
 
 Each entry's header has the hashes of its body and of the previous entry. So a proof for one entry
 also identifies all earlier entries, whichever volumes they are on. The proof is a certificate, or
@@ -29,7 +29,7 @@ from dwcp_runtime.wire.log import Entry, batch_digest
 
 
 def chain_of(genesis: EpochRecord, candidates: Iterable[CertifiedRecord]) -> RecordChain:
-    """Build a chain from the valid records among the candidates."""
+    """Build a chain from the valid epoch records among the candidates."""
     chain = RecordChain(genesis, SHARED_VERIFIER, keeps_all=True)
     for certified in sorted(candidates, key=lambda certified: certified.record.epoch):
         chain.extend((certified,))
@@ -46,9 +46,9 @@ class LogPool:
         self.holders: defaultdict[bytes, set[int]] = defaultdict(set)
         """The numbers of the volumes that have each header."""
 
-    def add(self, volume: int, record: Record) -> None:
-        """Keep the parts of a log record that a backup may need."""
-        match record:
+    def add(self, volume: int, wal_record: Record) -> None:
+        """Keep what a backup may need from a WAL record."""
+        match wal_record:
             case EntryRecord(entry):
                 self._add_header(volume, entry.header)
                 self.bodies[batch_digest(entry.body)] = entry.body
@@ -59,9 +59,9 @@ class LogPool:
                 self._add_header(volume, certificate.header)
                 self.certificates[certificate.header.hash()].append(certificate)
             case BaseRecord():
-                self.bodies[batch_digest(record.body)] = record.body
-                if record.certificate is not None:
-                    self.add(volume, CertificateRecord(record.certificate))
+                self.bodies[batch_digest(wal_record.body)] = wal_record.body
+                if wal_record.certificate is not None:
+                    self.add(volume, CertificateRecord(wal_record.certificate))
             case _:
                 pass
 

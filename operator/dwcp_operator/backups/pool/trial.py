@@ -213,8 +213,8 @@ class Trial:
         start = self._start
         replay.take_part(self._head(marks))
         try:
-            with closing(self._contents.states.read(start.table)) as records:
-                for part in record_parts(start.table.ranges, lambda _range: next(records)):
+            with closing(self._contents.states.read(start.table)) as state_records:
+                for part in record_parts(start.table.ranges, lambda _range: next(state_records)):
                     replay.take_part(part)
             store = replay.importer.flush()
         except BackupFaultError as error:

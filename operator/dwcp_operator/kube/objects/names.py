@@ -283,9 +283,9 @@ class Subject:
         return {
             "admin": self.admin_secret,
             "site": self.site_secret,
-            "client": self.client_key_secret(name.owner),
-            "published": self.client_secret(name.owner),
-            "token": self.token_secret(name.owner),
+            "client": self.client_key_secret(name.holder),
+            "published": self.client_secret(name.holder),
+            "token": self.token_secret(name.holder),
         }[name.kind]
 
     def claim(self, member: str) -> str:

@@ -52,7 +52,7 @@ def named(
     If a key can be rotated, its Secret is mutable, so that a single write can replace the key.
     """
     if name.kind in ("token", "published"):
-        member = name.owner if name.kind == "token" else None
+        member = name.holder if name.kind == "token" else None
         metadata = subject.metadata(subject.secret(name), member)
     else:
         metadata = subject.reclaimed_metadata(subject.secret(name))
