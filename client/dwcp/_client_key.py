@@ -204,7 +204,7 @@ def _eviction(last_record: EpochRecord, current: EpochRecord, key: bytes) -> str
     now = sites_of(current)
     if last is None or now is None:
         return None
-    site = last.policy.site(dict(last.owners())[key])
+    site = last.policy.site(dict(last.keys_with_sites())[key])
     if site is None or any(other.key == site.key for other in now.policy.sites):
         return None
     what = "has a new key" if now.policy.site(site.name) else "was evicted"

@@ -259,8 +259,8 @@ class Driver:
     def _stop(self) -> None:
         self._lifecycle.refuse_calls()
         # After a fork, the session and the sockets still belong to the parent process.
-        owner_pid, _ = self.place
-        if not self._lifecycle.is_running or owner_pid != os.getpid():
+        pid, _ = self.place
+        if not self._lifecycle.is_running or pid != os.getpid():
             return
         for ticket in list(self._waiters):
             self._fail(

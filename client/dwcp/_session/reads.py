@@ -46,7 +46,7 @@ it uses the log. If fewer members have replied, the client waits for the caller'
 likely cause is then the client's own slow link or very large replies. The log would not help,
 because the same bytes would have to be sent again.
 
-This module does no I/O. Its owner, `SessionCore`, supplies the time and forwards the queries.
+This module does no I/O. Its caller, `SessionCore`, supplies the time and forwards the queries.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ class EpochAuthors:
                 # private keys, and could use those keys to sign backdated edits.
                 founder = sites.policy.founder or sites.approvals[0].site
                 self._sites = {key: founder for earlier in self._clients for key in earlier}
-            self._sites.update(sites.owners())
+            self._sites.update(sites.keys_with_sites())
             self.policy = sites.policy
         if not self._clients or self._clients[-1] != clients:
             self._clients.append(clients)

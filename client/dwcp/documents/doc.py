@@ -51,16 +51,16 @@ class Doc:
         name: The document's name.
     """
 
-    def __init__(self, owner: Synchronizer, name: str) -> None:
+    def __init__(self, synchronizer: Synchronizer, name: str) -> None:
         self.name = name
-        self._documents = owner
-        self._outbox = owner.outbox(name)
-        self._handle = owner.handle(name)
+        self._documents = synchronizer
+        self._outbox = synchronizer.outbox(name)
+        self._handle = synchronizer.handle(name)
         self._doubtful = self._outbox.reported
         """The number of edits that `safe()` has already reported as possibly lost."""
 
     @property
-    def _owner(self) -> Synchronizer:
+    def _synchronizer(self) -> Synchronizer:
         """The synchronizer. Raises if it belongs to another process or event loop."""
         place.check(self._documents.place)
         return self._documents
@@ -69,7 +69,7 @@ class Doc:
     def document(self) -> Document:
         """The local copy, as a `dwcp.crdt.Document`. Change it only through `Doc.edit`."""
         self._check_exists()
-        return self._owner.store.document(self.name)
+        return self._synchronizer.store.document(self.name)
 
     @property
     def heads(self) -> list[bytes]:
@@ -103,7 +103,7 @@ class Doc:
             >>> doc.view()
             {'settings': {'colour': 'blue'}}
         """
-        return show(self.document, self._owner.resolutions, now_ms())
+        return show(self.document, self._synchronizer.resolutions, now_ms())
 
     def get(self, path: str | tuple[str, ...], kind: Kind) -> Value:
         """Read one object of the document. Unlike `view`, this applies no conflict strategy.
@@ -168,7 +168,7 @@ class Doc:
             >>> client.doc("notes").strategy(("title",))
             'LastWriteWins'
         """
-        return self._owner.resolutions.strategies.of(self.name, path).name
+        return self._synchronizer.resolutions.strategies.of(self.name, path).name
 
     @contextmanager
     def edit(self) -> Iterator[Transaction]:
@@ -203,17 +203,17 @@ class Doc:
             >>> doc.view(), doc.status
             ({'title': 'Home', 'visits': 1}, 'local')
         """
-        self._owner.check_running()
+        self._synchronizer.check_running()
         self._outbox.check_capacity()
         document = self.document
         before = len(document.graph)
-        with self._owner.editing(self.name):
-            signer, epoch = self._owner.author_of(self.name)
+        with self._synchronizer.editing(self.name):
+            signer, epoch = self._synchronizer.author_of(self.name)
             with document.edit(signer, epoch) as transaction:
                 yield transaction
                 self._check_exists()  # another thread may have deleted it
             numbers = range(before, len(document.graph))
-            self._owner.publish(self.name, list(document.operations(numbers)))
+            self._synchronizer.publish(self.name, list(document.operations(numbers)))
 
     def settle(self, path: tuple[str, ...], value: Value) -> None:
         """Resolve a conflict with an edit that overwrites all conflicting values.
@@ -269,7 +269,7 @@ class Doc:
             >>> await doc.follow_strategies(timeout_ms=30_000), doc.strategy(("winner",))
             (True, 'MultiValue')
         """
-        return await self._owner.strategies.follow(timeout_ms)
+        return await self._synchronizer.strategies.follow(timeout_ms)
 
     async def conflict_report(self) -> dict[str, Any]:
         """Ask the members about this document's conflicts.
@@ -288,7 +288,7 @@ class Doc:
             >>> (await doc.conflict_report())["waiting"]
             []
         """
-        return await self._owner.conflict_report(self.name)
+        return await self._synchronizer.conflict_report(self.name)
 
     async def synced(self, timeout_ms: int = 15_000) -> None:
         """Wait until a quorum of members has reported no edit that this client lacks.
@@ -316,13 +316,13 @@ class Doc:
             >>> doc.view()
             {}
         """
-        self._owner.ask_again(self.name)
+        self._synchronizer.ask_again(self.name)
         seen: set[int] = set()
-        goal = f"{self._owner.sync_quorum} members show the same version"
+        goal = f"{self._synchronizer.sync_quorum} members show the same version"
         if self.status == "local":
             goal += ", and this client's edits are safe"
         await self._until(lambda: self._is_synced(seen), timeout_ms, goal)
-        self._owner.mark_read(self.name)
+        self._synchronizer.mark_read(self.name)
 
     async def safe(self, timeout_ms: int = 15_000) -> None:
         """Wait until enough members have confirmed that they stored all edits by this client.
@@ -347,7 +347,7 @@ class Doc:
             >>> doc.status
             'safe'
         """
-        goal = f"{self._owner.faulty_max + 1} members hold every edit"
+        goal = f"{self._synchronizer.faulty_max + 1} members hold every edit"
         reported = self._doubtful  # read before waiting, so all concurrent callers get the error
         discarded = self._handle.discarded
         await self._until(lambda: self.status == "safe", timeout_ms, goal)
@@ -383,13 +383,13 @@ class Doc:
             >>> change.view
             {'body': 'Hello'}
         """
-        event = self._owner.listen(self.name)
+        event = self._synchronizer.listen(self.name)
         seen: tuple[tuple[bytes, ...], int, int] | None = None
-        strategies = self._owner.resolutions.strategies
+        strategies = self._synchronizer.resolutions.strategies
         shown: Value = None
         try:
-            while not self._owner.is_stopped:
-                await self._owner.edits.until_none()
+            while not self._synchronizer.is_stopped:
+                await self._synchronizer.edits.until_none()
                 event.clear()
                 heads = tuple(self.heads)
                 # A compaction replaces old edits with a snapshot, and keeps the same heads. It can
@@ -398,15 +398,15 @@ class Doc:
                 # So does a new cluster version, which can change the winner of a conflict.
                 cluster_version = self.document.rules.authors.cluster_version()
                 version = (heads, self.document.compactions, cluster_version)
-                has_new_strategies = strategies is not self._owner.resolutions.strategies
-                strategies = self._owner.resolutions.strategies
+                has_new_strategies = strategies is not self._synchronizer.resolutions.strategies
+                strategies = self._synchronizer.resolutions.strategies
                 if version != seen or (has_new_strategies and self.view() != shown):
                     seen = version
                     shown = self.view()
                     yield Change(heads, shown)
                 else:
                     await event.wait()
-            self._owner.check_running()
+            self._synchronizer.check_running()
         finally:
             self._documents.unlisten(self.name, event)
 
@@ -428,7 +428,7 @@ class Doc:
             []
         """
         self._check_exists()
-        return [describe(operation) for operation in self._owner.outbox(self.name).unsafe()]
+        return [describe(operation) for operation in self._synchronizer.outbox(self.name).unsafe()]
 
     def discard_unsent(self) -> int:
         """Remove the edits that are not safe yet from the local copy, and stop sending them.
@@ -456,7 +456,7 @@ class Doc:
             (0, {'watts': 40})
         """
         self._check_exists()
-        return self._owner.discard_unsent(self.name)
+        return self._synchronizer.discard_unsent(self.name)
 
     def close(self) -> None:
         """Stop syncing the document. Edits that are not safe yet are still sent.
@@ -476,8 +476,8 @@ class Doc:
             Traceback (most recent call last):
             dwcp.errors.ClientClosed: 'monday' was closed: open it again
         """
-        if not (self._handle.is_closed or self._outbox.is_deleted or self._owner.is_stopped):
-            self._owner.close_document(self.name)
+        if not (self._handle.is_closed or self._outbox.is_deleted or self._synchronizer.is_stopped):
+            self._synchronizer.close_document(self.name)
 
     def _check_exists(self) -> None:
         if self._handle.is_closed:
@@ -489,35 +489,35 @@ class Doc:
             )
 
     def _is_synced(self, seen: set[int]) -> bool:
-        if self._owner.is_forbidden(self.name):
+        if self._synchronizer.is_forbidden(self.name):
             message = f"{MAY_NOT_READ} {self.name!r}: it needs the right to read the key"
             raise errors.Refused(Code.PERMISSION_DENIED, f"{message} {'documents/' + self.name!r}")
         # A member counts if it has matched our version at any time during this wait. While other
         # clients keep editing, a whole quorum rarely has our version at the same moment.
-        seen.update(self._owner.members_in_sync(self.name))
-        is_sending = self.status == "local" and self._owner.may_write(self.name)
-        return len(seen) >= self._owner.sync_quorum and not is_sending
+        seen.update(self._synchronizer.members_in_sync(self.name))
+        is_sending = self.status == "local" and self._synchronizer.may_write(self.name)
+        return len(seen) >= self._synchronizer.sync_quorum and not is_sending
 
     async def _until(self, holds: Callable[[], bool], timeout_ms: int, goal: str) -> None:
         """Wait until `holds` returns True. `goal` describes that condition in the error message."""
-        event = self._owner.listen(self.name)
+        event = self._synchronizer.listen(self.name)
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 while self._handle.is_closed or self._outbox.is_deleted or not holds():
                     self._check_exists()
-                    if self._owner.is_stopped:
-                        self._owner.check_running()
+                    if self._synchronizer.is_stopped:
+                        self._synchronizer.check_running()
                         raise errors.ClientClosed(f"{self.name!r} was closed: open it again")
                     event.clear()
                     await event.wait()
         except TimeoutError:
-            connections = self._owner.describe_connections()
+            connections = self._synchronizer.describe_connections()
             message = (
                 f"gave up after {timeout_ms / 1000:g} s of waiting until {goal} ({connections})"
             )
             if self.status == "local":
                 message += ". Edits are sent again while the client runs"
-                if not self._owner.may_write(self.name):
+                if not self._synchronizer.may_write(self.name):
                     message += (
                         ", but it may no longer write this document: give the right back, "
                         "or call `Doc.discard_unsent`"

@@ -263,8 +263,8 @@ def variable_bytes(certified: CertifiedRecord) -> int:
 def _configuration(record: EpochRecord) -> tuple[object, ...]:
     # The settings and the version affect the results of log entries, so anyone who executes the log
     # must see every change to them. Including them here ensures that no chain skips such a change.
-    owners = record.admin, record.encoded_sites
-    return (record.members, record.clients, *owners, record.encoded_settings, record.version)
+    authority = record.admin, record.encoded_sites
+    return (record.members, record.clients, *authority, record.encoded_settings, record.version)
 
 
 def _configuration_digest(previous: EpochRecord, record: EpochRecord) -> bytes:

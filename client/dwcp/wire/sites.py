@@ -260,7 +260,7 @@ class Sites(Struct, frozen=True, omit_defaults=True):
         """The list of the site with this name, or None."""
         return next((site_list for site_list in self.lists if site_list.site == site), None)
 
-    def owners(self) -> Iterator[tuple[bytes, str]]:
+    def keys_with_sites(self) -> Iterator[tuple[bytes, str]]:
         """Yield the public key of each member and client, with the name of its site."""
         for site_list in self.lists:
             yield from ((listed.member.identity, site_list.site) for listed in site_list.members)
@@ -319,12 +319,12 @@ def rights_in(record: EpochRecord) -> dict[bytes, ClientRights]:
     return rights
 
 
-def owner_key(record: EpochRecord, member: bytes) -> bytes:
+def admin_key_for(record: EpochRecord, member: bytes) -> bytes:
     """Return the public key of the site that runs this member. Falls back to the admin key."""
     sites = sites_of(record)
     if sites is None:
         return record.admin
-    site_name = dict(sites.owners()).get(member, "")
+    site_name = dict(sites.keys_with_sites()).get(member, "")
     site = sites.policy.site(site_name)
     return site.key if site else record.admin
 

@@ -41,7 +41,7 @@ from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import down_max, liars
 from dwcp.wire.records import EpochRecord, Member
-from dwcp.wire.sites import owner_key, sites_of
+from dwcp.wire.sites import admin_key_for, sites_of
 from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.admin.directory import (
     Warn,
@@ -529,7 +529,7 @@ class Attempt:
             return {member: member for member in record.members}
         permit = msgspec.msgpack.decode(self._permit, type=Permit)
         signed = (permit.signing_bytes(self._genesis.hash()), permit.sig)
-        keys = {member: owner_key(record, member.identity) for member in record.members}
+        keys = {member: admin_key_for(record, member.identity) for member in record.members}
         own = [member for member, key in keys.items() if Ed25519Verifier.check(key, *signed)]
         if not own:
             raise BadCluster(f"this site has no member in the cluster. {_USE_VOLUMES}")

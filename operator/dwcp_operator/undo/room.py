@@ -171,7 +171,7 @@ def _shortages(client: Client, demand: Demand, room: RoomView, revision: int) ->
                 f"the prefix {prefix.decode()!r} lacks {_size(needed_bytes - free_bytes)} for the "
                 "old values. Delete other keys there, or raise its quota in the policy"
             )
-    our_site = dict(sites.owners()).get(client.public_key)
+    our_site = dict(sites.keys_with_sites()).get(client.public_key)
     for site, free_bytes in zip(sites.policy.sites, room.site_bytes, strict=False):
         allowed_bytes = max(0, free_bytes) * SITE_PERCENT_MAX // 100
         if site.name == our_site and demand.written_bytes > allowed_bytes:

@@ -31,7 +31,7 @@ from dwcp.limits import transfer_ms
 from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords
 from dwcp.wire.records import Identity, SignedGenesis
-from dwcp.wire.sites import owner_key, sites_of
+from dwcp.wire.sites import admin_key_for, sites_of
 from dwcp_replica.api.host import DocumentsBusyError, Host
 from dwcp_replica.api.problems import RequestError, not_running, read_message
 from dwcp_replica.consensus.outline import Outline
@@ -248,7 +248,7 @@ def _permit_problem(
 ) -> str | None:
     """Why a request's permit is invalid; None if the admin or this member's site signed it."""
     newest = records[-1] if records else genesis
-    admin = owner_key(newest.record, me.identity if me else b"")
+    admin = admin_key_for(newest.record, me.identity if me else b"")
     how = f"send the admin's permit in the header {PERMIT_HEADER}: `dwcp backup` makes one"
     permit = _permit_in(request)
     if permit is None:

@@ -117,7 +117,7 @@ class BudgetedDict(Generic[K, V]):
 
     def of(self, sender: int) -> list[V]:
         """The values of one sender, in order of arrival."""
-        return [value for owner, value, _ in self._items.values() if owner == sender]
+        return [value for sent_by, value, _ in self._items.values() if sent_by == sender]
 
     def take(self) -> list[tuple[int, V]]:
         """Remove all values, and return them as (sender, value) pairs.

@@ -69,7 +69,7 @@ class SiteQuotas(Quotas):
     )
 
     def __init__(self, store: DocumentStore, authors: EpochAuthors) -> None:
-        self._owners = authors
+        self._authors = authors
         self._bills: dict[str, _Bill] = {}
         self.by_site: Counter[str] = Counter()
         super().__init__(store)
@@ -86,7 +86,7 @@ class SiteQuotas(Quotas):
         other. Each member then holds 4 shares for that site, plus 3 for the honest sites. So one
         share is 1/7 of the memory.
         """
-        policy = self._owners.policy
+        policy = self._authors.policy
         assert policy is not None, "a cluster never loses its policy"
         return max(1, self.share_bytes // (policy.size + len(policy.sites) - 1))
 
@@ -96,8 +96,8 @@ class SiteQuotas(Quotas):
 
         Even these edits need a limit, because two hostile sites could vouch for each other.
         """
-        assert self._owners.policy is not None, "a cluster never loses its policy"
-        return int(self._owners.policy.size * REMOVALS * self.site_bytes)
+        assert self._authors.policy is not None, "a cluster never loses its policy"
+        return int(self._authors.policy.size * REMOVALS * self.site_bytes)
 
     def follow(self, keys: KeyStore | None) -> None:
         """Do nothing. The base class reads the per-client quota here, but sites do not use it."""
@@ -108,8 +108,8 @@ class SiteQuotas(Quotas):
 
     def uses(self) -> Iterator[LimitUse]:
         """The use of each site's share."""
-        assert self._owners.policy is not None, "a cluster never loses its policy"
-        for site in self._owners.policy.sites:
+        assert self._authors.policy is not None, "a cluster never loses its policy"
+        for site in self._authors.policy.sites:
             used_bytes = self.by_site[site.name]
             yield LimitUse.of_site(site.name, "document-bytes", used_bytes, self.site_bytes)
 
@@ -138,13 +138,13 @@ class SiteQuotas(Quotas):
         paid: set[tuple[str, str]] = set()
         limits: list[float] = []
         for at, operation in enumerate(operations):
-            site = self._owners.site_of(operation.author)
+            site = self._authors.site_of(operation.author)
             name = document_of(operation)
             # Drop an operation from an unknown author. If we kept it, no site would pay for it.
             if site is None or name is None:
                 continue
-            is_vouched = self._owners.vouches(sender, operation.author)
-            if not (is_vouched or self._owners.site_may_write(site, name)):
+            is_vouched = self._authors.vouches(sender, operation.author)
+            if not (is_vouched or self._authors.site_may_write(site, name)):
                 continue
             bill = self._bills.get(name) or _Bill()
             if operation.hash() in bill.held or self._is_large_forgery(name, operation):
@@ -220,7 +220,7 @@ class SiteQuotas(Quotas):
         self.by_site[site] += size_bytes
 
     def _payer(self, key: bytes) -> str:
-        return self._owners.site_of(key) or _NOBODY
+        return self._authors.site_of(key) or _NOBODY
 
 
 def _cost_bytes(operation: Operation) -> int:

@@ -27,11 +27,11 @@ def for_status(
 
 def for_metrics(running: RunningReplica, connections: Iterable[ConnectionLimit]) -> list[LimitUse]:
     """The limits that can refuse this member's site. Those of other sites must raise no alert."""
-    owners = shares_of(running.record)
+    shares = shares_of(running.record)
     uses = _measure(running, connections)
-    if not owners.sites:
+    if not shares.sites:
         return uses
-    site = owners.members.get(running.signer.public_key)
+    site = shares.members.get(running.signer.public_key)
     if site is None:
         return []  # a learner is not in its site's list yet
     return [use for use in uses if use.concerns(site.name)]

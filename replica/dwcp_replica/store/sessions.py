@@ -223,7 +223,7 @@ class Sessions:
         self.site_of = {}
         if (sites := sites_of(record)) is not None:
             keys = {site.name: _SITE + site.key for site in sites.policy.sites}
-            self.site_of = {client: keys[name] for client, name in sites.owners()}
+            self.site_of = {client: keys[name] for client, name in sites.keys_with_sites()}
             self._sites = len(keys)
 
     def _replace_all(self, sessions: Iterable[Session]) -> None:

@@ -79,7 +79,7 @@ class Trail:
         This method does not change the replicated state. Call it after `Tables.enter`.
         """
         sites = sites_of(record)
-        site_of = dict(sites.owners()) if sites else {}
+        site_of = dict(sites.keys_with_sites()) if sites else {}
         self.names = {
             client.key: (client.name, site_of.get(client.key, "")) for client in record.clients
         }

@@ -206,7 +206,7 @@ def proofs_problem(listed: SiteList, verifier: Verifier) -> str | None:
 
 def keys_problem(sites: Sites) -> str | None:
     """Check that no two members or clients share a key."""
-    keys = [key for key, _ in sites.owners()]
+    keys = [key for key, _ in sites.keys_with_sites()]
     return None if len(set(keys)) == len(keys) else "two members or clients share a key"
 
 

@@ -72,7 +72,7 @@ def unread_responses(watch: Watch) -> int:
 
 def synchronizer_of(doc: Doc) -> Synchronizer:
     """What connects all documents of a client to the members."""
-    return doc._owner
+    return doc._synchronizer
 
 
 def offline_synchronizer(client: Client, *opened: str) -> Synchronizer:

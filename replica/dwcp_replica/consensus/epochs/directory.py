@@ -22,7 +22,7 @@ ORDERED_MAX: Final = 1024
 """The maximum number of places that orders can add in one epoch.
 
 An order adds places even if it never takes effect. Without a limit, a thief who has the admin key
-could sign enough orders to fill our memory. If a thief uses up the limit, the cluster's owner can
+could sign enough orders to fill our memory. If a thief uses up the limit, the administrator can
 replace the key. The replacement starts a new epoch, which resets the count.
 """
 

@@ -110,10 +110,10 @@ def barred_in(
     # All members of a liar's site are barred until the policy changes. Otherwise the site could
     # lead again by replacing its lying member.
     if before is not None and sites is not None and before.policy == sites.policy:
-        owners = dict(before.owners())
-        next_owners = dict(sites.owners())
-        lying = {owners.get(record.members[m].identity) for m in (*record.barred, *proven)}
-        barred |= {i for i, m in enumerate(members) if next_owners.get(m.identity) in lying}
+        site_of = dict(before.keys_with_sites())
+        next_site_of = dict(sites.keys_with_sites())
+        lying = {site_of.get(record.members[m].identity) for m in (*record.barred, *proven)}
+        barred |= {i for i, m in enumerate(members) if next_site_of.get(m.identity) in lying}
     return tuple(sorted(barred)) if len(barred) < len(members) else ()
 
 

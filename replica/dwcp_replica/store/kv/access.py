@@ -90,7 +90,7 @@ class AccessTable:
         """Use the clients and rights of this epoch."""
         rights = rights_in(record)
         sites = sites_of(record)
-        site_by_key = dict(sites.owners()) if sites else {}
+        site_by_key = dict(sites.keys_with_sites()) if sites else {}
         self._callers = {
             client.key: Caller(client.name, rights[client.key], site_by_key.get(client.key))
             for client in record.clients

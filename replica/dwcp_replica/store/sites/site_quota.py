@@ -45,7 +45,7 @@ class SiteQuota:
         self._keys = keys
         self._usage = keys.records.usage
         self._quotas = {rule.prefix.encode(): rule.quota_bytes for rule in sites.policy.prefixes}
-        self._site_of = {key: site.encode() for key, site in sites.owners()}
+        self._site_of = {key: site.encode() for key, site in sites.keys_with_sites()}
         self._sites = set(self._site_of.values())
         self._policy = sites.policy
         self._burst_bytes = allowance_bytes(sites.policy)
