@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from dwcp.client import Client
 from dwcp.driver import driver_of
-from dwcp.wire.audit import OK, Record, Row, TrailPage, TrailRequest, row_order
+from dwcp.wire.audit import OK, Row, TrailPage, TrailRecord, TrailRequest, row_order
 
 PAGES_MAX: Final = 256
 """Stop after this many pages, in case the trail grows faster than we can read it.
@@ -29,7 +29,7 @@ Other operations also fill in a row's `key` field. For example, creating the doc
 row with the key "documents/d". Such a row must not be mistaken for a change to that key.
 """
 
-_decode_records: Final = msgspec.msgpack.Decoder(list[Record]).decode
+_decode_records: Final = msgspec.msgpack.Decoder(list[TrailRecord]).decode
 
 
 def rows_in(records: bytes) -> list[Row]:

@@ -122,7 +122,7 @@ class TrailChange(Struct, array_like=True, gc=False):
         return self.key <= key and (key < self.range_end or self.range_end == b"\0")
 
 
-Record = tuple[Request, list[TrailChange]]
+TrailRecord = tuple[Request, list[TrailChange]]
 Row = tuple[Request, TrailChange]
 Log = tuple[int, str, str]
 """The name of a log: (kind of rows, site, client)."""
@@ -200,7 +200,7 @@ class TrailRequest(Struct, frozen=True, array_like=True, tag="trail"):
 class TrailPage(Struct, frozen=True, array_like=True, tag="trail"):
     """A page of the trail.
 
-    `records` is a list of `Record`, encoded as MessagePack. `span` covers both the rows and the
+    `records` is a list of `TrailRecord`, encoded as MessagePack. `span` covers both the rows and the
     gaps.
     """
 

@@ -166,7 +166,7 @@ def _machine_of(verified: Verified, trusted: TrustedHistory) -> str | None:
     settings = (verified.origin.machine, verified.record.settings.machine)
     names = [machine.name for machine in settings if machine is not None]
     for name in names:
-        if name not in trusted.machines(verified.importer.record(0)):
+        if name not in trusted.machines(verified.importer.epoch_record(0)):
             raise BackupError(f"the backup cannot be restored: {UnnamedMachineError(name)}")
     return names[0] if names else None
 

@@ -311,7 +311,7 @@ class Replay:
         assert importer.origin is not None, "a whole backup was read"
         return Verified(
             importer.origin,
-            importer.record(importer.origin.epoch),
+            importer.epoch_record(importer.origin.epoch),
             importer.revision,
             importer.wall_ms,
             len(importer.images),

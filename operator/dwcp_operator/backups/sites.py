@@ -29,7 +29,7 @@ def common_start(
 ) -> Verified:
     """Read the joined backup in `file` again, without anything that only this site knows."""
     revision = max(shared_revision(joined.revision, joined.wall_ms / 1000), revision_min)
-    machines = trusted.machines(joined.importer.record(0))
+    machines = trusted.machines(joined.importer.epoch_record(0))
     only_genesis = TrustedHistory(joined.origin.genesis, machines=machines)
     replay = Replay(only_genesis, starts_cluster=True, revision=revision)
     pieces = counted(pieces_of(file), "checking the result", file.stat().st_size, on_progress)

@@ -120,7 +120,7 @@ class Sources:
         if skips_commands or longer.origin.index <= shorter.index:
             return None
         # Read both files again, because a finished restore has dropped the history of the keys.
-        machines = self.trusted.machines(longer.importer.record(0))
+        machines = self.trusted.machines(longer.importer.epoch_record(0))
         only_genesis = TrustedHistory(longer.origin.genesis, machines=machines)
         older = Replay(only_genesis, on_progress=self.on_progress)
         older.take_file("the shorter backup", shorter_file)
@@ -207,7 +207,7 @@ class Sources:
                         "backups of the history that you do not want"
                     )
                 remove_gradually(copy)
-            sources = replace(self, trusted=self.trusted.for_cluster(best.importer.record(0)))
+            sources = replace(self, trusted=self.trusted.for_cluster(best.importer.epoch_record(0)))
             replay = stack.enter_context(sources._replay(path))
             replay.take_file("the newest source", newest)
             parts = (*documents.joined_parts(files, replay), replay.end)

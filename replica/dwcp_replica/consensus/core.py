@@ -506,11 +506,11 @@ class Core:
     # --- restarts and the end of the epoch -------------------------------------------------------
 
     def protocol_records(self) -> list[Record]:
-        """The protocol's own disk records, such as a Raft vote. Each new log file repeats them."""
+        """The protocol's own WAL records, such as a Raft vote. Each new log file repeats them."""
         return []
 
-    def restore_protocol_record(self, record: Record) -> None:
-        """Restore a disk record if it is of a kind that `protocol_records` returns."""
+    def restore_protocol_record(self, wal_record: Record) -> None:
+        """Restore a WAL record if it is of a kind that `protocol_records` returns."""
 
     def end_replay(self) -> None:
         """Note that all records have been read from disk."""

@@ -104,7 +104,7 @@ class Replica:
     """The engine of one replica through all epochs.
 
     - `me`: the replica's member number in the genesis, or None if it joins later
-    - `records`: everything that the replica has stored on disk, in order
+    - `wal_records`: everything that the replica has stored on disk, in order
     - `mute`: the reason why the replica must not sign, or None. A mute replica still executes
       entries, but counts as a faulty member until it can safely vote again in a new epoch.
     - `mute_for_good`: True if the replica must stay mute, because it cannot write its log
@@ -125,7 +125,7 @@ class Replica:
         me: int | None,
         signer: Signer,
         verifier: Verifier,
-        records: Iterable[Record] = (),
+        wal_records: Iterable[Record] = (),
         mute: str | None = None,
         state: StateTree | None = None,
         own: OwnState | None = None,
@@ -147,7 +147,7 @@ class Replica:
         self._judge = Judge(genesis, pool.is_waiting)
         self._started = False
         self._use_driver()
-        self._replay(records, own)
+        self._replay(wal_records, own)
         if own is not None and own.applied is not None:
             self._drop_old_commands(own.applied)
 
@@ -207,7 +207,7 @@ class Replica:
         return structs.replace(ready, send=addressed)
 
     def durable(self, saved: int = 0) -> list[Record]:
-        """The disk records to write at the start of a new log file.
+        """The WAL records to write at the start of a new log file.
 
         They are enough to restart from the saved state, whose log index is `saved`.
         """
@@ -709,8 +709,8 @@ class Replica:
 
     # --- after a restart -----------------------------------------------------------------------
 
-    def _replay(self, records: Iterable[Record], own: OwnState | None) -> None:
-        """Restore all epochs from the disk records. The only output is entries to execute again.
+    def _replay(self, wal_records: Iterable[Record], own: OwnState | None) -> None:
+        """Restore all epochs from the WAL records. The only output is entries to execute again.
 
         The same `EpochBegun` can occur several times, because each new log file repeats it. Only
         the first occurrence starts the epoch. Starting the epoch again would discard the entries
@@ -718,22 +718,22 @@ class Replica:
         happened before they were all copied to the new file.
         """
         segment: list[Record] = []
-        for record in expanded(records):
-            if isinstance(record, EpochBegun):
-                epoch = record.certified.record.epoch
+        for wal_record in expanded(wal_records):
+            if isinstance(wal_record, EpochBegun):
+                epoch = wal_record.certified.record.epoch
                 if epoch <= self._core.record.epoch:
                     if self.chain.record(epoch) is None:
-                        self.chain.add(record.certified)
+                        self.chain.add(wal_record.certified)
                     continue
                 resume.replay_epoch(self._core, self._manager.past, segment, self._driver.resume)
                 # Replaying must not write or send anything again.
                 self._core.out.take()
                 # Assume for now that the saved state is usable. It is checked after this loop.
                 self._core.execution.regain_state()
-                self._replace_core(record.certified)
+                self._replace_core(wal_record.certified)
                 segment = []
             else:
-                segment.append(record)
+                segment.append(wal_record)
         core = self._core
         manager = self._manager
         resume.replay_epoch(core, manager.past, segment, self._driver.resume, own)

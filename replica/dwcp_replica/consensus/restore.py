@@ -50,7 +50,7 @@ STARTING_TIMEOUTS = 2
 
 def replay(
     core: Core,
-    records: Iterable[Record],
+    wal_records: Iterable[Record],
     resume: Callable[[Core, int], None],
     own: OwnState | None = None,
 ) -> None:
@@ -62,12 +62,12 @@ def replay(
     entered = 1
     applied = core.record.start_index if own is None else own.applied
     finals: list[Certificate] = []
-    for record in records:
-        match record:
+    for wal_record in wal_records:
+        match wal_record:
             case EntryRecord(entry):
                 replay_entry(core, entry)
             case BaseRecord():
-                replay_base(core, record, finals, applied)
+                replay_base(core, wal_record, finals, applied)
             case CertificateRecord(certificate):
                 replay_certificate(core, certificate, finals)
             case BranchRecord(entries):
@@ -81,7 +81,7 @@ def replay(
             case EvidenceRecord(proof):
                 evidence.restore(core, proof)
             case _:
-                core.restore_protocol_record(record)
+                core.restore_protocol_record(wal_record)
     resume(core, entered)
     resume_state(core, own)
     resume_log(core, finals)
@@ -104,7 +104,7 @@ def replay_entry(core: Core, entry: Entry) -> None:
 
 
 def replay_base(
-    core: Core, record: BaseRecord, finals: list[Certificate], applied: int | None
+    core: Core, wal_record: BaseRecord, finals: list[Certificate], applied: int | None
 ) -> None:
     """Restore the base of the log. Later entries are kept if they continue from this base.
 
@@ -112,16 +112,16 @@ def replay_base(
     lack some of these entries. In that case we keep the entries, so that they can be executed
     again. `applied` is the last entry that the saved state includes.
     """
-    point = Point(record.index, record.hash, record.term)
+    point = Point(wal_record.index, wal_record.hash, wal_record.term)
     if core.log.hash_at(point.index) == point.hash:
         if applied is None or not core.log.base.index <= applied < point.index:
             core.log.cut(point.index)
     else:
-        core.log.restart(point, record.stamp_ms, record.body or None)
+        core.log.restart(point, wal_record.stamp_ms, wal_record.body or None)
         core.certificates.keep_branch(())
     core.certificates.restore_final(point.index)
-    if record.certificate is not None:
-        replay_certificate(core, record.certificate, finals)
+    if wal_record.certificate is not None:
+        replay_certificate(core, wal_record.certificate, finals)
 
 
 def replay_certificate(core: Core, certificate: Certificate, finals: list[Certificate]) -> None:

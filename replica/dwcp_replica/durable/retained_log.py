@@ -54,13 +54,13 @@ class RetainedLog:
     archive: Path
 
     def entries(
-        self, after: int, last: EntryHeader, records: dict[int, CertifiedRecord]
+        self, after: int, last: EntryHeader, epoch_records: dict[int, CertifiedRecord]
     ) -> Iterator[Entry] | None:
         """Return the entries from index `after + 1` up to `last`, or None if any is missing.
 
         To verify an entry, one needs its epoch record. The replica may no longer have old epoch
         records in memory. So when this method finds an epoch record in a segment, it adds the
-        record to `records`.
+        record to `epoch_records`.
 
         Both this call and the returned iterator do blocking I/O.
         """
@@ -72,17 +72,17 @@ class RetainedLog:
 
         def is_complete() -> bool:
             # The record of epoch 0 is always known, because it is stored outside the log.
-            return missing <= 0 and epochs <= {0, *records}
+            return missing <= 0 and epochs <= {0, *epoch_records}
 
         for name in sorted(names, reverse=True):
             if is_complete():
                 break
             headers = {}
-            for record in self._read(name):
-                if isinstance(record, EntryRecord):
-                    headers[record.entry.header.hash()] = record.entry.header
-                elif isinstance(record, EpochBegun):
-                    records[record.certified.record.epoch] = record.certified
+            for wal_record in self._read(name):
+                if isinstance(wal_record, EntryRecord):
+                    headers[wal_record.entry.header.hash()] = wal_record.entry.header
+                elif isinstance(wal_record, EpochBegun):
+                    epoch_records[wal_record.certified.record.epoch] = wal_record.certified
             hashes = []
             while missing > 0 and wanted in headers:
                 hashes.append(wanted)
@@ -95,12 +95,15 @@ class RetainedLog:
     def _follow(self, plan: list[tuple[str, list[bytes]]]) -> Iterator[Entry]:
         """Yield the entries, oldest first. `plan` lists segments and their hashes, newest first."""
         for name, hashes in reversed(plan):
-            for record in self._read(name):
+            for wal_record in self._read(name):
                 if not hashes:
                     break
-                if isinstance(record, EntryRecord) and record.entry.header.hash() == hashes[-1]:
+                if (
+                    isinstance(wal_record, EntryRecord)
+                    and wal_record.entry.header.hash() == hashes[-1]
+                ):
                     hashes.pop()
-                    yield record.entry
+                    yield wal_record.entry
 
     def _read(self, name: str) -> Iterator[Record]:
         for place in (self.wal, self.archive):

@@ -135,7 +135,7 @@ def _import_backup(
         _check_origin(origin, importer.origin)
         # An older operator can give the new genesis a lower cluster version than the backup has.
         # Older code must refuse this state all the same.
-        directory.note_version(importer.record(origin.epoch).version)
+        directory.note_version(importer.epoch_record(origin.epoch).version)
         importer.settle(signed.record)
         state.sync()
     finally:

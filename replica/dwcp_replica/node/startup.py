@@ -41,7 +41,7 @@ class ClosedLog:
     safe, because the replica is then mute and has no new votes to remember.
     """
 
-    def append(self, records: list[Record]) -> None:
+    def append(self, wal_records: list[Record]) -> None:
         """Discard the records. After a restart, the replica catches up from its peers again."""
 
     def sync(self) -> None:
@@ -83,7 +83,7 @@ def recover(
     """Restore the core and the store. This call blocks. For its errors, see durable/faults.py."""
     keys = Keys(directory.signer, directory.former_keys, directory.next_signer)
     binding = wal_binding(genesis.cluster_id, directory.first_key)
-    wal, records, damage = Wal.open(directory.wal_path, binding=binding)
+    wal, wal_records, damage = Wal.open(directory.wal_path, binding=binding)
     directory.note_log_opened()
     journal: Journal = wal
     writable: Wal | None = wal
@@ -120,7 +120,7 @@ def recover(
         me=position,
         signer=directory.signer,
         verifier=verifier,
-        records=records,
+        wal_records=wal_records,
         mute=mute,
         state=checkpoints,
         mute_for_good=writable is None,
@@ -131,25 +131,25 @@ def recover(
     )
     directory.note_version(core.record.version)
     checkpoints.stable(core.stable_index)
-    _look_ahead(store, core, records)
+    _look_ahead(store, core, wal_records)
     return Recovered(
         core, verifier, journal, writable, state, store, checkpoints, damage, mute, keys
     )
 
 
-def _look_ahead(store: Store, core: Replica, records: list[Record]) -> None:
+def _look_ahead(store: Store, core: Replica, wal_records: list[Record]) -> None:
     """Let the store scan the log for failure reports.
 
     If a quorum has reported that an operation raised an exception, the store must skip that
     operation when it replays the log (store/failed_steps.py).
     """
     entries: list[Entry] = []
-    for record in records:
-        if isinstance(record, EntryRecord):
+    for wal_record in wal_records:
+        if isinstance(wal_record, EntryRecord):
             # A record replaces the entry at its index, and all later entries.
-            while entries and entries[-1].header.index >= record.entry.header.index:
+            while entries and entries[-1].header.index >= wal_record.entry.header.index:
                 entries.pop()
-            entries.append(record.entry)
+            entries.append(wal_record.entry)
     for entry in entries:
         epoch_record = core.chain.record(entry.header.epoch)
         if epoch_record is not None:

@@ -155,17 +155,19 @@ class FailedSteps:
         return None if report.sequence > self._latest(member).sequence else STALE_REPORT
 
     def take(
-        self, member: bytes, report: FailureReport, record: EpochRecord
+        self, member: bytes, report: FailureReport, epoch_record: EpochRecord
     ) -> FailureReported | Failure:
         """Count a member's report. Raises OverruledError."""
         if (failure := self.stale(member, report)) is not None:
             return failure
         state = self.state
         reports = {
-            key: latest for key, latest in state.reports if record.member_with(key) is not None
+            key: latest
+            for key, latest in state.reports
+            if epoch_record.member_with(key) is not None
         }
         reports[member] = report
-        agreed = [step for step in _agreed_steps(reports, record) if step > state.confirmed]
+        agreed = [step for step in _agreed_steps(reports, epoch_record) if step > state.confirmed]
         if agreed != [step for step, _ in state.pending[: len(agreed)]]:
             index, _, _ = agreed[0]
             raise OverruledError(
@@ -186,7 +188,7 @@ class FailedSteps:
     # --- looking ahead --------------------------------------------------------------------------
 
     def look_ahead(
-        self, member: bytes, report: FailureReport, record: EpochRecord, applied_index: int
+        self, member: bytes, report: FailureReport, epoch_record: EpochRecord, applied_index: int
     ) -> None:
         """Count a report from an entry that is not executed yet. Call this in the log's order.
 
@@ -196,8 +198,10 @@ class FailedSteps:
         if report.sequence <= self._latest_ahead(member).sequence:
             return
         self._ahead[member] = report
-        reports = {peer.identity: self._latest_ahead(peer.identity) for peer in record.members}
-        for index, place, operation in _agreed_steps(reports, record):
+        reports = {
+            peer.identity: self._latest_ahead(peer.identity) for peer in epoch_record.members
+        }
+        for index, place, operation in _agreed_steps(reports, epoch_record):
             if index > applied_index:
                 self._known_failures.setdefault(index, {})[place] = operation
 
@@ -214,14 +218,14 @@ class FailedSteps:
         return self._known_failures.pop(index, {})
 
 
-def _agreed_steps(reports: dict[bytes, FailureReport], record: EpochRecord) -> list[Step]:
+def _agreed_steps(reports: dict[bytes, FailureReport], epoch_record: EpochRecord) -> list[Step]:
     """Return the steps that a quorum has reported, in order. `reports` has one for each member."""
     votes = Counter(step for latest in reports.values() for step in set(latest.steps))
     # Require a quorum. Suppose that two reports were enough in a cluster of four. An operation
     # could then fail on two members, and succeed on the other two. The log would record a failure.
     # But the client would see a success, because two equal answers convince it (storage.md, When
     # an operation fails unexpectedly).
-    needed = quorum(len(record.members), record.trust)
+    needed = quorum(len(epoch_record.members), epoch_record.trust)
     return sorted(step for step, count in votes.items() if count >= needed)
 
 

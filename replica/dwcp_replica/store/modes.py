@@ -97,22 +97,22 @@ class ModeTable:
 
     def __init__(self, genesis: EpochRecord, records: WritableRecords) -> None:
         self._records = records
-        self._record = genesis
+        self._epoch_record = genesis
         data = records.get(MODES)
         self._first = ModeState(Mode(self.policy.first))
         self.state = self._first if data is None else _decode(data)
         self._saved = data
         self._at_start = self.mode
 
-    def enter(self, record: EpochRecord) -> None:
+    def enter(self, epoch_record: EpochRecord) -> None:
         """Start an epoch. From now on, we use only the reports from this epoch's members."""
-        self._record = record
+        self._epoch_record = epoch_record
         self._at_start = self.mode
 
     @property
     def policy(self) -> ModePolicy:
         """The current epoch's settings for choosing the mode."""
-        return self._record.settings.modes
+        return self._epoch_record.settings.modes
 
     @property
     def mode(self) -> Mode:
@@ -124,19 +124,20 @@ class ModeTable:
         """The age at which a member renews its report: half of a report's lifetime."""
         return REPORTS_LIVE * self.policy.measure_ms // 2
 
-    def preference(self, record: EpochRecord, applied_index: int) -> Preference | None:
+    def preference(self, epoch_record: EpochRecord, applied_index: int) -> Preference | None:
         """Return the protocol switch that this member should ask for, or None if none is needed.
 
-        `record` describes the member's current epoch. The member asks for no switch until it has
-        executed all entries of earlier epochs.
+        `epoch_record` describes the member's current epoch. The member asks for no switch until it
+        has executed all entries of earlier epochs.
         """
-        if not record.settings.modes.detect or applied_index < record.start_index:
+        if not epoch_record.settings.modes.detect or applied_index < epoch_record.start_index:
             return None
-        # Find the mode at the start of `record`'s epoch. `enter` saves that mode in `_at_start`. If
-        # `enter` has not been called for the epoch yet, the epoch will start in the current mode.
-        at_start = self._at_start if self._record.epoch == record.epoch else self.mode
+        # Find the mode at the start of `epoch_record`'s epoch. `enter` saves that mode in
+        # `_at_start`. If `enter` has not been called for the epoch yet, the epoch will start in the
+        # current mode.
+        at_start = self._at_start if self._epoch_record.epoch == epoch_record.epoch else self.mode
         preference = Preference(protocol_of(self.mode), protocol_of(at_start))
-        return None if preference.protocol == record.protocol else preference
+        return None if preference.protocol == epoch_record.protocol else preference
 
     def restore(self, state: ModeState) -> None:
         """Undo changes by going back to an earlier `state`."""
@@ -173,11 +174,11 @@ class ModeTable:
         """The median of the current reports."""
         counted = [network_of(timed.report) for timed in self._counted(now_ms)]
         # We take the median, so that a few lying members cannot choose the mode.
-        return median(counted, len(self._record.members), self._record.trust)
+        return median(counted, len(self._epoch_record.members), self._epoch_record.trust)
 
     def _counted(self, now_ms: int) -> list[TimedReport]:
         """Return the unexpired reports of the current members."""
-        members = {member.identity for member in self._record.members}
+        members = {member.identity for member in self._epoch_record.members}
         live_ms = REPORTS_LIVE * self.policy.measure_ms
         return [
             timed
@@ -205,7 +206,7 @@ class ModeTable:
         # Refuse an outdated report. A lying leader could delay a report until it is no longer true.
         if abs(report.stamp_ms - now_ms) > INHERITED_MS + BEHIND_MS:
             return Failure(Code.FAILED_PRECONDITION, Reason.WRONG_REPORT_TIME)
-        members = {member.identity for member in self._record.members}
+        members = {member.identity for member in self._epoch_record.members}
         kept = {timed.member: timed for timed in self.state.reports if timed.member in members}
         kept[member] = TimedReport(member, now_ms, report)
         reports = tuple(kept[member] for member in sorted(kept))
@@ -217,11 +218,11 @@ class ModeTable:
 
     def hand_over(self, request: HandOverRequest, now_ms: int) -> HandOverResponse | Failure:
         """Store a request to change the leader. Refuse it if the previous request is too recent."""
-        if self._record.member_with(request.member) is None:
+        if self._epoch_record.member_with(request.member) is None:
             return Failure(Code.FAILED_PRECONDITION, Reason.BAD_LEADER_TRANSFEREE)
         # Writes pause during a leader change. Without a minimum time between leader changes, one
         # client could block writes forever.
-        timeout_ms = self._record.settings.request_timeout_ms
+        timeout_ms = self._epoch_record.settings.request_timeout_ms
         gap_ms = max(HAND_OVER_GAP_MS_MIN, HAND_OVER_GAP_TIMEOUTS * timeout_ms)
         last = self.state.wanted_leader
         if last is not None and (left_ms := last.at_ms + gap_ms - now_ms) > 0:

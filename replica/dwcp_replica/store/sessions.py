@@ -215,13 +215,13 @@ class Sessions:
         self._sites = 1
         self._replace_all(())
 
-    def enter(self, record: EpochRecord) -> None:
+    def enter(self, epoch_record: EpochRecord) -> None:
         """Recompute the budget from the quota and the clients in a new cluster configuration."""
-        budget_bytes = record.settings.quota_bytes // SESSIONS_BUDGET_PART
+        budget_bytes = epoch_record.settings.quota_bytes // SESSIONS_BUDGET_PART
         self._half_budget_bytes = max(budget_bytes, SESSIONS_BUDGET_BYTES_MIN) // 2
-        self._clients = max(1, len(record.clients))
+        self._clients = max(1, len(epoch_record.clients))
         self.site_of = {}
-        if (sites := sites_of(record)) is not None:
+        if (sites := sites_of(epoch_record)) is not None:
             keys = {site.name: _SITE + site.key for site in sites.policy.sites}
             self.site_of = {client: keys[name] for client, name in sites.keys_with_sites()}
             self._sites = len(keys)
@@ -304,7 +304,7 @@ class Sessions:
         """True if `collect` has work to do."""
         return bool(self._all) and stamp_ms - _oldest(self._all).active_ms > self._limits.idle_ms
 
-    def uses(self, record: EpochRecord, now_ms: int) -> Iterator[LimitUse]:
+    def uses(self, epoch_record: EpochRecord, now_ms: int) -> Iterator[LimitUse]:
         """Count the protected sessions. The others can be evicted to make room."""
         protected: Counter[bytes] = Counter()
         for session in reversed(self._all.values()):
@@ -312,7 +312,7 @@ class Sessions:
                 break
             protected[session.site] += 1
         shared, _ = self._budget()
-        sites = sites_of(record)
+        sites = sites_of(epoch_record)
         if sites is None:
             yield LimitUse("sessions", protected.total(), shared)
             return

@@ -253,27 +253,27 @@ class Store:
         """Call `handler` with each unexpected exception, after its step was undone."""
         self._on_error = handler
 
-    def enter(self, record: EpochRecord) -> None:
+    def enter(self, epoch_record: EpochRecord) -> None:
         """Start an epoch. Its members and clients are valid for the following entries."""
-        self.record = record
-        self._basis.enter(record)
-        self._machine_setting = record.settings.machine
-        self.modes.enter(record)
-        self._sessions.enter(record)
-        self._keys.enter(record)
-        self.trail.enter(record)
-        for former in self._refused.keys() - {client.key for client in record.clients}:
+        self.record = epoch_record
+        self._basis.enter(epoch_record)
+        self._machine_setting = epoch_record.settings.machine
+        self.modes.enter(epoch_record)
+        self._sessions.enter(epoch_record)
+        self._keys.enter(epoch_record)
+        self.trail.enter(epoch_record)
+        for former in self._refused.keys() - {client.key for client in epoch_record.clients}:
             del self._refused[former]
 
-    def look_ahead(self, entry: Entry, record: EpochRecord) -> None:
+    def look_ahead(self, entry: Entry, epoch_record: EpochRecord) -> None:
         """Look for reports of failed steps in an entry that has not been executed yet.
 
         Members report failed steps through the log. A member that replays the log must know these
-        steps in advance, so that it can skip them (failed_steps.py). `record` describes the entry's
-        epoch.
+        steps in advance, so that it can skip them (failed_steps.py). `epoch_record` describes the
+        entry's epoch.
         """
         if entry.header.index > self.applied_index:
-            self.members.look_ahead(entry.batch(), record, self.applied_index)
+            self.members.look_ahead(entry.batch(), epoch_record, self.applied_index)
 
     def apply(self, index: int, batch: Batch, entry_hash: bytes = b"") -> tuple[Outcome, ...]:
         """Execute the batch of log entry `index`. Returns one outcome per envelope, in order."""
@@ -414,7 +414,7 @@ class Store:
         self._save()
         return self.storage.commit()
 
-    def records(self) -> Iterator[tuple[bytes, bytes]]:
+    def state_records(self) -> Iterator[tuple[bytes, bytes]]:
         """Return all records in ascending order. The digest covers exactly these."""
         self._save()
         return self.storage.scan(ROOT)
@@ -442,11 +442,11 @@ class Store:
         self._keys.save()
         self.modes.save()
         self.failed.save()
-        for key, record in self._sessions.drain_changes():
-            if record is None:
+        for key, encoded in self._sessions.drain_changes():
+            if encoded is None:
                 self.storage.remove(key)
             else:
-                self.storage.set(key, record)
+                self.storage.set(key, encoded)
         root = self._root()
         if self.storage.get(ROOT) != root:
             self.storage.set(ROOT, root)
@@ -480,9 +480,9 @@ class Store:
         self.members = MemberOperations(self.modes, self._keys, self.failed)
         if self.is_fetching_state:
             return
-        record = self.storage.get(ROOT)
-        if record is not None:
-            root = msgspec.msgpack.decode(record, type=Root)
+        encoded = self.storage.get(ROOT)
+        if encoded is not None:
+            root = msgspec.msgpack.decode(encoded, type=Root)
             if root.genesis != self._genesis:
                 raise ForeignStateError(
                     "the state belongs to another cluster: give this replica its own directory"

@@ -73,22 +73,23 @@ class Trail:
         self.noted: list[TrailChange] = []
         """The rows that were noted during the latest call of `record`."""
 
-    def enter(self, record: EpochRecord) -> None:
+    def enter(self, epoch_record: EpochRecord) -> None:
         """Switch to the clients and the quota of a new configuration.
 
         This method does not change the replicated state. Call it after `Tables.enter`.
         """
-        sites = sites_of(record)
+        sites = sites_of(epoch_record)
         site_of = dict(sites.keys_with_sites()) if sites else {}
         self.names = {
-            client.key: (client.name, site_of.get(client.key, "")) for client in record.clients
+            client.key: (client.name, site_of.get(client.key, ""))
+            for client in epoch_record.clients
         }
         # The (site, client) of each log in use. ("", "") is the log for configuration changes.
         self._current = {("", "")}
         for key, (name, site) in self.names.items():
             self._current.add((site, name))
             self._current.add(_expiry_names(self._access.of(key).owner))
-        self._bytes_max = trail_bytes(record.settings.quota_bytes)
+        self._bytes_max = trail_bytes(epoch_record.settings.quota_bytes)
         self._shares.clear()
 
     def record(self, request: Request, step: Callable[[], _Result]) -> _Result:

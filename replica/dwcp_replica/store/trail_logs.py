@@ -186,8 +186,8 @@ class Share:
 
     def append(self, log: Log, request: Request, changes: list[TrailChange]) -> None:
         """Add rows of one request to a log, and drop old blocks if the share is full."""
-        record = encode((request, changes))
-        if len(record) > TRAIL_BLOCK_BYTES and len(changes) > 1:
+        trail_record = encode((request, changes))
+        if len(trail_record) > TRAIL_BLOCK_BYTES and len(changes) > 1:
             half = len(changes) // 2
             self.append(log, request, changes[:half])
             self.append(log, request, changes[half:])
@@ -202,7 +202,7 @@ class Share:
             block = b""
         # A block is a MessagePack array: the byte 0xdd, a four-byte item count, and the items.
         count = int.from_bytes(block[1:5], "big") + 1
-        longer = b"".join((b"\xdd", count.to_bytes(4, "big"), memoryview(block)[5:], record))
+        longer = b"".join((b"\xdd", count.to_bytes(4, "big"), memoryview(block)[5:], trail_record))
         self._records.set(key, longer)
         self._count(log, len(longer) - len(block))
         if self._size_bytes > self._bytes_max:

@@ -48,7 +48,7 @@ _split_block = decoder(list[Raw])
 _decode_record = decoder(tuple[Request, list[TrailChange]])
 
 
-class _Record(NamedTuple):
+class _TrailRecord(NamedTuple):
     """One record from a log, with a cursor that points just past it."""
 
     request: Request
@@ -84,8 +84,8 @@ def cursors_in(logs: Mapping[Log, Extent], position: TrailPosition) -> dict[Log,
 class TrailPages:
     """Answers requests for pages of the trail. `meter` limits the work of each request."""
 
-    def __init__(self, records: ReadableRecords, meter: WorkMeter) -> None:
-        self._records = records
+    def __init__(self, state_records: ReadableRecords, meter: WorkMeter) -> None:
+        self._state_records = state_records
         self._meter = meter
 
     def read(self, request: TrailRequest) -> TrailPage:
@@ -126,7 +126,7 @@ class TrailPages:
         The cursors skip dropped rows. On the first page, they also skip ahead to `from_revision`.
         """
         position = request.position
-        logs = dict(sorted(read_logs(self._records).items()))
+        logs = dict(sorted(read_logs(self._state_records).items()))
         self._meter.charge(SEEK_UNITS + len(logs) + len(position.cursors))
         cursors = cursors_in(logs, position)
         gaps = []
@@ -149,16 +149,16 @@ class TrailPages:
         high = extent.last
         while high - found > TRAIL_BLOCK_BYTES:
             middle = (found + high) // 2
-            offset = block_from(self._records, log, middle)
+            offset = block_from(self._state_records, log, middle)
             if offset is not None and _first_revision(self._block(log, offset)) < revision:
                 found = offset
             else:
                 high = middle
         return found
 
-    def _take(self, cursors: list[Cursor]) -> tuple[list[_Record], _Record | None]:
+    def _take(self, cursors: list[Cursor]) -> tuple[list[_TrailRecord], _TrailRecord | None]:
         """Return the records of a page, and the first record of the next page if there is one."""
-        taken: list[_Record] = []
+        taken: list[_TrailRecord] = []
         size_bytes = 0
         logs = map(self._records_after, cursors)
         for record in merge(*logs, key=lambda first: row_order((first.request, first.changes[0]))):
@@ -171,7 +171,7 @@ class TrailPages:
             size_bytes += len(record.encoded)
         return taken, None
 
-    def _records_after(self, cursor: Cursor) -> Iterator[_Record]:
+    def _records_after(self, cursor: Cursor) -> Iterator[_TrailRecord]:
         offset = cursor.block
         while block := self._block(cursor.log, offset):
             block_end = offset + len(block)
@@ -187,11 +187,11 @@ class TrailPages:
                     request, changes = _decode_record(bytes(encoded))
                     self._meter.charge(TRAIL_RECORD_UNITS + len(changes) // TRAIL_ROWS_PER_UNIT)
                     after = Cursor(cursor.log, cursor.start, offset, end)
-                    yield _Record(request, changes, encoded, after)
+                    yield _TrailRecord(request, changes, encoded, after)
             offset = block_end
 
     def _block(self, log: Log, offset: int) -> bytes:
-        block = read_block(self._records, log, offset)
+        block = read_block(self._state_records, log, offset)
         self._meter.charge(SEEK_UNITS, len(block))
         return block
 
@@ -201,5 +201,5 @@ def _first_revision(block: bytes) -> int:
     return changes[0].revision
 
 
-def _concerns(record: _Record, key: bytes) -> bool:
+def _concerns(record: _TrailRecord, key: bytes) -> bool:
     return any(change.concerns(key) for change in record.changes)

@@ -90,7 +90,7 @@ def state(agreed: str = "", stamp_ms: int = 1) -> list[BackupPart]:
     votes = tuple(VoteSig(n, KEYS.signers[n].sign(signed)) for n in range(3))
     checkpoint = Certificate("checkpoint", header, store.digest(), votes)
     head = BackupHead(FORMAT, KEYS.signed_genesis(), PackedRecords(), checkpoint, body)
-    return [head, BackupRecords(tuple(store.records()))]
+    return [head, BackupRecords(tuple(store.state_records()))]
 
 
 def replayed(*parts: BackupPart) -> Replay:

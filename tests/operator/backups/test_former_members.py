@@ -84,7 +84,7 @@ class Forgery:
             FORMAT, keys.signed_genesis(), PackedRecords.of(records), checkpoint, BODY
         )
         documents = document_parts([witness_of([], keys.genesis.hash(), keys.signers[3], 1)], [])
-        return [head, BackupRecords(tuple(store.records())), *documents, BackupEnd(None)]
+        return [head, BackupRecords(tuple(store.state_records())), *documents, BackupEnd(None)]
 
     def stored(self, file: Path, stamp_ms: int) -> Path:
         file.write_bytes(b"".join(map(framed, self.parts(stamp_ms, self.certified))))

@@ -131,7 +131,7 @@ class World(Tasks):
         return [self.running[place.name].running for place in self.places]
 
     def kept(self) -> dict[bytes, bytes]:
-        records = dict(self.members()[0].store.records())
+        records = dict(self.members()[0].store.state_records())
         assert {key[0] for key in records} <= KINDS.keys()
         return {key: value for key, value in records.items() if KINDS[key[0]][0] == KEPT}
 

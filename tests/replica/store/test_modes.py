@@ -221,7 +221,7 @@ def test_the_mode_and_the_reports_survive_a_restart() -> None:
 def test_a_cluster_that_never_reports_has_no_record_of_modes() -> None:
     store = Store(genesis_of(4, AUTO), records=MemoryRecords())
     store.apply(1, Batch(NOW_MS, ()))
-    assert not [key for key, _ in store.records() if key.startswith(b"\x05")]
+    assert not [key for key, _ in store.state_records() if key.startswith(b"\x05")]
 
 
 def test_the_digest_does_not_depend_on_the_epoch_that_is_known_between_entries() -> None:

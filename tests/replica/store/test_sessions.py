@@ -50,9 +50,9 @@ def failure(outcome: Outcome) -> EnvelopeFailure:
 def assert_refused(driver: Driver, item: Envelope, code: int) -> EnvelopeFailure:
     """Assert that the envelope is refused, and that only the applied index changes."""
     driver.apply()  # first collect whatever has expired anyway
-    before = dict(driver.store.records())
+    before = dict(driver.store.state_records())
     outcome = driver.one(item)
-    after = dict(driver.store.records())
+    after = dict(driver.store.state_records())
     assert {k: v for k, v in before.items() if k != ROOT} == {
         k: v for k, v in after.items() if k != ROOT
     }
@@ -90,7 +90,7 @@ def test_a_replayed_open_finds_its_session_or_is_too_old() -> None:
     assert driver.one(item) == again
     driver.stamp_ms += 60 * MINUTE_MS + 1
     assert_refused(driver, item, Code.FAILED_PRECONDITION)
-    assert not [name for name, _ in driver.store.records() if name.startswith(SESSION)]
+    assert not [name for name, _ in driver.store.state_records() if name.startswith(SESSION)]
 
 
 def test_two_clients_may_use_the_same_nonce() -> None:
@@ -100,7 +100,7 @@ def test_two_clients_may_use_the_same_nonce() -> None:
 
 
 def stored(driver: Driver) -> list[int]:
-    names = (name for name, _ in driver.store.records() if name.startswith(SESSION))
+    names = (name for name, _ in driver.store.state_records() if name.startswith(SESSION))
     return [int.from_bytes(name[1:], "big") for name in names]
 
 
@@ -165,7 +165,7 @@ def test_markers_of_unacknowledged_answers_fit_the_budget(monkeypatch: pytest.Mo
     session = driver.open()
     items = [spared, *(envelope(session, sequence, PUT) for sequence in range(1, 65))]
     driver.apply(*items)
-    assert sum(name[0] == 2 for name, _ in driver.store.records()) <= 16
+    assert sum(name[0] == 2 for name, _ in driver.store.state_records()) <= 16
     assert results_of(driver.apply(*items)[0]) == (PutResponse(),)
     assert driver.store.revision == 1 + len(items), "nothing was executed twice"
 

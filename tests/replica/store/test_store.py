@@ -61,14 +61,14 @@ ALL_OF_KEYS = {
 
 def from_scratch(store: Store) -> bytes:
     scratch = MemoryRecords()
-    scratch.update(dict(store.records()))
+    scratch.update(dict(store.state_records()))
     return scratch.digest()
 
 
 def test_the_digest_covers_every_kind_of_record() -> None:
     driver = Driver()
     scenario(driver)
-    records = dict(driver.store.records())
+    records = dict(driver.store.state_records())
     assert {key[:1] for key in records} == {ROOT, SESSION, REPLY, layout.TRAIL, *ALL_OF_KEYS}
     scratch = MemoryRecords()
     scratch.update(dict(records))
@@ -106,7 +106,7 @@ def test_deleted_records_are_removed_from_the_digest() -> None:
     driver.stamp_ms += 60 * 60_000
     driver.apply()
     assert_digest()
-    kinds = {key[:1] for key, _ in driver.store.records()}
+    kinds = {key[:1] for key, _ in driver.store.state_records()}
     assert kinds == {ROOT, layout.KEY_HEAD, layout.LIVE, layout.EVENT, layout.TRAIL}
 
 
@@ -206,13 +206,13 @@ def test_incremental_digest_equals_from_scratch_and_replay(
 def test_invalid_envelopes_are_refused_and_change_nothing(item: Envelope, code: int) -> None:
     driver = Driver()
     driver.open()
-    before = [pair for pair in driver.store.records() if pair[0] != ROOT]
+    before = [pair for pair in driver.store.state_records() if pair[0] != ROOT]
     outcome = driver.one(item)
     (result,) = results_of(outcome)
     assert isinstance(result, EnvelopeFailure)
     assert result.code == code
     assert outcome.request == item.digest()
-    assert [pair for pair in driver.store.records() if pair[0] != ROOT] == before
+    assert [pair for pair in driver.store.state_records() if pair[0] != ROOT] == before
 
 
 @pytest.mark.thorough

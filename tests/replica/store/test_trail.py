@@ -38,7 +38,7 @@ def table(store: Store, fields: str) -> list[tuple[Any, ...]]:
 
 
 def stored(store: Store) -> bytes:
-    return b"".join(value for key, value in store.records() if key.startswith(TRAIL))
+    return b"".join(value for key, value in store.state_records() if key.startswith(TRAIL))
 
 
 def test_a_row_says_who_changed_what_and_when() -> None:

@@ -210,7 +210,7 @@ class Conversation:
             me=me if me < len(self.genesis.members) else None,
             signer=self.signers[me],
             verifier=self.verifier,
-            records=self.records[me],
+            wal_records=self.records[me],
             draw=self.rng[me].randrange,
             mute=self.damaged.get(me),
             keys=self.keys[me],
@@ -365,7 +365,7 @@ class Conversation:
             me=member,
             signer=self.signers[member],
             verifier=self.verifier,
-            records=self.records[member][:records],
+            wal_records=self.records[member][:records],
             draw=lambda _: 0,
         )
         engine.step(self._first_tick())

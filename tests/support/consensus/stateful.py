@@ -50,7 +50,7 @@ class Stateful(Conversation):
             me=me,
             signer=self.signers[me],
             verifier=self.verifier,
-            records=self.records[me],
+            wal_records=self.records[me],
             state=self.checkpoints[me],
             own=OwnState(
                 None if store.is_fetching_state else store.applied_index, store.storage.digest()

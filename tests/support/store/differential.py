@@ -252,7 +252,7 @@ class _Comparison:
                 self._catch_up()
                 self._compare_events()
 
-        stored = ((key, value) for key, value in reference.store.records() if key >= b"\x10")
+        stored = ((key, value) for key, value in reference.store.state_records() if key >= b"\x10")
         size_bytes = sum(layout.record_bytes(key, value) for key, value in stored)
         assert reference.store.key_store.quota.size_bytes == size_bytes, "the quota has miscounted"
         self.counts["revisions"] = reference.store.revision - 1

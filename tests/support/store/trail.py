@@ -8,7 +8,7 @@ from itertools import islice
 
 import msgspec
 
-from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Record, Request, Row, row_order
+from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Request, Row, TrailRecord, row_order
 from dwcp_replica.store.records import ReadableRecords
 from dwcp_replica.store.store import Store
 from dwcp_replica.store.trail_logs import Point, read_block, read_logs
@@ -20,7 +20,7 @@ def read_rows(records: ReadableRecords, log: Log, offset: int) -> Iterator[Row]:
     """The rows of a log, from the block at an offset on."""
     while block := read_block(records, log, offset):
         offset += len(block)
-        for request, changes in msgspec.msgpack.decode(block, type=list[Record]):
+        for request, changes in msgspec.msgpack.decode(block, type=list[TrailRecord]):
             yield from ((request, change) for change in changes)
 
 

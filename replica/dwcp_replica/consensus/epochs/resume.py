@@ -71,22 +71,27 @@ def replay_epoch(
     epoch. Those entries are added to the history first. `own` is the state that was found on disk.
     """
     mine: list[Record] = []
-    for record in segment:
-        if isinstance(record, EntryRecord) and record.entry.header.epoch < core.record.epoch:
-            header = record.entry.header
+    for wal_record in segment:
+        if (
+            isinstance(wal_record, EntryRecord)
+            and wal_record.entry.header.epoch < core.record.epoch
+        ):
+            header = wal_record.entry.header
             is_in_history = past.history.hash_at(header.index) == header.hash()
             if header.index > past.history.base.index and not is_in_history:
-                past.put(LogEntry.of(record.entry))
-        elif isinstance(record, BaseRecord) and is_old_base(core, record):
-            if past.history.hash_at(record.index) != record.hash:
-                point = Point(record.index, record.hash, record.term)
-                past.rebase(point, record.stamp_ms, record.body or None)
-            if record.certificate is not None:
-                past.add_checkpoint(record.certificate)
-        elif isinstance(record, CertificateRecord) and is_old_checkpoint(core, record.certificate):
-            past.add_checkpoint(record.certificate)
+                past.put(LogEntry.of(wal_record.entry))
+        elif isinstance(wal_record, BaseRecord) and is_old_base(core, wal_record):
+            if past.history.hash_at(wal_record.index) != wal_record.hash:
+                point = Point(wal_record.index, wal_record.hash, wal_record.term)
+                past.rebase(point, wal_record.stamp_ms, wal_record.body or None)
+            if wal_record.certificate is not None:
+                past.add_checkpoint(wal_record.certificate)
+        elif isinstance(wal_record, CertificateRecord) and is_old_checkpoint(
+            core, wal_record.certificate
+        ):
+            past.add_checkpoint(wal_record.certificate)
         else:
-            mine.append(record)
+            mine.append(wal_record)
     bases = [r.index for r in mine if isinstance(r, BaseRecord)]
     if core.phase.waiting and max(bases, default=0) > core.record.start_index:
         past.skip()
@@ -103,7 +108,7 @@ def replay_epoch(
 
 def took_part(mine: Iterable[Record]) -> bool:
     """True if the records show that this replica had begun to take part in the epoch."""
-    return any(isinstance(record, LOG_RECORDS) for record in mine)
+    return any(isinstance(wal_record, LOG_RECORDS) for wal_record in mine)
 
 
 def lacks_start(past: PastEpochs, own: OwnState | None) -> bool:
@@ -111,11 +116,11 @@ def lacks_start(past: PastEpochs, own: OwnState | None) -> bool:
     return own is not None and (own.applied is None or own.applied < past.history.base.index)
 
 
-def is_old_base(core: Core, record: BaseRecord) -> bool:
+def is_old_base(core: Core, wal_record: BaseRecord) -> bool:
     """True if the record gives the base of the history, rather than of the current epoch's log."""
-    certificate = record.certificate
+    certificate = wal_record.certificate
     is_old = certificate is not None and is_old_checkpoint(core, certificate)
-    return is_old or record.index < core.record.start_index
+    return is_old or wal_record.index < core.record.start_index
 
 
 def is_old_checkpoint(core: Core, certificate: Certificate) -> bool:
@@ -128,22 +133,22 @@ def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
 
     They are enough to restart from the state at index `saved`, so older files are no longer needed.
     """
-    records: list[Record] = []
+    wal_records: list[Record] = []
     if core.record.epoch > 0:
         floor = min(saved, past.final)
         base = past.history.point(past.history.reach_back(floor, core.checkpoints.interval_bytes))
         stamp_ms = past.history.stamp_at(base.index)
         body = past.history.body_at(base.index) or b""
-        records.append(BaseRecord(base.index, base.hash, base.term, stamp_ms, None, body))
-        records.append(EpochsRepeated(PackedRecords.of(past.chain.certified)))
-        records += [
+        wal_records.append(BaseRecord(base.index, base.hash, base.term, stamp_ms, None, body))
+        wal_records.append(EpochsRepeated(PackedRecords.of(past.chain.certified)))
+        wal_records += [
             CertificateRecord(past.checkpoints[index])
             for index in sorted(past.checkpoints)
             if index >= base.index
         ]
-        records += [EntryRecord(logged.entry) for logged in past.history.after(base.index)]
+        wal_records += [EntryRecord(logged.entry) for logged in past.history.after(base.index)]
     if not core.phase.waiting:
-        records += collection.durable(core, saved)
+        wal_records += collection.durable(core, saved)
     ending = core.ending
     slot_state = core.ending.slot
     # A new log file must repeat every promise. Without the SEAL, a restarted member would vote in
@@ -151,7 +156,7 @@ def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
     # to report a prepared value. The members could then decide on two different next epochs
     # (epochs.md, On disk first).
     if ending.seal is not None:
-        records.append(SealedRecord(ending.seal))
+        wal_records.append(SealedRecord(ending.seal))
     if slot_state.change is not None and (
         slot_state.voted is None or slot_state.change.view >= slot_state.voted[0]
     ):
@@ -165,20 +170,20 @@ def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
         # this member.
         prepared = slot_state.prepared
         if prepared is not None and prepared.value != digest:
-            records.append(SlotVoteRecord(prepared.view, slot_state.values[prepared.value]))
-        records.append(SlotVoteRecord(view, slot_state.values[digest], slot_state.proposal))
+            wal_records.append(SlotVoteRecord(prepared.view, slot_state.values[prepared.value]))
+        wal_records.append(SlotVoteRecord(view, slot_state.values[digest], slot_state.proposal))
     if slot_state.prepared is not None:
-        records.append(SlotPreparedRecord(slot_state.prepared))
+        wal_records.append(SlotPreparedRecord(slot_state.prepared))
     # The VIEW-CHANGE must come last. If a vote for the same view came after it, replaying that vote
     # would make this member forget the VIEW-CHANGE.
-    return records + view_change
+    return wal_records + view_change
 
 
-def replay_ending(core: Core, records: Iterable[Record]) -> None:
+def replay_ending(core: Core, wal_records: Iterable[Record]) -> None:
     """Restore the SEAL and the state of the slot. Other records are ignored."""
     state = core.ending.slot
-    for record in records:
-        match record:
+    for wal_record in wal_records:
+        match wal_record:
             case SealedRecord(seal):
                 core.ending.set_my_seal(seal)
                 seals.keep_mine(core, seal)

@@ -274,10 +274,10 @@ class PbftCore(Core):
         mine = self.pbft.changes.mine
         return [] if mine is None else [ViewChangeRecord(mine)]
 
-    def restore_protocol_record(self, record: Record) -> None:
+    def restore_protocol_record(self, wal_record: Record) -> None:
         """Restore this replica's VIEW-CHANGE."""
-        if isinstance(record, ViewChangeRecord):
-            self.pbft.changes.restore(record.change)
+        if isinstance(wal_record, ViewChangeRecord):
+            self.pbft.changes.restore(wal_record.change)
 
     def end_replay(self) -> None:
         """Finish reading the log from disk, and give the stall detector its starting point.

@@ -65,7 +65,7 @@ def resume(core: RaftCore, entered: int) -> None:
     candidate never resumes that role in the same term, because it may have forgotten what it sent
     (epochs.md, Restart).
     """
-    record = core.raft.terms.record
+    record = core.raft.terms.wal_record
     # The term must never decrease. Suppose that a member voted in term 5 and restarted in term 4.
     # It could help the old leader commit entries that are missing from the new leader's log (Ongaro
     # 2014, section 3.8).

@@ -382,7 +382,7 @@ def give_vote(core: RaftCore, term: int, last: Point) -> Vote:
 
 def vote_again(core: RaftCore, sender: int, message: VoteRequest) -> bool:
     """Repeat the vote of this term if the candidate shows the same log."""
-    record = core.raft.terms.record
+    record = core.raft.terms.wal_record
     if record is None or record.vote is None or record.term != message.term:
         return False
     # Our vote may have been lost on the network, and resending it is safe. If the request shows

@@ -32,14 +32,14 @@ class Terms:
 
     Invariants:
 
-    - `record` holds the term and the vote, and is on disk before the vote is sent. Otherwise a
+    - `wal_record` holds the term and the vote, and is on disk before the vote is sent. Otherwise a
       restarted member could vote twice in one term (Ongaro 2014, section 3.8).
     - The terms in `reported` come without proof, so this replica never simply adopts them.
       Otherwise one liar could depose every leader.
     """
 
     def __init__(self) -> None:
-        self.record: TermRecord | None = None
+        self.wal_record: TermRecord | None = None
         self.reported: dict[int, int] = {}
         """The term that each member says it is in."""
         self._postponed: dict[int, VoteRequest] = {}
@@ -47,12 +47,12 @@ class Terms:
 
     def promise(self, term: int, vote: Vote | None) -> TermRecord:
         """Promise to sign nothing in earlier terms. The caller writes the result to disk."""
-        self.record = TermRecord(term, vote)
-        return self.record
+        self.wal_record = TermRecord(term, vote)
+        return self.wal_record
 
-    def restore(self, record: TermRecord) -> None:
+    def restore(self, wal_record: TermRecord) -> None:
         """Restore a promise from disk."""
-        self.record = record
+        self.wal_record = wal_record
 
     def note_reported(self, member: int, term: int) -> None:
         """Keep the term that a member reports."""
@@ -335,7 +335,7 @@ class PendingReads:
 
 
 class RaftState:
-    """All state that is specific to Raft. Only `terms.record` is stored on disk.
+    """All state that is specific to Raft. Only `terms.wal_record` is stored on disk.
 
     Invariant: `campaign` and `staged` are set only during a change of term. Both are dropped when
     that change is complete, or when the replica moves on to an even later term.
@@ -393,9 +393,9 @@ class RaftCore(Core):
 
     def replace_above(self, keep: int, entries: list[LogEntry]) -> None:
         """Replace the entries after index `keep`. If necessary, store the current term first."""
-        record = self.raft.terms.record
+        wal_record = self.raft.terms.wal_record
         entered = self.view.election
-        saved = max(record.term if record else 1, entered.view if entered else 1)
+        saved = max(wal_record.term if wal_record else 1, entered.view if entered else 1)
         # `saved` is the term that is on disk. The current term (`self.view.number`) can be higher,
         # because a follower adopts a new leader's term in memory first.
         #
@@ -426,13 +426,13 @@ class RaftCore(Core):
 
         Without them, the replica could vote twice in one term after a restart.
         """
-        record = self.raft.terms.record
-        return [] if record is None else [record]
+        wal_record = self.raft.terms.wal_record
+        return [] if wal_record is None else [wal_record]
 
-    def restore_protocol_record(self, record: Record) -> None:
+    def restore_protocol_record(self, wal_record: Record) -> None:
         """Restore this replica's term and vote."""
-        if isinstance(record, TermRecord):
-            self.raft.terms.restore(record)
+        if isinstance(wal_record, TermRecord):
+            self.raft.terms.restore(wal_record)
 
     def end_epoch(self) -> None:
         """Fail the waiting reads. No follower answers the heartbeats of an ended epoch."""

@@ -108,10 +108,12 @@ def begin(core: Core, certificate: Certificate, stamp_ms: int, body: bytes | Non
             return
         point = Point(header.index, header.hash(), header.term)
         core.restart_log(point, stamp_ms, body)
-        record = BaseRecord(point.index, point.hash, point.term, stamp_ms, certificate, body or b"")
+        wal_record = BaseRecord(
+            point.index, point.hash, point.term, stamp_ms, certificate, body or b""
+        )
         # Store the log's new starting point before changing the state. Otherwise a crash could
         # leave a new state together with an old log that does not match it.
-        core.out.persist(record)
+        core.out.persist(wal_record)
     is_newer = header.index > core.checkpoints.low
     core.execution.begin_transfer(certificate)
     core.set_stable(certificate)
@@ -289,8 +291,10 @@ def remove_deleted(state: StateTree, range_: StateRange, listing: bytes) -> None
     if own.listing(range_) != listing:
         sometimes("a state transfer removed records")
         listed = set(hashes_in(listing))
-        records = own.records_in(range_)
-        state.write({key: None for key, value in records if record_hash(key, value) not in listed})
+        state_records = own.records_in(range_)
+        state.write(
+            {key: None for key, value in state_records if record_hash(key, value) not in listed}
+        )
 
 
 def finish(core: Core, transfer: StateTransfer) -> None:

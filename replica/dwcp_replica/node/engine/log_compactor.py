@@ -160,7 +160,7 @@ class LogCompactor:
         is_large = self._wal.total_bytes - self._kept_bytes >= self._enough_bytes * self._spread
         return (is_long or is_large or self._is_wanted) and not store.is_fetching_state
 
-    async def start_over(self, records: list[Record], saved: int, disk: Executor) -> None:
+    async def start_over(self, wal_records: list[Record], saved: int, disk: Executor) -> None:
         """Start a new segment with these records. `run` then removes the older segments.
 
         The state file must contain all entries up to the index `saved`. If the disk is full, the
@@ -171,7 +171,7 @@ class LogCompactor:
         self._is_wanted = False
         loop = asyncio.get_running_loop()
         try:
-            segment = await loop.run_in_executor(disk, self._wal.start_over, records)
+            segment = await loop.run_in_executor(disk, self._wal.start_over, wal_records)
         except DiskFull as error:
             self._postpone(error)
         else:

@@ -386,13 +386,13 @@ class Engine:
             group.mark_persisted()
         return True
 
-    async def _write_blocking(self, records: list[Record]) -> None:
+    async def _write_blocking(self, wal_records: list[Record]) -> None:
         """Write records, blocking the event loop for at most `sync_stall_s_max`.
 
         If the write takes longer, we unblock the event loop and await the write. The process can
         then still report that its disk has stalled.
         """
-        write = self.disk.thread.submit(self.disk.write, records)
+        write = self.disk.thread.submit(self.disk.write, wal_records)
         try:
             write.exception(timeout=self.limits.sync_stall_s_max)
         except TimeoutError:
@@ -412,9 +412,9 @@ class Engine:
         if len(group.persist) > LIGHT_RECORDS_MAX or len(group.apply) > LIGHT_ENTRIES_MAX:
             return False
         size_bytes = 0
-        for record in group.persist:
-            if type(record) is EntryRecord:
-                size_bytes += len(record.entry.body)
+        for wal_record in group.persist:
+            if type(wal_record) is EntryRecord:
+                size_bytes += len(wal_record.entry.body)
         for entry in group.apply:
             size_bytes += len(entry.body)
         return size_bytes <= LIGHT_BYTES_MAX

@@ -320,7 +320,7 @@ class Importer:
     def look_ahead(self, entry: Entry) -> None:
         """Look for failure reports in an entry before it is executed. Raises BackupFaultError."""
         batch_of(entry)
-        self._checked_store().look_ahead(entry, self.record(entry.header.epoch))
+        self._checked_store().look_ahead(entry, self.epoch_record(entry.header.epoch))
 
     def settle(self, genesis: EpochRecord) -> None:
         """Save the restored state as the initial state of the new cluster, given by `genesis`."""
@@ -379,20 +379,22 @@ class Importer:
         if batch_digest(head.body) != header.batch:
             raise BackupFaultError("the checkpoint's entry is not the one that was certified")
         self._trusted.check_entry(header)
-        self.signers.state = signers_of(certificate, self.record(header.epoch))
+        self.signers.state = signers_of(certificate, self.epoch_record(header.epoch))
         self._advance(header)
 
-    def record(self, epoch: int) -> EpochRecord:
+    def epoch_record(self, epoch: int) -> EpochRecord:
         """The backup's record of an epoch. Raises BackupFaultError."""
         assert self._chain is not None, "the head was read"
-        record = self._chain.record(epoch)
-        if record is None:
+        epoch_record = self._chain.record(epoch)
+        if epoch_record is None:
             raise BackupFaultError(f"the backup lacks the record of epoch {epoch}")
-        return record
+        return epoch_record
 
     def _membership(self, epoch: int) -> Membership:
-        record = self.record(epoch)
-        return Membership(record, scope_of(self.record(0), record), self._verifier)
+        epoch_record = self.epoch_record(epoch)
+        return Membership(
+            epoch_record, scope_of(self.epoch_record(0), epoch_record), self._verifier
+        )
 
     def _take_epochs(self, head: BackupHead | BackupEpochs) -> None:
         if self._chain is None:
@@ -552,7 +554,9 @@ class Importer:
             raise BackupFaultError("the backup's parts are not in order")
         self._link(header)
         if header.epoch != store.record.epoch:
-            store.enter(self.record(header.epoch))  # each epoch has its own clients and members
+            store.enter(
+                self.epoch_record(header.epoch)
+            )  # each epoch has its own clients and members
         try:
             store.apply(header.index, entry.batch())  # `look_ahead` has checked it
         except OverruledError as error:
@@ -596,11 +600,11 @@ class Importer:
         """
         keys: set[bytes] = set()
         if (checkpoint := self.checkpoint) is not None and checkpoint.header.hash() == self._top:
-            keys |= signers_of(checkpoint, self.record(checkpoint.header.epoch))
+            keys |= signers_of(checkpoint, self.epoch_record(checkpoint.header.epoch))
         chain = self.documents.chain
         for before, certified in zip(chain.records, chain.certified, strict=False):
-            record = certified.record
-            if (record.start_index, record.start_hash) == (self._index, self._top):
+            epoch_record = certified.record
+            if (epoch_record.start_index, epoch_record.start_hash) == (self._index, self._top):
                 keys.update(before.members[vote.member].identity for vote in certified.votes)
         return keys
 
@@ -608,7 +612,7 @@ class Importer:
         self.prove(end)
         assert self._chain is not None, "the head was read"
         store = self._checked_store()
-        record = self._chain.current
+        epoch_record = self._chain.current
         index, top = self._cut or (self._index, self._top)
         if pending := store.failed.state.pending:
             # An operation raised an exception during this restore. It may have succeeded on the
@@ -622,7 +626,7 @@ class Importer:
         self.revision = store.revision
         keys = store.key_store
         keys.frontiers.restart(self._restart_documents())
-        store.enter(record)  # the newest settings, even if their epoch has no entry yet
+        store.enter(epoch_record)  # the newest settings, even if their epoch has no entry yet
         self._results.end_skipping(keys.quota)
         keys.disks.clear(keys.keys.head)
         keys.keys.head.jump(max(self._jump(self.revision), self.revision + 1))
@@ -644,8 +648,8 @@ class Importer:
         machine, _ = store.machine.latest()
         self.origin = Origin(
             self._chain.genesis.hash(),
-            record.epoch,
-            record.hash(),
+            epoch_record.epoch,
+            epoch_record.hash(),
             index,
             top,
             state,

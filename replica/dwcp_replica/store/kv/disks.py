@@ -54,10 +54,10 @@ class Disks(Struct, frozen=True, array_like=True):
         """A member's newest report."""
         return dict(self.reports).get(member, NO_REPORT)
 
-    def is_low(self, record: EpochRecord) -> bool:
+    def is_low(self, epoch_record: EpochRecord) -> bool:
         """True if fewer than a quorum of the members have enough space."""
-        healthy = sum(not self.report_of(member.identity).is_low for member in record.members)
-        return healthy < quorum(len(record.members), record.trust)
+        healthy = sum(not self.report_of(member.identity).is_low for member in epoch_record.members)
+        return healthy < quorum(len(epoch_record.members), epoch_record.trust)
 
 
 class DiskTable:
@@ -85,22 +85,27 @@ class DiskTable:
         return None if report.sequence > self.state.report_of(member).sequence else _STALE
 
     def take(
-        self, member: bytes, report: DiskReport, record: EpochRecord, now_ms: int, head: KeyHead
+        self,
+        member: bytes,
+        report: DiskReport,
+        epoch_record: EpochRecord,
+        now_ms: int,
+        head: KeyHead,
     ) -> DiskReported | Failure:
         """Count a member's report, and raise or clear NOSPACE."""
         if (failure := self.stale(member, report)) is not None:
             return failure
         before = self.state
-        keys = [listed.identity for listed in record.members]
+        keys = [listed.identity for listed in epoch_record.members]
         reports = {key: report if key == member else before.report_of(key) for key in keys}
         queue = [key for key in before.queue if reports.get(key, NO_REPORT).wants_turn]
-        turn_ms = TURN_MS_MIN + record.settings.quota_bytes // COPIED_BYTES_PER_MS
+        turn_ms = TURN_MS_MIN + epoch_record.settings.quota_bytes // COPIED_BYTES_PER_MS
         if now_ms - before.turn_ms > turn_ms:
             queue = [key for key in queue if key != before.queue[0]]
         is_same_turn = bool(queue) and queue[0] == before.queue[0]
         if report.wants_turn and member not in queue:
             queue.append(member)
-        needed = quorum(len(keys), record.trust)
+        needed = quorum(len(keys), epoch_record.trust)
         file_sizes = sorted(latest.file_bytes for latest in reports.values())
         defragmented = sorted(latest.defragmented for latest in reports.values())
         after = Disks(
@@ -111,7 +116,7 @@ class DiskTable:
             defragmented=defragmented[-needed],
         )
         self._records.set(DISKS, encode(after))
-        head.set_disks_low(is_low=after.is_low(record))
+        head.set_disks_low(is_low=after.is_low(epoch_record))
         return DiskReported()
 
 

@@ -148,7 +148,7 @@ class FrontierTable:
         return STALE_VOTE
 
     def vote(
-        self, member: bytes, vote: FrontierVote | FrontierVoteBatch, record: EpochRecord
+        self, member: bytes, vote: FrontierVote | FrontierVoteBatch, epoch_record: EpochRecord
     ) -> FrontierVoted | Failure:
         """Count a member's vote."""
         if (failure := self.stale(member, vote)) is not None:
@@ -160,12 +160,12 @@ class FrontierTable:
         # frontier could differ in the order of `heads`, and would not be counted together.
         if any(list(frontier.heads) != sorted(set(frontier.heads)) for _, frontier in casts):
             return Failure(Code.INVALID_ARGUMENT, Reason.HEADS_NOT_SORTED)
-        self._forget_former_members(record)
+        self._forget_former_members(epoch_record)
         before = self.votes()
         by_member = dict(before)
         by_member[member] = Votes(vote.stamp_ms, before[member].votes if member in before else ())
         for cast in casts:
-            self._count(by_member, member, cast, record)
+            self._count(by_member, member, cast, epoch_record)
         for voter, votes in by_member.items():
             if votes is not before.get(voter):
                 self._records.set(VOTES + voter, encode(votes))
@@ -176,7 +176,7 @@ class FrontierTable:
         by_member: dict[bytes, Votes],
         member: bytes,
         cast: tuple[str, Frontier],
-        record: EpochRecord,
+        epoch_record: EpochRecord,
     ) -> None:
         """Add a vote to `by_member`. If its frontier wins, remove all votes on that document."""
         document, new = cast
@@ -191,11 +191,11 @@ class FrontierTable:
         supporters = sum(cast in stored.votes for stored in by_member.values())
         # Require at least a quorum, so that honest members have checked the image. Replicas will
         # trust the image and delete the old edits (documents.md, Deleting old edits).
-        size = len(record.members)
+        size = len(epoch_record.members)
         # If `forgets` is set, an old edit that is missing from the image can be lost forever (see
         # dwcp/crdt/coverage.py). Any member might hold the only copy of that edit, so all members
         # must approve the image.
-        needed = size if new.forgets else quorum(size, record.trust)
+        needed = size if new.forgets else quorum(size, epoch_record.trust)
         if is_next and supporters >= needed:
             self._agree(document, new)
             for voter, stored in by_member.items():
@@ -217,9 +217,9 @@ class FrontierTable:
         if data is not None:
             self._records.set(key, encode(Agreed(_decode_agreed(data).owner, frontier)))
 
-    def _forget_former_members(self, record: EpochRecord) -> None:
+    def _forget_former_members(self, epoch_record: EpochRecord) -> None:
         """Delete the votes of replicas that are no longer members."""
-        members = {member.identity for member in record.members}
+        members = {member.identity for member in epoch_record.members}
         for key in self.votes().keys() - members:
             self._records.remove(VOTES + key)
 

@@ -130,14 +130,14 @@ class Leases:
         This is not part of the replicated state.
         """
 
-    def enter(self, record: EpochRecord) -> None:
+    def enter(self, epoch_record: EpochRecord) -> None:
         """Switch to a new cluster configuration. Votes from former members no longer count."""
-        self._members = tuple(member.identity for member in record.members)
+        self._members = tuple(member.identity for member in epoch_record.members)
         # With f+1 votes, at least one honest member has waited for the whole TTL.
-        self._needed = liars(len(record.members), record.trust) + 1
-        self._clients = max(1, len(record.clients))
-        sites = sites_of(record)
-        most = min(self._leases_max, record.settings.quota_bytes // QUOTA_BYTES_PER_LEASE)
+        self._needed = liars(len(epoch_record.members), epoch_record.trust) + 1
+        self._clients = max(1, len(epoch_record.clients))
+        sites = sites_of(epoch_record)
+        most = min(self._leases_max, epoch_record.settings.quota_bytes // QUOTA_BYTES_PER_LEASE)
         self._per_site = None if sites is None else most // len(sites.lists)
 
     def set_time(self, stamp_ms: int) -> None:

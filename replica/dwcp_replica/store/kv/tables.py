@@ -77,15 +77,15 @@ class Tables:
         self._documents: list[DocumentChange] = []
         self._marks: list[tuple[KeyHead, int, Usage]] = []
 
-    def enter(self, record: EpochRecord) -> None:
+    def enter(self, epoch_record: EpochRecord) -> None:
         """Switch to the members, clients and settings of a new epoch.
 
         This must not change the replicated state, because members call it at different times.
         """
-        sites = sites_of(record)
-        self.leases.enter(record)
-        self.set_settings(record.settings, sites, record.version)
-        self.access.enter(record)
+        sites = sites_of(epoch_record)
+        self.leases.enter(epoch_record)
+        self.set_settings(epoch_record.settings, sites, epoch_record.version)
+        self.access.enter(epoch_record)
 
     def set_settings(
         self, settings: Settings, sites: Sites | None = None, version: int = CLUSTER_VERSION
@@ -136,12 +136,12 @@ class Tables:
         """The newest revision."""
         return self.keys.head.revision
 
-    def uses(self, record: EpochRecord, now_ms: int) -> Iterator[LimitUse]:
+    def uses(self, epoch_record: EpochRecord, now_ms: int) -> Iterator[LimitUse]:
         """How much of each limit is in use. `quota.view` describes the store's own quota."""
         yield self.accounts.use()
         documents = self.frontiers.registry().counts
         count_max = documents_max(self.quota.quota_bytes)
-        sites = sites_of(record)
+        sites = sites_of(epoch_record)
         if sites is None or self.quota.sites is None:
             yield self.leases.use(None)
             yield LimitUse("documents", documents.get(b"", 0), count_max)

@@ -277,7 +277,7 @@ def two_votes_in_a_term(patches: Patches) -> None:
     original = election.objection
 
     def objection(core: RaftCore, sender: int, message: VoteRequest) -> str | None:
-        record = core.raft.terms.record
+        record = core.raft.terms.wal_record
         again = record is not None and record.vote is not None and record.term == message.term
         if again and core.view.number == message.term and not message.pre and not core.phase.active:
             core.view.restore(core.view.number - 1)
@@ -328,8 +328,8 @@ def idle_leader_resumes_its_term(patches: Patches) -> None:
     original = driver.resume
 
     def resume(core: RaftCore, entered: int) -> None:
-        if core.raft.terms.record == TermRecord(1, None):
-            core.raft.terms.record = None
+        if core.raft.terms.wal_record == TermRecord(1, None):
+            core.raft.terms.wal_record = None
         original(core, entered)
 
     patches.set(driver, "resume", resume)

@@ -216,7 +216,7 @@ class Engines:
             me=me,
             signer=self._signers[me],
             verifier=self._verifier,
-            records=list(disk),
+            wal_records=list(disk),
             draw=FixedRandom(me),
         )
 

@@ -104,7 +104,7 @@ class LockstepCluster:
                 me=i,
                 signer=signer,
                 verifier=self._verifiers[i],
-                records=[],
+                wal_records=[],
                 draw=lambda bound: bound // 2,
             )
             for i, signer in enumerate(self._signers)

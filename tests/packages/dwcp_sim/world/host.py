@@ -217,7 +217,7 @@ class Host:
             me=self.genesis.member_with(self.identity),
             signer=self.signer,
             verifier=self._verifier,
-            records=list(self.disk.records),
+            wal_records=list(self.disk.records),
             mute=self.disk.mute,
             mute_for_good=self.disk.read_only,
             state=self.checkpoints,

@@ -18,7 +18,7 @@ def muted(talk: Conversation, member: int) -> None:
         me=member,
         signer=talk.signers[member],
         verifier=talk.verifier,
-        records=talk.records[member][:-1],
+        wal_records=talk.records[member][:-1],
         mute="damaged tail",
         draw=talk.rng[member].randrange,
     )

@@ -61,7 +61,7 @@ def test_a_mute_member_catches_up_in_a_view_that_started_twice() -> None:
         me=0,
         signer=stage.signers[0],
         verifier=stage.verifier,
-        records=stage.records[0],
+        wal_records=stage.records[0],
         mute="damaged tail",
         draw=stage.rng[0].randrange,
     )

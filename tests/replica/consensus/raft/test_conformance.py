@@ -112,7 +112,7 @@ class LogBuilder:
             me=me,
             signer=self.talk.signers[me],
             verifier=self.talk.verifier,
-            records=records,
+            wal_records=records,
             draw=lambda bound: bound - 1,
         )
         replica.step(Tick(1000, WALL_MS + 1000))

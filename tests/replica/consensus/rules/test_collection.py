@@ -45,7 +45,7 @@ def started(talk: Stateful, member: int, records: list[Record]) -> PbftCore:
         me=member,
         signer=talk.signers[member],
         verifier=talk.verifier,
-        records=records,
+        wal_records=records,
         state=talk.checkpoints[member],
         own=own,
     )

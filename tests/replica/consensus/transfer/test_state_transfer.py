@@ -71,7 +71,7 @@ def test_a_lagging_member_fetches_only_the_parts_that_differ() -> None:
     assert len(set(talk.digests())) == 1
     assert talk.replicas[3].status().final == talk.replicas[0].status().final
     assert len(sizes) > 1, "several members help at once"
-    whole = sum(len(k) + len(v) for k, v in talk.stores[0].records())
+    whole = sum(len(k) + len(v) for k, v in talk.stores[0].state_records())
     assert sizes.total() < whole / 2
 
 

@@ -148,7 +148,7 @@ def test_a_liar_neither_grows_the_state_nor_repeats_a_vote() -> None:
     sizes = set()
     for start in range(0, 20_000, 1000):
         log.vote(0, 1, *range(start, start + 1000))
-        sizes.add(sum(len(key + value) for key, value in log.store.records()))
+        sizes.add(sum(len(key + value) for key, value in log.store.state_records()))
     assert max(sizes) - min(sizes) <= 2, "only the encoding of its credits varies"
     again = unsigned_envelope(log.genesis.members[0].identity, LeaseVote(1, 1, 0, ((1, 7),)))
     assert log.entry(again) == [(STALE_VOTE,)]

@@ -101,7 +101,7 @@ def test_records_and_digest_fit_the_quota_also_while_everything_is_deleted(
 
     def real_bytes() -> int:
         # LMDB can store a key twice, and the digest has a hash of each record.
-        return sum(2 * len(key) + len(value) + 66 for key, value in log.store.records())
+        return sum(2 * len(key) + len(value) + 66 for key, value in log.store.state_records())
 
     log.run(LeaseGrantRequest(60, 1))
     fill(log, write)
@@ -172,7 +172,7 @@ def test_the_votes_of_a_member_do_not_count() -> None:
 
 
 def session_bytes(log: SmallStore) -> int:
-    records = log.store.records()
+    records = log.store.state_records()
     return sum(record_bytes(*record) for record in records if record[0][:1] in (SESSION, REPLY))
 
 

@@ -66,7 +66,7 @@ def test_old_data_and_old_alarms_stop_no_other_prefix() -> None:
     for put in puts(b"old/", 70, MIB) + puts(b"paris/", 10, MIB):
         log.run("paris", put)
     log.run("paris", op.AlarmRequest("ACTIVATE", "NOSPACE"))
-    assert USAGE not in dict(log.store.records())
+    assert USAGE not in dict(log.store.state_records())
     assert log.change().run("ohio", op.PutRequest(b"ohio/a")) == DONE
     assert log.store.has_garbage, "no entry counts all keys"
     assert log.restarted().has_garbage
