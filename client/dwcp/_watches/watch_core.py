@@ -75,9 +75,9 @@ from dwcp.wire.watch import (
     LAST,
     REVISION_TOO_LARGE,
     TOO_MANY_WATCHES,
+    EventPosition,
     Filter,
     Page,
-    Place,
     Pull,
     WatchEvent,
     decode_events,
@@ -149,7 +149,7 @@ class _Claims(Struct):
     whose events have all arrived. If a page ends within a revision, `part` holds the events so far.
     """
 
-    after: Place
+    after: EventPosition
     asked: bytes | None = None
     """The digest of the pull that the member has yet to answer."""
     prompt_at: int = 0

@@ -74,13 +74,13 @@ class DocumentState:
 
     def find(self, path: tuple[str, ...], kind: Kind) -> Object | None:
         """Return the object at a path, or None if it was never created."""
-        place = self.root
+        node = self.root
         for key in path[:-1]:
-            inner = place.children.get(key, {}).get("map")
+            inner = node.children.get(key, {}).get("map")
             if not isinstance(inner, MapObject):
                 return None
-            place = inner
-        return place.children.get(path[-1], {}).get(kind)
+            node = inner
+        return node.children.get(path[-1], {}).get(kind)
 
     def get(self, path: tuple[str, ...], kind: Kind) -> Value:
         """Return one object as JSON, or None.
@@ -104,10 +104,10 @@ class DocumentState:
         return self._map_at(path[:-1]).child(path[-1], kind)
 
     def _map_at(self, path: tuple[str, ...]) -> MapObject:
-        place = self.root
+        node = self.root
         for key in path:
-            place = cast("MapObject", place.child(key, "map"))
-        return place
+            node = cast("MapObject", node.child(key, "map"))
+        return node
 
     # validating
 
@@ -209,10 +209,10 @@ class DocumentState:
         if paths := removals.outermost():
             kept = concurrent()
             for path in paths:
-                place = self._map_at(path[:-1])
-                for inner_path, register in place.conflicting(path):
+                node = self._map_at(path[:-1])
+                for inner_path, register in node.conflicting(path):
                     contested[register] = inner_path
-                place.remove(path[-1], kept)
+                node.remove(path[-1], kept)
         for edit, is_undone in zip(edits, reversed(undone), strict=True):
             if not is_undone:
                 self._apply_one(edit, names, contested)
@@ -295,17 +295,17 @@ class _Removals:
         Each removal is remembered for the following calls.
         """
         is_removal = isinstance(edit, Remove)
-        place = self._tree
+        node = self._tree
         for depth, key in enumerate(edit.path, 1):
-            inner = place.get(key)
+            inner = node.get(key)
             if isinstance(inner, tuple):
                 return True
             if is_removal and depth == len(edit.path):
-                place[key] = edit.path
+                node[key] = edit.path
             elif inner is not None:
-                place = inner
+                node = inner
             elif is_removal:
-                place = place.setdefault(key, {})
+                node = node.setdefault(key, {})
             else:
                 break
         return is_removal
@@ -313,9 +313,9 @@ class _Removals:
     def outermost(self) -> list[tuple[str, ...]]:
         """The removed paths that are not inside another removed path."""
         nodes: list[Any] = [self._tree]
-        for place in nodes:
-            if isinstance(place, dict):
-                nodes += place.values()
+        for node in nodes:
+            if isinstance(node, dict):
+                nodes += node.values()
         return [path for path in nodes if isinstance(path, tuple)]
 
 

@@ -24,7 +24,7 @@ LAST: Final = 2**32
 """A position after all events of a revision."""
 _HASH_BYTES: Final = 32
 
-Place = tuple[Count, Annotated[int, Meta(ge=0, le=LAST)]]
+EventPosition = tuple[Count, Annotated[int, Meta(ge=0, le=LAST)]]
 """A revision, and a position among its events. (revision, LAST) is the end of the revision."""
 Filter = Literal["NOPUT", "NODELETE"]
 
@@ -66,7 +66,7 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
     watch: Count
     key: bytes
     range_end: bytes
-    after: Place
+    after: EventPosition
     filters: tuple[Filter, ...] = ()
     prev_kv: bool = False
     prompt_at: Count = 0
@@ -87,7 +87,7 @@ class Page(Struct, frozen=True, array_like=True, tag="page"):
     """
 
     request: Hash
-    upto: Place
+    upto: EventPosition
     events: bytes
     compact_revision: Count
     epoch: Count

@@ -3,8 +3,8 @@
 The engine does no I/O. The shell passes in one event at a time and carries out the result. This
 module routes each event to its handler, and moves the replica from epoch to epoch.
 
-A member's number can change with each epoch. The shell therefore identifies a peer by its *place*,
-a number that never changes (epochs/directory.py).
+A member's number can change with each epoch. The shell therefore identifies a peer by its peer
+number, which never changes (epochs/directory.py).
 
 No driver runs while the epoch is sealed, or while entries from before the epoch are missing.
 """
@@ -195,15 +195,19 @@ class Replica:
         return self._addressed(ready) if ready.send else ready
 
     def _addressed(self, ready: Ready) -> Ready:
-        """Address the outgoing messages by place instead of by member number."""
+        """Address the outgoing messages by peer number instead of by member number."""
         directory = self._manager.directory
         if directory.is_plain:
             return ready
-        places = [place for place in directory.places() if place != self._place]
+        peer_numbers = [
+            peer_number
+            for peer_number in directory.peer_numbers()
+            if peer_number != self._peer_number
+        ]
         addressed: list[Outbound] = []
         for out in ready.send:
-            targets = places if out.to == EVERYONE else [directory.place_of(out.to)]
-            addressed += [Outbound(place, out.message, out.early) for place in targets]
+            targets = peer_numbers if out.to == EVERYONE else [directory.peer_number_of(out.to)]
+            addressed += [Outbound(peer_number, out.message, out.early) for peer_number in targets]
         return structs.replace(ready, send=addressed)
 
     def durable(self, saved: int = 0) -> list[Record]:
@@ -214,7 +218,7 @@ class Replica:
         return resume.durable(self._core, self._manager.past, saved)
 
     @property
-    def _place(self) -> int | None:
+    def _peer_number(self) -> int | None:
         return self._manager.directory.number_of(self._core.signer.public_key)
 
     def deadline_ms(self) -> int | None:
@@ -242,7 +246,7 @@ class Replica:
 
     @property
     def peers(self) -> tuple[Member, ...]:
-        """All known replicas, including former members. A replica's index here is its place."""
+        """All known replicas, including former members. The index is the peer number."""
         return tuple(self._manager.directory.members)
 
     @property
@@ -547,15 +551,15 @@ class Replica:
         if is_heartbeat:
             self._manager.on_heartbeat(core)
 
-    def _receive(self, place: int, message: PeerMessage) -> None:
+    def _receive(self, peer_number: int, message: PeerMessage) -> None:
         core = self._core
-        sender = self._manager.directory.position_of(place)
+        sender = self._manager.directory.position_of(peer_number)
         # The connection tells who sent a message, but not whether the sender is a member of this
         # epoch. Former members keep their connections for a while, and must no longer influence
         # decisions. They may only ask for data, or send data that can be verified
         # (epochs.md, Changing members).
         if sender is None or sender == core.me:
-            core.out.refuse(place, message, "stranger")
+            core.out.refuse(peer_number, message, "stranger")
             return
         if sender < core.n:
             core.hear(sender)
@@ -704,8 +708,8 @@ class Replica:
         # Send the waiting requests to the new leader. They may have arrived between the epochs, or
         # their entries may have been dropped when the old epoch ended.
         peers.forward_waiting(core)
-        for place, message in manager.take_early():
-            self._receive(place, message)
+        for peer_number, message in manager.take_early():
+            self._receive(peer_number, message)
 
     # --- after a restart -----------------------------------------------------------------------
 

@@ -101,7 +101,7 @@ FROM_KEY: Final = b"\0"
 """The `range_end` that means all keys from `key` on."""
 NO_CHANGE: Final = "no_change"
 
-Place = tuple[int, int, int]
+EventPointer = tuple[int, int, int]
 """Identifies an event: (revision, position in the revision, number of the key's earlier events)."""
 
 
@@ -122,9 +122,9 @@ class Tip(Struct, frozen=True, array_like=True, gc=False):
     pointer leads to the event `further`.
     """
 
-    place: Place
-    jump: Place | None
-    further: Place | None
+    place: EventPointer
+    jump: EventPointer | None
+    further: EventPointer | None
 
 
 class Live(Struct, frozen=True, array_like=True, gc=False):
@@ -160,8 +160,8 @@ class Event(Struct, frozen=True, array_like=True, gc=False):
     key: bytes
     deleted: bool
     previous: KeyVersion | None
-    earlier: Place | None
-    jump: Place | None
+    earlier: EventPointer | None
+    jump: EventPointer | None
     history: bytes
 
 
@@ -255,7 +255,7 @@ These record keys sort after those of single events.
 """
 
 
-def event_place(key: bytes) -> tuple[int, int]:
+def event_position(key: bytes) -> tuple[int, int]:
     """Extract (revision, position) from the record key of an event."""
     return int.from_bytes(key[1:9], "big"), int.from_bytes(key[9:], "big")
 

@@ -19,8 +19,8 @@ from dwcp.wire.records import Member, scope_of
 from dwcp.wire.signing import digest
 from dwcp.wire.watch import (
     LAST,
+    EventPosition,
     Page,
-    Place,
     Pull,
     WatchEvent,
     encode_events,
@@ -104,13 +104,15 @@ class Watching:
         return dict(self.core.poll().send)
 
     def tell_events(
-        self, member: int, pull: Pull, *events: WatchEvent, upto: Place = (2, LAST)
+        self, member: int, pull: Pull, *events: WatchEvent, upto: EventPosition = (2, LAST)
     ) -> list[Delivery]:
         """Have a member answer with these events."""
         self.core.received(member, self.signed_page(member, pull, *events, upto=upto))
         return self.delivered()
 
-    def signed_page(self, member: int, pull: Pull, *events: WatchEvent, upto: Place) -> Page:
+    def signed_page(
+        self, member: int, pull: Pull, *events: WatchEvent, upto: EventPosition
+    ) -> Page:
         """A page with these events, signed by a member of the genesis."""
         genesis = self.members.genesis
         page = Page(pull.digest(), upto, encode_events(events), 0, 0, member, bytes(64))

@@ -191,12 +191,16 @@ class EpochManager:
         """Send a newly decided record to all known replicas."""
         message = RecordsPage((certified,))
         core.out.broadcast(message)
-        for place in self._outside():
-            core.out.send(OUTSIDERS + place, message)
+        for peer_number in self._outside():
+            core.out.send(OUTSIDERS + peer_number, message)
 
     def _outside(self) -> list[int]:
-        inside = set(self.directory.places())
-        return [place for place in range(len(self.directory.members)) if place not in inside]
+        inside = set(self.directory.peer_numbers())
+        return [
+            peer_number
+            for peer_number in range(len(self.directory.members))
+            if peer_number not in inside
+        ]
 
     # --- status --------------------------------------------------------------------------------
 
@@ -409,8 +413,8 @@ class EpochManager:
 
     def _broadcast_ready(self, core: Core, mine: EpochReady) -> None:
         core.out.broadcast(mine)
-        for place in self._outside():
-            core.out.send(OUTSIDERS + place, mine)
+        for peer_number in self._outside():
+            core.out.send(OUTSIDERS + peer_number, mine)
 
     def on_ready(self, core: Core, sender: int, message: EpochReady) -> None:
         """Count a member's READY."""
@@ -553,14 +557,14 @@ class EpochManager:
         enough = core.certificates.final - core.checkpoints.window
         count = 0
         for member in members:
-            place = self.directory.number_of(member.identity)
-            position = None if place is None else self.directory.position_of(place)
-            if position is None or place is None:
+            peer_number = self.directory.number_of(member.identity)
+            position = None if peer_number is None else self.directory.position_of(peer_number)
+            if position is None or peer_number is None:
                 continue
             status = (
                 core.peers.statuses.get(position)
                 if position < OUTSIDERS
-                else self.outsiders.get(place)
+                else self.outsiders.get(peer_number)
             )
             # Statuses are unsigned. A false one can make the switch come early, but cannot lose
             # data, because the former members stay until a quorum is READY.
@@ -617,17 +621,17 @@ class EpochManager:
 
         Messages of even later epochs are refused. This replica must fetch the records first.
         """
-        place = self.directory.place_of(sender)
+        peer_number = self.directory.peer_number_of(sender)
         # Members enter an epoch at different times. Dropping early messages would delay the new
         # epoch by a timeout. But the messages cannot be verified without the new record, so a limit
         # keeps a liar from filling the memory.
         if epoch > core.record.epoch + 1:
             core.out.refuse(sender, message, "epoch")
-        elif not self.early.keep(place, message):
+        elif not self.early.keep(peer_number, message):
             core.out.refuse(sender, message, "early-overflow")
 
     def take_early(self) -> list[tuple[int, PeerMessage]]:
-        """Remove and return the stored messages, each with its sender's place."""
+        """Remove and return the stored messages, each with its sender's peer number."""
         if self.early:
             sometimes("messages of the next epoch were kept until it began")
         return self.early.take()

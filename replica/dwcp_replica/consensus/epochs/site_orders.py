@@ -54,8 +54,8 @@ class SiteOrders:
             core.out.refuse(sender, order, "switch-sites")
 
     def _take(self, core: Core, order: SitesOrder) -> bool:
-        place = place_of(order)
-        if place in self.orders and order.expires_ms <= self.orders[place][0].expires_ms:
+        key = order_key(order)
+        if key in self.orders and order.expires_ms <= self.orders[key][0].expires_ms:
             return True
         genesis = core.membership.scope.genesis
         verifier = core.membership.verifier
@@ -65,7 +65,7 @@ class SiteOrders:
         self._admit(core, order)
         if not order.is_learning:
             members = site_rules.after(sites_of(core.record), order, core.stamp_ms).members()
-            self.orders[place] = (order, members)
+            self.orders[key] = (order, members)
         return True
 
     def _admit(self, core: Core, order: SitesOrder) -> None:
@@ -124,7 +124,7 @@ class SiteOrders:
             core.out.broadcast(order)
 
 
-def place_of(order: SitesOrder) -> str:
+def order_key(order: SitesOrder) -> str:
     """The key under which an order belongs in `SiteOrders.orders`. The order may be unverified."""
     return order.lists[0].site if order.lists and not order.approvals else _POLICY
 

@@ -89,13 +89,13 @@ def _double_voter(membership: Membership, proof: DoubleVote) -> int | None:
     """The member that cast two different votes for the same index, or None."""
     first = proof.first
     second = proof.second
-    same_place = (first.epoch, first.index) == (second.epoch, second.index)
+    same_position = (first.epoch, first.index) == (second.epoch, second.index)
     # Checkpoint votes for one index must match even across terms, because executed entries never
     # change. Other votes may differ between terms, because a later term may replace the entry.
     if proof.kind != "checkpoint":
-        same_place = same_place and first.term == second.term
+        same_position = same_position and first.term == second.term
     contents = (first.hash(), proof.first_state), (second.hash(), proof.second_state)
-    if not same_place or contents[0] == contents[1] or first.epoch != membership.record.epoch:
+    if not same_position or contents[0] == contents[1] or first.epoch != membership.record.epoch:
         return None
     for header, state, sig in (
         (first, proof.first_state, proof.first_sig),

@@ -165,8 +165,8 @@ def on_forward(core: Core, sender: int, message: Forward) -> None:
         # The store's data is missing, so this replica cannot tell whether a request is settled.
         return
     pool = core.pool
-    for place, envelope in enumerate(message.envelopes[:FORWARD_MAX]):
-        is_overdue = place < message.overdue
+    for position, envelope in enumerate(message.envelopes[:FORWARD_MAX]):
+        is_overdue = position < message.overdue
         # Refuse a request from an unknown client, but go on with the next request. The sender need
         # not be a liar: it may already have a newer configuration, which lists this client.
         if envelope.client not in pool.signers:

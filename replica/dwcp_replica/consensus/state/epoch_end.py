@@ -295,9 +295,9 @@ class EpochEnd:
         """Keep an admin order. Returns False if it replaced or evicted another order."""
         # The operator keeps signing the same order with a new expiry time. Each copy replaces the
         # previous copy. Otherwise the copies would fill the list and push out all other orders.
-        for place, kept in enumerate(self.orders):
+        for position, kept in enumerate(self.orders):
             if order.renews(kept):
-                self.orders[place] = order
+                self.orders[position] = order
                 return False
         fits = len(self.orders) < ORDERS_MAX
         self.orders = [*self.orders, order][-ORDERS_MAX:]

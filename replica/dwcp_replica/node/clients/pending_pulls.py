@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from dwcp.limits import FairQueue, Owner
 from dwcp.wire.envelope import BusyReply, Rejected
 from dwcp.wire.operations import Failure
-from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events, hashed_events
+from dwcp.wire.watch import LAST, EventPosition, Page, Pull, encode_events, hashed_events
 from dwcp_replica.api.reply_routes import Answer
 from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.limits import NodeLimits
@@ -64,7 +64,7 @@ class _WaitingPull:
     answer: OnAnswer
     has_room: Callable[[], bool]
     since_s: float
-    quiet: Place
+    quiet: EventPosition
     queued_as: Owner | None = None
     """The pull's owner in `_queue`: a client or a group of clients. None if it is not queued."""
 

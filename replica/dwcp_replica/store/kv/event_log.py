@@ -30,12 +30,12 @@ from typing import Final
 from dwcp.wire.constants import BLOCK_EVENT_BYTES_MAX, BLOCK_PLACE_MIN, BLOCK_REVISIONS
 from dwcp_replica.store.layout import (
     Event,
-    Place,
+    EventPointer,
     Tip,
     block_key,
     decoder,
     event_key,
-    event_place,
+    event_position,
     revision_block_key,
 )
 from dwcp_replica.store.records import WritableRecords
@@ -66,7 +66,7 @@ class EventLog:
         """Iterate over the events from `start` on, up to (not including) revision `end`."""
         revision, sub = start
         records = self._records.scan(event_key(revision, sub), event_key(end, 0))
-        separate = ((event_place(key), event) for key, event in records)
+        separate = ((event_position(key), event) for key, event in records)
         firsts = self._in_blocks(revision if sub == 0 else revision + 1, end)
         return merge(firsts, self._in_revision_blocks(start, end), separate)
 
@@ -114,7 +114,7 @@ class EventLog:
     def _in_revision_blocks(self, start: Position, end: int) -> Iterator[tuple[Position, bytes]]:
         low = revision_block_key(start[0], start[1] // BLOCK_REVISIONS)
         for key, block in self._records.scan(low, revision_block_key(end, 0)):
-            revision, number = event_place(key[1:])
+            revision, number = event_position(key[1:])
             for sub, event in enumerate(_events_in(block), number * BLOCK_REVISIONS):
                 if event and (revision, sub) >= start:
                     yield (revision, sub), event
@@ -147,7 +147,7 @@ def _extended(block: bytes, index: int, events: Sequence[bytes]) -> bytes:
 
 def jumps(
     tip: Tip, event_at: Callable[[int, int], bytes | None]
-) -> tuple[Place | None, Place | None]:
+) -> tuple[EventPointer | None, EventPointer | None]:
     """Compute the jump pointer for a new event of a key.
 
     Each event has a *jump pointer* to an older event of the same key. These pointers let a search

@@ -67,9 +67,9 @@ from dwcp_replica.store.layout import (
     LEASE,
     LIVE,
     Event,
+    EventPointer,
     KeyVersion,
     Live,
-    Place,
     Tip,
     bounds,
     decoder,
@@ -248,17 +248,17 @@ class Mvcc:
         live = self.live(key)
         tip = self._dead(key) if live is None else live.tip
         version = None if live is None else live.now
-        place = None if tip is None else tip.place
-        while place is not None:
-            revision, _, _ = place
+        pointer = None if tip is None else tip.place
+        while pointer is not None:
+            revision, _, _ = pointer
             if version is not None:
                 yield key_value(key, version)
             elif revision >= self.head.compacted:
                 yield KeyValue(key, create_revision=0, mod_revision=revision, version=0)
             if revision <= self.head.compacted:
                 return
-            event = self._event(place)
-            place = event.earlier
+            event = self._event(pointer)
+            pointer = event.earlier
             version = event.previous
 
     def check_put(self, request: PutRequest) -> Failure | None:
@@ -472,9 +472,9 @@ class Mvcc:
         data = None if len(key) > MAX_KEY_BYTES else self.records.get(DEAD + key)
         return None if data is None else _decode_dead(data)
 
-    def _event(self, place: Position | Place) -> Event:
-        data = self._event_log.get(place[0], place[1])
-        assert data is not None, f"the event at {place} is missing from the event log"
+    def _event(self, pointer: Position | EventPointer) -> Event:
+        data = self._event_log.get(pointer[0], pointer[1])
+        assert data is not None, f"the event at {pointer} is missing from the event log"
         self.meter.charge(LOOKUP_UNITS, len(data))
         return _decode_event(data)
 
@@ -491,19 +491,19 @@ class Mvcc:
             charge(1 + len(record[0]) // SCANNED_KEY_BYTES_PER_UNIT, len(record[1]))
             yield record
 
-    def version_at(self, live: Live, moment: Place) -> KeyVersion | None:
+    def version_at(self, live: Live, moment: EventPointer) -> KeyVersion | None:
         """Return the version that an existing key had at `moment`."""
         return live.now if live.tip.place <= moment else self.before(live.tip.place, moment)
 
-    def before(self, place: Place, moment: Place) -> KeyVersion | None:
+    def before(self, pointer: EventPointer, moment: EventPointer) -> KeyVersion | None:
         """Find a key's version at `moment`, by walking back through the key's events.
 
-        `place` is the position of the key's newest event. The caller must ensure that the key is
-        either deleted, or has changed after `moment`.
+        `pointer` leads to the key's newest event. The caller must ensure that the key is either
+        deleted, or has changed after `moment`.
         """
-        if place <= moment:  # the key was already deleted at `moment`
+        if pointer <= moment:  # the key was already deleted at `moment`
             return None
-        event = self._event(place)
+        event = self._event(pointer)
         while True:
             if event.jump is not None and event.jump > moment:
                 event = self._event(event.jump)

@@ -72,7 +72,7 @@ from dwcp_replica.store.layout import (
     decoder,
     encode,
     event_key,
-    event_place,
+    event_position,
     record_bytes,
     signed,
 )
@@ -201,7 +201,7 @@ class KeyRecords:
             if self._is_pending(key):
                 return self._tombstone(key[1:]) if key.startswith(DEAD) else None
             if key.startswith(EVENT) and len(key) == _EVENT_KEY_BYTES:
-                position = event_place(key)
+                position = event_position(key)
                 if deleted := self._key_at(position):
                     return _event(deleted, self._live(deleted))
         return self._records.get(key)
@@ -349,14 +349,14 @@ class KeyRecords:
 
     def _position(self, key: bytes) -> Position:
         name = self._pending[key]
-        revision, first = event_place(name)
+        revision, first = event_position(name)
         return revision, first + self._lists[name].keys.index(key)
 
     def _key_at(self, position: Position) -> bytes:
         """The pending key whose event has this position, or empty bytes."""
         if at := self._lists.bisect_right(_list_name(position)):
             name, key_list = self._lists.peekitem(at - 1)
-            revision, first = event_place(name)
+            revision, first = event_position(name)
             if revision == position[0] and position[1] - first < len(key_list.keys):
                 return bytes(key_list.keys[position[1] - first])
         return b""
@@ -366,22 +366,22 @@ class KeyRecords:
 
     def _tombstone_at(self, position: Position, live: Live) -> bytes:
         _, _, earlier_events = live.tip.place
-        place = (*position, earlier_events + 1)
+        pointer = (*position, earlier_events + 1)
         jump, further = jumps(live.tip, self._event_log.get)
-        return encode((place, jump, further))
+        return encode((pointer, jump, further))
 
     def _listed(self, start: Position = (0, 0)) -> Iterator[tuple[Position, bytes]]:
         """Yield the pending keys with their positions, in order, beginning at position `start`."""
         first_list = max(0, self._lists.bisect_right(_list_name(start)) - 1)
         for name in self._lists.islice(first_list):
-            revision, first = event_place(name)
+            revision, first = event_position(name)
             if revision >= start[0]:
                 for sub, key in enumerate(self._lists[name].keys, first):
                     if key and (revision, sub) >= start:
                         yield (revision, sub), key
 
     def _events(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
-        for position, key in self._listed(event_place(low)):
+        for position, key in self._listed(event_position(low)):
             if (record_key := event_key(*position)) >= high:
                 return
             yield record_key, _event(key, self._live(key))
@@ -570,7 +570,7 @@ class KeyRecords:
             if pending[key] != name:
                 name = pending[key]
                 old = self._lists[name]
-                _, first = event_place(name)
+                _, first = event_position(name)
                 key_list = lists.setdefault(
                     name, _List(old.keys.copy(), old.weighed, old.size_bytes)
                 )

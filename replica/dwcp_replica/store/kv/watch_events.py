@@ -18,7 +18,7 @@ from msgspec import Struct, structs
 
 from dwcp.wire.constants import MAX_KEY_BYTES
 from dwcp.wire.operations import KeyValue
-from dwcp.wire.watch import LAST, Place, Pull, WatchEvent
+from dwcp.wire.watch import LAST, EventPosition, Pull, WatchEvent
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.layout import FROM_KEY, Event, clamped, key_value, stored_bytes
 from dwcp_replica.store.meter import UNLIMITED
@@ -33,7 +33,7 @@ class PulledEvents(Struct, frozen=True):
     If the pull's start position was compacted, there are no events, and `compact_revision` is set.
     """
 
-    upto: Place
+    upto: EventPosition
     events: tuple[WatchEvent, ...] = ()
     compact_revision: int = 0
 
@@ -79,7 +79,7 @@ def read_page(
     *,
     bytes_max: int,
     events_max: int,
-    quiet: Place = (0, 0),
+    quiet: EventPosition = (0, 0),
     budget: int = UNLIMITED,
     newest: int | None = None,
 ) -> PulledEvents:
@@ -106,18 +106,18 @@ def read_page(
     if not pull.range_end and newest - start[0] > events_max:
         start = _skip_to_change(keys, pull.key, start)
     events = keys.events(start, newest + 1)
-    for count, (place, event) in enumerate(events, start=1):
-        match = _watch_event(keys, pull, place, event) if covers(pull, event.key) else None
+    for count, (position, event) in enumerate(events, start=1):
+        match = _watch_event(keys, pull, position, event) if covers(pull, event.key) else None
         if match is not None:
             matches.append(match)
             size_bytes += stored_bytes(match.kv)
             size_bytes += 0 if match.prev_kv is None else stored_bytes(match.prev_kv)
         if size_bytes >= bytes_max or count >= events_max or keys.meter.used >= used_max:
-            return PulledEvents(upto=place, events=tuple(matches))
+            return PulledEvents(upto=position, events=tuple(matches))
     return PulledEvents(upto=max(pull.after, (newest, LAST)), events=tuple(matches))
 
 
-def _skip_to_change(keys: Mvcc, key: bytes, start: Place) -> Place:
+def _skip_to_change(keys: Mvcc, key: bytes, start: EventPosition) -> EventPosition:
     """Move `start` to the key's next change, if that is cheap to find.
 
     A client that waits for a lock may resume a watch that is days old. By skipping ahead, we avoid
@@ -130,10 +130,12 @@ def _skip_to_change(keys: Mvcc, key: bytes, start: Place) -> Place:
     return max(start, (min(later, default=keys.revision + 1), 0))
 
 
-def _watch_event(keys: Mvcc, pull: Pull, place: Place, event: Event) -> WatchEvent | None:
+def _watch_event(
+    keys: Mvcc, pull: Pull, position: EventPosition, event: Event
+) -> WatchEvent | None:
     if ("NODELETE" if event.deleted else "NOPUT") in pull.filters:
         return None
-    revision, sub = place
+    revision, sub = position
     prev_kv = None
     if pull.prev_kv and event.previous is not None and revision > keys.head.compacted:
         prev_kv = key_value(event.key, event.previous)
@@ -141,5 +143,5 @@ def _watch_event(keys: Mvcc, pull: Pull, place: Place, event: Event) -> WatchEve
         gone = KeyValue(event.key, create_revision=0, mod_revision=revision, version=0)
         return WatchEvent("DELETE", gone, prev_kv)
     version = keys.at(event.key, revision, sub)
-    assert version is not None, f"the version written at {place} is missing"
+    assert version is not None, f"the version written at {position} is missing"
     return WatchEvent("PUT", key_value(event.key, version), prev_kv)

@@ -165,7 +165,7 @@ def epoch_cancels_eviction(patches: Patches) -> None:
 
 def one_order_for_all_sites(patches: Patches) -> None:
     """A site's order takes the place of any other."""
-    patches.set(site_orders, "place_of", lambda _order: "")
+    patches.set(site_orders, "order_key", lambda _order: "")
 
 
 def policy_goes_last(patches: Patches) -> None:

@@ -19,7 +19,7 @@ def test_members_keep_their_positions_through_many_key_rotations() -> None:
             for number, member in enumerate(genesis.members)
         )
         directory.enter(msgspec.structs.replace(genesis, epoch=epoch, members=members))
-        places = directory.places()
+        places = directory.peer_numbers()
         assert [directory.position_of(place) for place in places] == [0, 1, 2, 3]
     assert len(directory.members) == 4 * ORDERED_MAX
     new = msgspec.structs.replace(members[0], identity=bytes(32))
