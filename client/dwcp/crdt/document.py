@@ -742,9 +742,9 @@ class Document:
 
     def dump(self) -> bytes:
         """Encode the document for the disk, including operations that still wait."""
-        return msgspec.msgpack.encode(self.parts())
+        return msgspec.msgpack.encode(self.to_dump())
 
-    def parts(self) -> Dump:
+    def to_dump(self) -> Dump:
         """The document as a struct, for `dump`."""
         operations = tuple(self._operations)
         held = tuple(self.held)

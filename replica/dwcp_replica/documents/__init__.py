@@ -10,6 +10,6 @@ This package does no I/O. See docs/concepts/documents.md.
 from __future__ import annotations
 
 from dwcp_replica.documents.gossip import FANOUT, ROUND_MS, Gossip
-from dwcp_replica.documents.parts import Parts
+from dwcp_replica.documents.partitions import Partitions
 
-__all__ = ["FANOUT", "ROUND_MS", "Gossip", "Parts"]
+__all__ = ["FANOUT", "ROUND_MS", "Gossip", "Partitions"]

@@ -4,10 +4,10 @@ Some document edits bypass the consensus log. A new member may therefore have ap
 and still lack documents. When members are replaced, the old members must keep running until the new
 members have caught up. Otherwise documents could be lost.
 
-Documents are grouped into *parts* by the hash of their names, and peers exchange a digest for each
-part. A part is done when the digests are equal. If they differ, we check the part's documents in
-name order. For each document, the peer reports its version. The document is done when we have all
-edits in that version. We have caught up with a peer when all parts are done.
+Peers exchange a digest for each partition of the documents (partitions.py). A partition is done
+when the digests are equal. If they differ, we check the partition's documents in name order. For
+each document, the peer reports its version. The document is done when we have all edits in that
+version. We have caught up with a peer when all partitions are done.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class _Peer:
     """How far this replica has caught up with one peer."""
 
     open: dict[int, str] = field(default_factory=lambda: dict.fromkeys(range(PARTS), ""))
-    """For each unfinished part, the document name at which checking continues."""
+    """For each unfinished partition, the document name at which checking continues."""
     heads: dict[str, tuple[bytes, ...]] = field(default_factory=dict)
     """For each document, the hashes of the newest edits that the peer has reported."""
 
@@ -54,9 +54,9 @@ class DocumentCatchUp:
         peer = self._peers.setdefault(link, _Peer())
         match message:
             case Digests(theirs):
-                for part, ours in enumerate(self._gossip.parts.digests()):
-                    if ours == theirs[part]:
-                        peer.open.pop(part, None)
+                for partition, ours in enumerate(self._gossip.partitions.digests()):
+                    if ours == theirs[partition]:
+                        peer.open.pop(partition, None)
             case Versions():
                 self._compare(link, peer, message)
             case SyncMessage(name, summary) if summary and name in self._gossip.store:
@@ -72,7 +72,7 @@ class DocumentCatchUp:
         behind = []
         for version in message.versions:
             name = version.document
-            if name < first or self._gossip.parts.state(name) == version.state:
+            if name < first or self._gossip.partitions.state(name) == version.state:
                 continue
             # Our version differs from the peer's. If the document is edited all the time, the two
             # may never be equal. So it is enough to have the edits that the peer reported earlier.
@@ -89,15 +89,17 @@ class DocumentCatchUp:
             del peer.open[message.part]
 
     def tick(self, now_ms: int) -> None:
-        """Ask the peers for their document versions in all unfinished parts."""
+        """Ask the peers for their document versions in all unfinished partitions."""
         self._now_ms = now_ms
         if now_ms < self._ask_at_ms:
             return
         self._ask_at_ms = now_ms + ASK_MS
         for link in set(self._gossip.members()) - self.done:
-            parts = self._peers.setdefault(link, _Peer()).open
-            # A peer sends a part's versions only if our digest differs from its own. To force an
-            # answer, send a zero digest for each unfinished part.
-            ours = enumerate(self._gossip.parts.digests())
-            digests = tuple(ZERO_HASH if part in parts else digest for part, digest in ours)
+            unfinished = self._peers.setdefault(link, _Peer()).open
+            # A peer sends a partition's versions only if our digest differs from its own. To force
+            # an answer, send a zero digest for each unfinished partition.
+            ours = enumerate(self._gossip.partitions.digests())
+            digests = tuple(
+                ZERO_HASH if partition in unfinished else digest for partition, digest in ours
+            )
             self._gossip.send_control(link, Digests(digests))

@@ -11,8 +11,8 @@ forward it in turn (Demers and others 1987), and to all its clients.
 Messages can be lost, so each member also starts a *round* of comparisons every ROUND_MS:
 
 1. Member A sends a single digest of all its documents to FANOUT peers.
-2. If peer B has a different digest, B replies with one digest per *part* (a group of documents).
-3. For each part that differs, A sends the versions of its documents.
+2. If peer B has a different digest, B replies with one digest per partition (partitions.py).
+3. For each partition that differs, A sends the versions of its documents.
 4. A and B synchronize each document that differs (`dwcp.crdt.replication.exchanges`).
 
 Members also compare their documents when they connect. Clients are not involved in rounds, and
@@ -42,7 +42,7 @@ from dwcp.wire.documents.gossip import (
     encode_gossip,
 )
 from dwcp.wire.documents.operations import SyncMessage
-from dwcp_replica.documents.parts import Parts
+from dwcp_replica.documents.partitions import Partitions
 from dwcp_replica.documents.recent_changes import Announcement, RecentChanges, messages_of
 from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, RootDigest, Versions, part_of
 
@@ -76,7 +76,7 @@ class Gossip:
         self, store: DocumentStore, draw: Callable[[int], int], wake: Callable[[Link], None]
     ) -> None:
         self.store = store
-        self.parts = Parts()
+        self.partitions = Partitions()
         self.exchanges = Exchanges(store, wake)
         self.images = Images(store)
         self._on_image: Callable[[Link, ImagePart], None] = lambda _link, _part: None
@@ -89,7 +89,7 @@ class Gossip:
         self._is_source_for: set[Link] = set()
         self._recent = RecentChanges(store)
         for document in store:
-            self.parts.note(document)
+            self.partitions.note(document)
 
     def on_image(self, handler: Callable[[Link, ImagePart], None]) -> None:
         """Call `handler` whenever a piece of a document's image arrives."""
@@ -118,7 +118,7 @@ class Gossip:
         if link < CLIENTS:
             if self._uses_pushes:
                 self.exchanges.use_pushes(link)
-            self.send_control(link, Digests(self.parts.digests()))
+            self.send_control(link, Digests(self.partitions.digests()))
 
     def disconnect(self, link: Link) -> None:
         """Remove a link that has closed. The link of a client is never used again."""
@@ -147,7 +147,7 @@ class Gossip:
     def reset(self, name: str, incarnation: int) -> None:
         """Create or delete a document (DocumentStore.reset), and tell the clients that use it."""
         self.store.reset(name, incarnation)
-        self.parts.remove(name)
+        self.partitions.remove(name)
         self.exchanges.reset(name)
         self.exchanges.announce(name, self.opened(name))
 
@@ -180,8 +180,8 @@ class Gossip:
             case Heads():
                 for name in self._choose(self.exchanges.behind(message), REPAIRS_MAX):
                     self.exchanges.begin(link, name, now_ms)
-            case RootDigest(root) if root != self.parts.root():
-                self.send_control(link, Digests(self.parts.digests()))
+            case RootDigest(root) if root != self.partitions.root():
+                self.send_control(link, Digests(self.partitions.digests()))
             case Digests():
                 self._compare(link, message)
             case Versions():
@@ -242,7 +242,7 @@ class Gossip:
             self._announce_heads(due)
         if now_ms >= self._next_round_ms:
             self._next_round_ms = now_ms + ROUND_MS
-            root = RootDigest(self.parts.root())
+            root = RootDigest(self.partitions.root())
             for link in self._choose(self.members(), FANOUT):
                 self.send_control(link, root)
 
@@ -265,14 +265,14 @@ class Gossip:
         """Update the digest of a document that was loaded or compacted, and tell its clients."""
         document = self.store.find(name)
         if len(document.graph):
-            self.parts.note(document)
+            self.partitions.note(document)
         self.exchanges.announce(name, self.opened(name))
 
     def _changed(self, update: DocumentUpdate, sender: Link | None, *, pass_on: bool) -> None:
         if not update.applied:
             return
         name = update.document
-        self.parts.note(self.store.document(name))
+        self.partitions.note(self.store.document(name))
         self._recent.add(name, sender)
         # Members that are not connected now learn of the change when they compare documents.
         if not self._uses_pushes:
@@ -323,18 +323,18 @@ class Gossip:
             self.send_control(link, self.images.part(ask))
 
     def _compare(self, link: Link, message: Digests) -> None:
-        pairs = zip(self.parts.digests(), message.parts, strict=True)
-        for part, (ours, theirs) in enumerate(pairs):
+        pairs = zip(self.partitions.digests(), message.parts, strict=True)
+        for partition, (ours, theirs) in enumerate(pairs):
             if ours != theirs:
-                for versions in self.parts.versions(part):
+                for versions in self.partitions.versions(partition):
                     self.send_control(link, versions)
 
     def _compare_versions(self, link: Link, message: Versions, now_ms: int) -> None:
         theirs = {version.document: version.state for version in message.versions}
-        names = dict.fromkeys(self.parts.names(message.part, message.low, message.high))
+        names = dict.fromkeys(self.partitions.names(message.part, message.low, message.high))
         names |= dict.fromkeys(name for name in theirs if part_of(name) == message.part)
         for name in names:
             # A busy document differs all the time. Announced heads show if it needs a repair.
             is_busy = self._uses_pushes and name in self._recent
-            if not is_busy and self.parts.state(name) != theirs.get(name):
+            if not is_busy and self.partitions.state(name) != theirs.get(name):
                 self.exchanges.begin(link, name, now_ms)

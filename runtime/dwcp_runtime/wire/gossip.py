@@ -1,8 +1,9 @@
 """The messages with which members find out which of their documents differ.
 
 The edits of documents bypass the consensus log, so a member can miss an edit. Members therefore
-compare their documents. To keep the comparison cheap, documents are divided into groups, called
-*parts*. Members list individual documents only for the parts that differ:
+compare their documents. To keep the comparison cheap, documents are divided into partitions, which
+the messages abbreviate to `part`. Members list individual documents only for the partitions that
+differ:
 
     member A                         member B
                                  <-- RootDigest (if A's root digest is equal, they are done)
@@ -51,7 +52,7 @@ class RootDigest(Struct, frozen=True, array_like=True, tag="doc-root"):
 
 
 class Digests(Struct, frozen=True, array_like=True, tag="doc-digests"):
-    """The digest of the member's documents in each part, ordered by part number."""
+    """The digest of the member's documents in each partition, ordered by partition number."""
 
     parts: Annotated[tuple[Hash, ...], Meta(min_length=PARTS, max_length=PARTS)]
 
@@ -64,7 +65,7 @@ class Version(Struct, frozen=True, array_like=True):
 
 
 class Versions(Struct, frozen=True, array_like=True, tag="doc-versions"):
-    """Lists a member's documents in one part, with names in [low, high). "" means no limit."""
+    """Lists a member's documents in one partition, named in [low, high). "" means no limit."""
 
     part: Part
     low: AnyName
@@ -98,7 +99,7 @@ PeerFrame = Frame | GossipMessage | StateSamples
 
 @lru_cache(maxsize=4096)
 def part_of(document: str) -> int:
-    """The number of the part that contains a document."""
+    """The number of the partition that contains a document."""
     return digest("document-part", document.encode())[0] % PARTS
 
 

@@ -74,7 +74,7 @@ def test_a_document_with_an_image_is_loaded_after_reopening(tmp_path: Path) -> N
     file.append([("notes", write(notes, f"{number} ")) for number in range(20)])
     notes.collect(notes.heads)
     notes.incarnation = 7
-    file.replace(notes.parts())
+    file.replace(notes.to_dump())
     file.append([("notes", write(notes, "after "))])
     file.close()
     file = DocumentFile(tmp_path / "documents.db")
@@ -210,7 +210,7 @@ def test_a_compaction_gives_space_back_to_the_file_system(tmp_path: Path) -> Non
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) > 3_000_000
     notes.collect(notes.heads)
     notes.collect(())
-    file.replace(notes.parts())
+    file.replace(notes.to_dump())
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 250_000
     file.close()
 

@@ -96,7 +96,7 @@ def test_filling_each_member_differently_blocks_no_edit_that_builds_on_it(
         honest += edits(seen, key(site), epoch=1)
         assert send(member, CLIENTS, honest[-1:])
     gossip(members)
-    assert len({member.gossip.parts.digests() for member in members}) == 1
+    assert len({member.gossip.partitions.digests() for member in members}) == 1
     for member in members:
         assert all(map(member.store.find("all/notes").has, honest))
         assert 3 < shares(member, "perth") <= 3.75

@@ -186,4 +186,4 @@ class World:
     def converged(self, *members: int) -> bool:
         """True if these members (default: all) have the same versions of the same documents."""
         chosen = members or range(self.count)
-        return len({self.members[number].parts.digests() for number in chosen}) == 1
+        return len({self.members[number].partitions.digests() for number in chosen}) == 1

@@ -705,7 +705,7 @@ class Synchronizer:
         if self._file is not None:
             self._file.drop_queued(name)
             waiting_hashes = [operation.hash() for operation in waiting]
-            self._file.replace(self.store.find(name).parts(), gone, waiting_hashes)
+            self._file.replace(self.store.find(name).to_dump(), gone, waiting_hashes)
         self._changed(name)
 
     def _voters(self) -> Voters:

@@ -79,16 +79,16 @@ class StepOutput:
         """Report that a message was dropped. `reason` is a short code, such as "signature"."""
         self._events.append(MessageRefused(sender, type(message).__name__, reason))
 
-    def note_progress(self, part: float = 1.0) -> None:
+    def note_progress(self, fraction: float = 1.0) -> None:
         """Mark the incoming message as useful, even if nothing is stored or executed.
 
-        The shell throttles peers that send many useless messages (net/throttle.py). `part` is the
-        fraction of this message that was useful.
+        The shell throttles peers that send many useless messages (net/throttle.py). `fraction` is
+        the fraction of this message that was useful.
 
         Do not mark repeated copies of a message as useful. Otherwise a liar could send the same
         message forever, and would never be throttled.
         """
-        self._progress += part
+        self._progress += fraction
 
     def answer_read(self, token: bytes, index: int | None) -> None:
         """Allow a read as soon as entry `index` has been executed.

@@ -29,7 +29,7 @@ from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.api.host import CelUnavailableError
 from dwcp_replica.api.metrics import ReplicaMetrics
-from dwcp_replica.documents import Parts
+from dwcp_replica.documents import Partitions
 from dwcp_runtime.waiting import monotonic_ms
 
 _log = logging.getLogger(__name__)
@@ -39,7 +39,11 @@ class DocumentViews:
     """Renders documents and their conflicts as JSON, and lets readers wait for changes."""
 
     def __init__(
-        self, store: DocumentStore, versions: Parts, record: EpochRecord, metrics: ReplicaMetrics
+        self,
+        store: DocumentStore,
+        versions: Partitions,
+        record: EpochRecord,
+        metrics: ReplicaMetrics,
     ) -> None:
         self._store = store
         self._versions = versions

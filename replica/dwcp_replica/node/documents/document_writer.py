@@ -112,7 +112,7 @@ class DocumentWriter:
         def write() -> asyncio.Future[None]:
             # Read each document again for each retry. New operations may have been saved since the
             # last attempt, and writing an outdated copy of the document would erase them.
-            dumps = [self._store.find(name).parts() for name in names]
+            dumps = [self._store.find(name).to_dump() for name in names]
             return self._on_thread(partial(self.file.replace_all, dumps))
 
         await self._retry(write)
@@ -192,7 +192,7 @@ class DocumentWriter:
             if len(document.held) and self._store.find(document.name) is document:
                 report_repair_put_off("documents", "edits that were lost have not been fetched yet")
                 return False
-        dumps = [document.parts() for document in self._store]
+        dumps = [document.to_dump() for document in self._store]
         try:
             await self._on_thread(partial(self.file.rebuild, dumps))
         except DocumentFileFull as error:

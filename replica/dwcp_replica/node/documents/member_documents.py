@@ -143,7 +143,7 @@ class MemberDocuments:
         self._holders: dict[bytes, set[bytes]] = {}
         """The peers (by public key) that have confirmed each operation that `hand_over` offers."""
         self.writer = DocumentWriter(file, self.store, self._receipt_waiters.saved, metrics)
-        self.views = DocumentViews(self.store, self.gossip.parts, records[-1], metrics)
+        self.views = DocumentViews(self.store, self.gossip.partitions, records[-1], metrics)
         self.enter(records[-1], me, signer)
 
     async def load(self) -> None:

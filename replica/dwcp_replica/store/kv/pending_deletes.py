@@ -481,9 +481,9 @@ class KeyRecords:
         been given a quota, this also measures some of the data under that prefix (prefix_usage.py).
         """
         self.usage.count(self._is_weighed, self._limits.usage_slice_bytes)
-        parts = SHORT_SLICES_PER_SLICE if is_short else 1
-        keys_max = max(1, self._limits.slice_keys_max // parts)
-        bytes_max = self._limits.slice_bytes_max // parts
+        divisor = SHORT_SLICES_PER_SLICE if is_short else 1
+        keys_max = max(1, self._limits.slice_keys_max // divisor)
+        bytes_max = self._limits.slice_bytes_max // divisor
         if self._unweighed:
             self._weigh(keys_max * self._limits.weighed_per_finished, bytes_max)
         if (excess := self._excess_keys) > 0:
