@@ -200,8 +200,8 @@ class TrailRequest(Struct, frozen=True, array_like=True, tag="trail"):
 class TrailPage(Struct, frozen=True, array_like=True, tag="trail"):
     """A page of the trail.
 
-    `records` is a list of `TrailRecord`, encoded as MessagePack. `span` covers both the rows and the
-    gaps.
+    `records` is a list of `TrailRecord`, encoded as MessagePack. `span` covers both the rows and
+    the gaps.
     """
 
     records: bytes

@@ -123,10 +123,8 @@ def advice_for(cloud: Cloud, error: BaseException) -> str:
     if NO_BUCKET.search(text):
         return "the bucket does not exist: create it, or correct the URL"
     if "InvalidCertificate" in text:
-        location = "ca.crt of the Secret" if is_pod else AUTHORITY_VARIABLE
-        return (
-            f"the certificate is not trusted: check {endpoint}, or put its issuer into {location}"
-        )
+        where = "ca.crt of the Secret" if is_pod else AUTHORITY_VARIABLE
+        return f"the certificate is not trusted: check {endpoint}, or put its issuer into {where}"
     if "redirect without LOCATION" in text or "AuthorizationHeaderMalformed" in text:
         return f"the region is probably wrong: set {'bucket.region' if is_pod else 'AWS_REGION'}"
     if _TOKEN_REQUEST.search(text):

@@ -52,9 +52,8 @@ class TimeCut:
                 before += self.take_undecided()
                 self.follow(batch)
             elif batch.stamp_ms > self._until_ms or self._bytes > UNDECIDED_BYTES_MAX:
-                return before, self.take_undecided() + [
-                    later for later, _ in entries[position + 1 :]
-                ]
+                remaining = [later for later, _ in entries[position + 1 :]]
+                return before, self.take_undecided() + remaining
         return before, []
 
     def take_undecided(self) -> list[Entry]:

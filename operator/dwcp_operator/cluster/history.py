@@ -66,8 +66,8 @@ class HistoryKeeper:
                 self._known = msgspec.json.decode(stored.history, type=VerifiedHistory)
             except msgspec.DecodeError as error:
                 raise StoreError(
-                    f"{HISTORY_FILE}, which is stored with {stored.location}, is damaged ({error}): "
-                    "delete it if no volume was restored from a snapshot"
+                    f"{HISTORY_FILE}, which is stored with {stored.location}, is damaged "
+                    f"({error}): delete it if no volume was restored from a snapshot"
                 ) from None
         self._stored = self._known
 

@@ -398,10 +398,8 @@ def _certificate_alerts(scope: Scope) -> Iterator[Rule]:
         in_use = f"min{scope.by('certificate')}(dwcp_{name}{{{scope.servers}}}) < time()"
         if cluster is None:
             return in_use
-        of_cluster = (
-            f'certificate_namespace="{cluster.namespace}",certificate_cluster="{cluster.name}"'
-        )
-        return f"{in_use} or min by (secret, file) (dwcp_operator_{name}{{{of_cluster}}}) < time()"
+        ours = f'certificate_namespace="{cluster.namespace}",certificate_cluster="{cluster.name}"'
+        return f"{in_use} or min by (secret, file) (dwcp_operator_{name}{{{ours}}}) < time()"
 
     yield _alert(
         "DWCPCertificateExpiring",

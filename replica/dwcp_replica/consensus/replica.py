@@ -199,15 +199,11 @@ class Replica:
         directory = self._manager.directory
         if directory.is_plain:
             return ready
-        peer_numbers = [
-            peer_number
-            for peer_number in directory.peer_numbers()
-            if peer_number != self._peer_number
-        ]
+        others = [peer for peer in directory.peer_numbers() if peer != self._peer_number]
         addressed: list[Outbound] = []
         for out in ready.send:
-            targets = peer_numbers if out.to == EVERYONE else [directory.peer_number_of(out.to)]
-            addressed += [Outbound(peer_number, out.message, out.early) for peer_number in targets]
+            targets = others if out.to == EVERYONE else [directory.peer_number_of(out.to)]
+            addressed += [Outbound(peer, out.message, out.early) for peer in targets]
         return structs.replace(ready, send=addressed)
 
     def durable(self, saved: int = 0) -> list[Record]:

@@ -41,7 +41,7 @@ class ClosedLog:
     safe, because the replica is then mute and has no new votes to remember.
     """
 
-    def append(self, wal_records: list[Record]) -> None:
+    def append(self, records: list[Record]) -> None:
         """Discard the records. After a restart, the replica catches up from its peers again."""
 
     def sync(self) -> None:

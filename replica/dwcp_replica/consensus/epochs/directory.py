@@ -43,9 +43,7 @@ class Directory:
         """Maps each future member's public key to the time until which it may fetch data."""
         self._peers_max = len(self.members) + ORDERED_MAX
         self._peer_numbers = [self._numbers[member.identity] for member in record.members]
-        self._positions = {
-            peer_number: position for position, peer_number in enumerate(self._peer_numbers)
-        }
+        self._positions = {peer: position for position, peer in enumerate(self._peer_numbers)}
         self._note_plain()
 
     def admit(self, member: Member, until_ms: int) -> None:

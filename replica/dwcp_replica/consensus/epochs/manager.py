@@ -196,11 +196,7 @@ class EpochManager:
 
     def _outside(self) -> list[int]:
         inside = set(self.directory.peer_numbers())
-        return [
-            peer_number
-            for peer_number in range(len(self.directory.members))
-            if peer_number not in inside
-        ]
+        return [peer for peer in range(len(self.directory.members)) if peer not in inside]
 
     # --- status --------------------------------------------------------------------------------
 

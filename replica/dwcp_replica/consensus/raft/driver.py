@@ -65,14 +65,14 @@ def resume(core: RaftCore, entered: int) -> None:
     candidate never resumes that role in the same term, because it may have forgotten what it sent
     (epochs.md, Restart).
     """
-    record = core.raft.terms.wal_record
+    term_record = core.raft.terms.wal_record
     # The term must never decrease. Suppose that a member voted in term 5 and restarted in term 4.
     # It could help the old leader commit entries that are missing from the new leader's log (Ongaro
     # 2014, section 3.8).
-    core.view.restore(max(entered, record.term if record is not None else 1))
+    core.view.restore(max(entered, term_record.term if term_record is not None else 1))
     core.leave_view_behind_log()
     began = core.log.tip.term == core.view.number
-    led_first = record is not None and record.term == core.view.number == 1
+    led_first = term_record is not None and term_record.term == core.view.number == 1
     led = core.view.primary == core.me and (began or led_first)
     # A restarted leader leaves its term, because it may have sent entries that never reached its
     # disk. If it went on leading, it would sign different entries for the same indexes and be

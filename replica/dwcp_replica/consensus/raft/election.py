@@ -382,14 +382,17 @@ def give_vote(core: RaftCore, term: int, last: Point) -> Vote:
 
 def vote_again(core: RaftCore, sender: int, message: VoteRequest) -> bool:
     """Repeat the vote of this term if the candidate shows the same log."""
-    record = core.raft.terms.wal_record
-    if record is None or record.vote is None or record.term != message.term:
+    term_record = core.raft.terms.wal_record
+    if term_record is None or term_record.vote is None or term_record.term != message.term:
         return False
     # Our vote may have been lost on the network, and resending it is safe. If the request shows
     # another log, return False. The caller then refuses the request.
-    if core.view.number != record.term or shown_tip(core, message).hash != record.vote.last_hash:
+    if (
+        core.view.number != term_record.term
+        or shown_tip(core, message).hash != term_record.vote.last_hash
+    ):
         return False
-    core.out.send(sender, record.vote)
+    core.out.send(sender, term_record.vote)
     return True
 
 

@@ -82,8 +82,8 @@ class StepOutput:
     def note_progress(self, fraction: float = 1.0) -> None:
         """Mark the incoming message as useful, even if nothing is stored or executed.
 
-        The shell throttles peers that send many useless messages (net/throttle.py). `fraction` is
-        the fraction of this message that was useful.
+        The shell throttles peers that send many useless messages (net/throttle.py). `fraction` says
+        how much of this message was useful.
 
         Do not mark repeated copies of a message as useful. Otherwise a liar could send the same
         message forever, and would never be throttled.

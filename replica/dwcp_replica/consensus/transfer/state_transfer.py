@@ -108,12 +108,10 @@ def begin(core: Core, certificate: Certificate, stamp_ms: int, body: bytes | Non
             return
         point = Point(header.index, header.hash(), header.term)
         core.restart_log(point, stamp_ms, body)
-        wal_record = BaseRecord(
-            point.index, point.hash, point.term, stamp_ms, certificate, body or b""
-        )
+        base = BaseRecord(point.index, point.hash, point.term, stamp_ms, certificate, body or b"")
         # Store the log's new starting point before changing the state. Otherwise a crash could
         # leave a new state together with an old log that does not match it.
-        core.out.persist(wal_record)
+        core.out.persist(base)
     is_newer = header.index > core.checkpoints.low
     core.execution.begin_transfer(certificate)
     core.set_stable(certificate)
@@ -291,10 +289,8 @@ def remove_deleted(state: StateTree, range_: StateRange, listing: bytes) -> None
     if own.listing(range_) != listing:
         sometimes("a state transfer removed records")
         listed = set(hashes_in(listing))
-        state_records = own.records_in(range_)
-        state.write(
-            {key: None for key, value in state_records if record_hash(key, value) not in listed}
-        )
+        pairs = own.records_in(range_)
+        state.write({key: None for key, value in pairs if record_hash(key, value) not in listed})
 
 
 def finish(core: Core, transfer: StateTransfer) -> None:

@@ -554,9 +554,8 @@ class Importer:
             raise BackupFaultError("the backup's parts are not in order")
         self._link(header)
         if header.epoch != store.record.epoch:
-            store.enter(
-                self.epoch_record(header.epoch)
-            )  # each epoch has its own clients and members
+            # Each epoch has its own clients and members.
+            store.enter(self.epoch_record(header.epoch))
         try:
             store.apply(header.index, entry.batch())  # `look_ahead` has checked it
         except OverruledError as error:
