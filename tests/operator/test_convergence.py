@@ -1,5 +1,5 @@
 # ruff: noqa: SLF001
-"""After any edits, faults and restarts, a cluster ends flawless, or its status says what to do.
+"""After any edits, faults and restarts, a cluster ends healthy, or its status says what to do.
 
 The reconcile loop is real. Kubernetes, the replicas and time are simulated.
 """
@@ -39,7 +39,9 @@ from support.kube.subjects import subject
 
 
 def zones(*names: str) -> Object:
-    return {"placement": {"zones": [{"name": n, "nodeSelector": {ZONE: n}} for n in names]}}
+    return {
+        "placement": {"zones": [{"name": name, "nodeSelector": {ZONE: name}} for name in names]}
+    }
 
 
 def backup(file: str) -> Object:
@@ -65,8 +67,8 @@ MISTAKES: dict[str, tuple[Object, Object, str]] = {
 """Each edit, its correction, and what the status must mention."""
 EDITS: dict[str, Object] = {
     **{name: edit for name, (edit, _, _) in MISTAKES.items()},
-    **{f"{n} members": {"trust": "Byzantine", "replicas": n} for n in (4, 5, 6, 7)},
-    **{f"{n} trusted": {"trust": "Crash", "replicas": n} for n in (1, 3)},
+    **{f"{count} members": {"trust": "Byzantine", "replicas": count} for count in (4, 5, 6, 7)},
+    **{f"{count} trusted": {"trust": "Crash", "replicas": count} for count in (1, 3)},
     **{name: storage(storageClassName=name) for name in ("local", "zonal")},
     "update": {"image": "dwcp:2"},
     "rollback": {"upgrade": {"rollback": True}},
@@ -75,8 +77,8 @@ EDITS: dict[str, Object] = {
     "first client": {"clients": with_all_rights("app")},
 }
 FAULTS = ("pod", "process", "volume", "node", "zone", "drain", "node swap", "ConfigMap", "status")
-SINGLE = "set spec.replicas to 3"
-GIVES_UP = "dwcp recover|create it again"
+SCALE_UP_ADVICE = "set spec.replicas to 3"
+RECOVERY_ADVICE = "dwcp recover|create it again"
 
 edits = st.sampled_from(list(EDITS))
 numbers = st.sampled_from(range(7))
@@ -84,7 +86,7 @@ rounds = st.sampled_from((20, 0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 13))
 
 
 class Cluster(RuleBasedStateMachine):
-    """Each step is followed by some rounds, so the next one can come at any point of a change."""
+    """Each step is followed by `then` rounds, so the next one can come at any point of a change."""
 
     world: World
     has_failed = False
@@ -96,7 +98,8 @@ class Cluster(RuleBasedStateMachine):
         volumes=st.sampled_from((None, "zonal")),
     )
     def create(self, nodes: str, first: list[str], then: int, volumes: str | None = None) -> None:
-        self.world = World(nodes, **(storage(storageClassName=volumes) if volumes else {}))
+        spec = storage(storageClassName=volumes) if volumes else {}
+        self.world = World(nodes, **spec)
         self.mistakes: list[str] = []
         for name in first:
             self.edit(name, 0)
@@ -114,7 +117,8 @@ class Cluster(RuleBasedStateMachine):
     def correct(self, then: int) -> None:
         while self.mistakes:
             name = self.mistakes.pop()
-            is_accepted = self.world.edit(**MISTAKES[name][1])
+            _, correction, _ = MISTAKES[name]
+            is_accepted = self.world.edit(**correction)
             if not is_accepted and not self.world.is_beyond_repair():  # some volumes have grown
                 assert name in ("size", "growth"), f"{name} cannot be corrected"
                 assert self.world.edit(**storage(size="2Gi", storageClassName="zonal"))
@@ -141,6 +145,7 @@ class Cluster(RuleBasedStateMachine):
         name = node["metadata"]["name"]
         zone = node["metadata"]["labels"][ZONE]
         claim = pod and kube.claim_of(pod)
+
         match what:
             case "pod" if pod:
                 kube.delete("pods", pod)
@@ -151,19 +156,22 @@ class Cluster(RuleBasedStateMachine):
                 kube.delete(CLAIMS, claim)
                 kube.delete("pods", pod)
             case "node" | "zone":
-                for one in nodes:
-                    if one is node or (what == "zone" and one["metadata"]["labels"][ZONE] == zone):
-                        kube.set_condition("nodes", one, "Ready", holds=False)
+                for candidate in nodes:
+                    is_in_zone = candidate["metadata"]["labels"][ZONE] == zone
+                    if candidate is node or (what == "zone" and is_in_zone):
+                        kube.set_condition("nodes", candidate, "Ready", holds=False)
             case "drain":
                 node["spec"]["unschedulable"] = True
-                for one in pods:
-                    if one["spec"].get("nodeName") == name:
-                        kube.evict(one)
+                for candidate in pods:
+                    if candidate["spec"].get("nodeName") == name:
+                        kube.evict(candidate)
             case "node swap":
                 del kube.objects["nodes", "", name]
                 kube.add_node(f"{name}x", zone)
             case "ConfigMap" if self.world.members.voters:
-                kube.objects = {k: one for k, one in kube.objects.items() if k[0] != "configmaps"}
+                kube.objects = {
+                    key: body for key, body in kube.objects.items() if key[0] != "configmaps"
+                }
                 self.world.restart_operator()  # or it would have a copy
             case "status" if kube.names("configmaps"):
                 self.world.raw.pop("status", None)
@@ -185,16 +193,25 @@ class Cluster(RuleBasedStateMachine):
         world = self.world
         if "not ready" not in world.settle(3600):
             return
+
         causes = [MISTAKES[name][2] for name in self.mistakes]
-        causes += ["did not come back"] if causes or self.has_failed else []
-        causes += [SINGLE] if world.raw["spec"].get("replicas") == 1 else []
-        causes += [GIVES_UP] if world.is_beyond_repair() else []
+        if causes or self.has_failed:
+            causes.append("did not come back")
+        if world.raw["spec"].get("replicas") == 1:
+            causes.append(SCALE_UP_ADVICE)
+        if world.is_beyond_repair():
+            causes.append(RECOVERY_ADVICE)
         for name, node in world.kube.all("nodes").items():
             if node["spec"] or not is_true(node, "Ready"):
                 causes += [name, "no node can run"]
+
         for _ in range(40):  # the operator may just be trying again
-            shown = [c["message"] for c in world.status["conditions"] if "Spread" not in c["type"]]
-            if is_true(world.raw, "Ready") or any(re.search(c, str(shown)) for c in causes):
+            shown = [
+                condition["message"]
+                for condition in world.status["conditions"]
+                if "Spread" not in condition["type"]
+            ]
+            if is_true(world.raw, "Ready") or any(re.search(cause, str(shown)) for cause in causes):
                 return
             world.run(1)
         raise AssertionError(f"the status names none of {causes}{world.describe()}")
@@ -202,11 +219,12 @@ class Cluster(RuleBasedStateMachine):
     def _follow_advice(self) -> bool:
         """The operator cannot know whether an update or a fault has stopped a member."""
         world = self.world
-        if self.has_failed and (late := re.search(r"(demo-\d+) did not come back", world.messages)):
+        late = re.search(r"(demo-\d+) did not come back", world.messages)
+        if self.has_failed and late:
             world.replace(late[1])
         elif self.has_failed and "dwcp.dev/restart to try again" in world.messages:
             world.annotate("dwcp.dev/restart", world.clock.stamp())
-        elif SINGLE in world.messages:
+        elif SCALE_UP_ADVICE in world.messages:
             world.edit(replicas=3)
         else:
             return False
@@ -227,26 +245,28 @@ class Cluster(RuleBasedStateMachine):
                     if flaws and self._follow_advice():
                         flaws = world.settle()
                 if flaws and world.is_beyond_repair():
-                    assert re.search(GIVES_UP, world.messages), f"no advice{world.describe()}"
+                    assert re.search(RECOVERY_ADVICE, world.messages), (
+                        f"no advice{world.describe()}"
+                    )
                 else:
                     assert not flaws, f"{flaws}{world.describe()}"
 
 
-def explore(examples: int, number: int, steps: int = 10) -> None:
+def explore(examples: int, seed_number: int, steps: int = 10) -> None:
     """DWCP_SEED repeats a run, and then shrinks its failure."""
-    given = os.environ.get("DWCP_SEED")
+    given_seed = os.environ.get("DWCP_SEED")
     test = os.environ["PYTEST_CURRENT_TEST"].split()[0]
-    number = int(given or number)
-    print(f"replay: DWCP_SEED={number} DWCP_TEST_FACTOR={FACTOR} .venv/bin/pytest '{test}'")
+    seed_number = int(given_seed or seed_number)
+    print(f"replay: DWCP_SEED={seed_number} DWCP_TEST_FACTOR={FACTOR} .venv/bin/pytest '{test}'")
     chosen = settings(
         max_examples=examples,
         stateful_step_count=steps,
         database=None,
-        phases=[Phase.generate, Phase.shrink] if given else [Phase.generate],
+        phases=[Phase.generate, Phase.shrink] if given_seed else [Phase.generate],
         report_multiple_bugs=False,
         suppress_health_check=list(HealthCheck),
     )
-    machine: Any = seed(number)(Cluster)
+    machine: Any = seed(seed_number)(Cluster)
     run_state_machine_as_test(machine, settings=chosen)  # type: ignore[no-untyped-call]
 
 
@@ -276,7 +296,10 @@ def test_a_zone_that_follows_from_the_number_is_found(monkeypatch: pytest.Monkey
         if place(desired, observed, voters, name) is None:
             return None
         names = sorted({node.zone or "" for node in observed.nodes})
-        return Place(names[int(name.split("-")[1]) % len(names)], ()) if names else None
+        if not names:
+            return None
+        number = int(name.split("-")[1])
+        return Place(names[number % len(names)], ())
 
     monkeypatch.setattr(executor, "place", by_number)
     monkeypatch.setattr(departures, "crowded", lambda *_: [])
@@ -301,9 +324,9 @@ def test_a_claim_that_keeps_its_wrong_class_is_found(monkeypatch: pytest.MonkeyP
 @pytest.mark.parametrize(
     "name",
     [
-        n if n == "class" else pytest.param(n, marks=pytest.mark.slow)
-        for n in MISTAKES
-        if n != "growth"
+        name if name == "class" else pytest.param(name, marks=pytest.mark.slow)
+        for name in MISTAKES
+        if name != "growth"
     ],
 )
 def test_a_mistake_is_named_and_can_be_corrected_before_the_founding(name: str) -> None:
@@ -348,11 +371,13 @@ def test_only_the_claims_of_former_members_stay_and_are_listed() -> None:
                 world.run(1)
         world.edit(replicas=4)
         world.converge()
+
         world.edit(**storage(storageClassName="typo"))
         assert world.settle(60)
         world.edit(**storage(storageClassName=None))
         world.converge()
         assert world.status["retainedVolumes"] == [*map(subject().claim, ("demo-4", "demo-5"))]
+
         world.replace("demo-1")
         world.converge()
         assert world.status["retainedVolumes"] == [subject().claim("demo-1")]
@@ -364,10 +389,12 @@ def test_a_wrong_image_can_be_corrected_while_a_replacement_lacks_its_quorum() -
         world.converge()
         world.edit(image="typo")
         assert world.settle(60)
+
         world.kube.delete(CLAIMS, world.kube.all(CLAIMS)[subject().claim("demo-3")])
         world.kube.delete("pods", world.kube.all("pods")["demo-3"])
         world.run(8)
         assert len(world.members.voters) == 2
+
         world.edit(image=None)
         world.converge()
 
@@ -391,12 +418,14 @@ def test_a_lost_genesis_costs_no_volume_after_all_founders_have_left(keeps_statu
         world.converge()
         world.edit(**storage(storageClassName="zonal"))
         world.converge()
+
         for name in world.status["retainedVolumes"]:
             del world.kube.objects[CLAIMS, "shop", name]
         del world.kube.objects["configmaps", "shop", subject().genesis_map]
         if not keeps_status:
             del world.raw["status"]
         world.restart_operator()
+
         world.edit(**storage(size="2Gi"))
         if keeps_status:
             world.converge()
@@ -412,7 +441,7 @@ def test_the_status_says_how_to_update_a_single_member() -> None:
         world.converge()
         world.annotate("dwcp.dev/restart", world.clock.stamp())
         assert world.settle(60)
-        assert SINGLE in world.messages
+        assert SCALE_UP_ADVICE in world.messages
         world.edit(replicas=3)
         world.converge()
 

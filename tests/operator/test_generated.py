@@ -76,13 +76,13 @@ class World:
         self.members = {name: MemberObserved(name=name) for name in wanted.members}
 
     def observe(self) -> Observed:
-        held = None
+        genesis = None
         if self.genesis is not None:
-            held = GenesisHeld(
+            genesis = GenesisHeld(
                 GENESIS, dict.fromkeys(self.members, b"k"), frozenset(self.genesis), self.published
             )
         members = tuple(self.members.values())
-        return Observed(keys=self.keys, genesis=held, members=members, source=self.source)
+        return Observed(keys=self.keys, genesis=genesis, members=members, source=self.source)
 
     def change(self, name: str, **changes: Any) -> None:
         self.members[name] = replace(self.members[name], **changes)
@@ -151,19 +151,19 @@ def check_objects(subject: Subject) -> None:
         monitoring.pod_monitor(subject),
         monitoring.prometheus_rule(subject),
         monitoring.dashboard(subject),
-        *(storage.claim(subject, m, "ReadWriteOnce") for m in subject.members),
+        *(storage.claim(subject, member, "ReadWriteOnce") for member in subject.members),
         *(
-            pod(subject, m, PodSettings("dwcp:1"), subject.cluster.template, with_token=True)
-            for m in subject.members
+            pod(subject, member, PodSettings("dwcp:1"), subject.cluster.template, with_token=True)
+            for member in subject.members
         ),
     ]
-    asked = subject.cluster.spec.gateway
-    if asked is not None:
+    gateway_spec = subject.cluster.spec.gateway
+    if gateway_spec is not None:
         bodies += [
             gateway.service(subject, subject.cluster.spec.gateway),
             gateway.disruption_budget(subject, 2),
         ]
-        bodies += [gateway.deployment(subject, asked, PodSettings("dwcp:1"))]
+        bodies += [gateway.deployment(subject, gateway_spec, PodSettings("dwcp:1"))]
     for body in bodies:
         json.dumps(body, allow_nan=False)
         metadata = body["metadata"]
@@ -183,7 +183,11 @@ def check_refusal(error: ManifestError) -> None:
 def check_accepted(cluster: DWCPCluster, counted: Callable[[str], None]) -> None:
     spec = cluster.spec
     templates = (spec.pod_template, spec.gateway.pod_template if spec.gateway else None)
-    if any(any(template_schema.problems(t.spec or {}, "spec")) for t in templates if t):
+    if any(
+        any(template_schema.problems(template.spec or {}, "spec"))
+        for template in templates
+        if template
+    ):
         counted("has a template that is refused later")
         return
     check_objects(Subject(cluster, UID))
@@ -191,10 +195,10 @@ def check_accepted(cluster: DWCPCluster, counted: Callable[[str], None]) -> None
     assert wanted.rolling.opens_in_ms >= 0
     end = settled(wanted)
     if wanted.hibernate:
-        assert not any(m.running for m in end.members.values())
+        assert not any(member.running for member in end.members.values())
         counted("made, and put to sleep")
     else:
-        assert all(m.ready for m in end.members.values())
+        assert all(member.ready for member in end.members.values())
         assert plan(wanted, end.observe()) == ()
         counted("made, and runs")
 
@@ -210,7 +214,7 @@ def test_every_resource_is_refused_with_advice_or_becomes_a_cluster(
 
     @settings(max_examples=COUNT, suppress_health_check=list(HealthCheck))
     @given(spec=specs, name=names)
-    def one(spec: dict[str, Any], name: str) -> None:
+    def check_resource(spec: dict[str, Any], name: str) -> None:
         raw = {
             "apiVersion": "dwcp.dev/v1alpha1",
             "kind": "DWCPCluster",
@@ -225,7 +229,7 @@ def test_every_resource_is_refused_with_advice_or_becomes_a_cluster(
         else:
             check_accepted(cluster, counted)
 
-    one()
+    check_resource()
     assert counts["refused"] >= COUNT // 20, "hardly anything bad was generated"
     assert counts["made, and runs"] >= COUNT // 20, "hardly anything good was generated"
     tell(f"generated resources: {', '.join(f'{n} {what}' for what, n in sorted(counts.items()))}")

@@ -87,14 +87,14 @@ async def attempt(cluster: History, login: Login, **spec: Any) -> dict[str, Any]
     return report
 
 
-@pytest.mark.parametrize("where", [*LOGINS, "claim"])
+@pytest.mark.parametrize("login_name", [*LOGINS, "claim"])
 async def test_the_pods_back_up_and_restore_a_cluster(
-    where: str, logins: dict[str, Login], tmp_path: Path
+    login_name: str, logins: dict[str, Login], tmp_path: Path
 ) -> None:
     """Restore from a bucket (encrypted, to a point in time) and a volume (plain, by file name)."""
     port = free_port()
-    login = logins.get(where, Login({}))
-    store = store_of(login, where) if login.bucket else {"claim": "backups"}
+    login = logins.get(login_name, Login({}))
+    store = store_of(login, login_name) if login.bucket else {"claim": "backups"}
     async with History(tmp_path / "old") as old:
         await old.begin()
         secrets = secrets_of(old, login)
@@ -112,13 +112,14 @@ async def test_the_pods_back_up_and_restore_a_cluster(
     else:
         source["file"] = Path(row["file"]).name
         expected = [b"k%03d" % number for number in range(20)]
+
     pod = build.restore_pod(subject(bootstrap={"backup": source}), SETTINGS)
     open_port = free_port()
     pod["spec"]["containers"][0]["args"].append(f"--origin-port={open_port}")
-    held = restore.new_secret(subject())
-    secrets[subject().restore_secret] = data_of(held)
-    trust = restore.server_trust(held)
-    tls = mounted(held, "member", tmp_path / "tls")
+    restore_secret = restore.new_secret(subject())
+    secrets[subject().restore_secret] = data_of(restore_secret)
+    trust = restore.server_trust(restore_secret)
+    tls = mounted(restore_secret, "member", tmp_path / "tls")
     command, env = as_process(pod, secrets, old.root / "pod", port)
     with running(command, login.injected | env) as process:
         origin = await asyncio.to_thread(served_origin, open_port, trust, process)
@@ -127,16 +128,16 @@ async def test_the_pods_back_up_and_restore_a_cluster(
             assert await keys(new, await new.bootstrap()) == expected
 
 
-@pytest.mark.parametrize("where", LOGINS)
+@pytest.mark.parametrize("login_name", LOGINS)
 async def test_the_pods_continue_an_audit_archive(
-    where: str, logins: dict[str, Login], tmp_path: Path
+    login_name: str, logins: dict[str, Login], tmp_path: Path
 ) -> None:
-    store = store_of(logins[where], f"archive-{where}")
+    store = store_of(logins[login_name], f"archive-{login_name}")
     async with History(tmp_path) as cluster:
         await cluster.begin()
         for _ in range(2):
             await cluster.write(2)
-            report = await attempt(cluster, logins[where], auditClient="default", **store)
+            report = await attempt(cluster, logins[login_name], auditClient="default", **store)
             assert "error" not in report
     _, *found = audited(report["file"], *cluster.options, "--offline")
     assert [row["revision"] for row in found] == [2, 3, 4, 5]
@@ -152,17 +153,18 @@ def mistakes(login: Login, other_token: Path) -> Iterator[tuple[Login, str]]:
         yield replace(login, secret=login.secret | {"ca.crt": ""}), "its issuer into ca.crt"
         closed = {"endpoint": f"https://127.0.0.1:{free_port()}"}
         yield replace(login, bucket=login.bucket | closed), "reached: check bucket.endpoint"
-    if tokens := {name: str(other_token) for name in login.injected if "TOKEN_FILE" in name}:
+    tokens = {name: str(other_token) for name in login.injected if "TOKEN_FILE" in name}
+    if tokens:
         yield replace(login, injected=login.injected | tokens), "role of the ServiceAccount"
         yield replace(login, injected={}), "ServiceAccount has no identity"
 
 
-@pytest.mark.parametrize("where", LOGINS)
+@pytest.mark.parametrize("login_name", LOGINS)
 async def test_a_failed_pod_says_what_to_do_and_deletes_nothing(
-    where: str, logins: dict[str, Login], tmp_path: Path
+    login_name: str, logins: dict[str, Login], tmp_path: Path
 ) -> None:
-    login = logins[where]
-    prefix = f"failures-{where}"
+    login = logins[login_name]
+    prefix = f"failures-{login_name}"
     url = store_of(login, prefix)["bucket"]["url"]
     (tmp_path / "token").write_text("another-token")
     async with History(tmp_path) as cluster:
@@ -175,6 +177,7 @@ async def test_a_failed_pod_says_what_to_do_and_deletes_nothing(
             report = await attempt(cluster, broken, keep=1, **store_of(broken, prefix))
             assert advice in report["error"]
             assert "another-token" not in report["error"]
+
         report = await attempt(cluster, broken, auditClient="default", **store_of(broken, prefix))
         assert advice in report["error"]
         assert Bucket(url).files() == before
@@ -194,10 +197,12 @@ async def test_a_schedule_keeps_whole_chains_and_damage_is_found(tmp_path: Path)
                 assert b"revision" in await asyncio.to_thread(process.stdout.readline)
         await cluster.create(url, *policy)
     assert len(rows("verify", url, *cluster.options)) == 2
+
     bucket = Bucket(url)
     old, new = Catalog(bucket, None).chains()
     bucket.delete(old.name(0))
-    bucket.write(new.name(0), iter([b"".join(bucket.read(new.name(0)))[:-1]]))
+    content = b"".join(bucket.read(new.name(0)))
+    bucket.write(new.name(0), iter([content[:-1]]))
     error = run("verify", url, *cluster.options, code=1)
     assert f"{old.name(0)} is missing" in error
     assert f"{new.name(0)}: it is damaged" in error
@@ -208,10 +213,10 @@ async def test_an_audit_archive_can_share_the_prefix_of_backups(tmp_path: Path) 
     async with History(tmp_path) as cluster:
         await cluster.begin()
         cluster.client.save(tmp_path / "client.key")
-        words = ("archive create", "--to", url, "--key-file", str(cluster.key))
+        arguments = ("archive create", "--to", url, "--key-file", str(cluster.key))
         for _ in range(2):
             await cluster.write(2)
-            await asyncio.to_thread(Local(tmp_path).here, *words)
+            await asyncio.to_thread(Local(tmp_path).here, *arguments)
             await cluster.create(url, "--keep", "1")
     _, *found = audited(url, *cluster.options, "--offline")
     assert [row["revision"] for row in found] == [2, 3, 4, 5]
@@ -235,7 +240,8 @@ def test_an_interrupted_upload_leaves_no_backup_and_can_be_repeated(
     assert subprocess.call([sys.executable, "-c", KILLED, url]) == -signal.SIGKILL
     catalog = Catalog(Bucket(url), bytes(32))
     assert not catalog.chains()
-    (tmp_path / "a").write_bytes(data := os.urandom(11 * 2**20))
+    data = os.urandom(11 * 2**20)
+    (tmp_path / "a").write_bytes(data)
     catalog.add("a.dwcpbackup", tmp_path / "a")
     assert b"".join(catalog.read("a.dwcpbackup")) == data
 

@@ -18,7 +18,8 @@ NOON_ON_THE_NINTH_S = 8.5 * DAY_S
 
 
 def name(day: int, number: int = 0) -> str:
-    return f"demo-197001{day:02d}T000000Z{f'.{number:04d}' if number else ''}.dwcpbackup"
+    increment = f".{number:04d}" if number else ""
+    return f"demo-197001{day:02d}T000000Z{increment}.dwcpbackup"
 
 
 @pytest.fixture
@@ -53,7 +54,8 @@ def test_a_clock_jump_neither_deletes_backups_early_nor_keeps_them_for_ever(
     true_s = {}
     for number in range(90):
         now_s = (1000 + number / 4) * DAY_S
-        clock_s = now_s + jump_days * DAY_S * (30 <= number < 30 + wrong_for)
+        is_clock_wrong = 30 <= number < 30 + wrong_for
+        clock_s = now_s + jump_days * DAY_S if is_clock_wrong else now_s
         file = tmp_path / catalog.next_name("demo", clock_s)
         file.touch()
         os.utime(file, (clock_s, clock_s))
@@ -92,11 +94,13 @@ def test_data_of_any_size_is_decrypted_to_the_original(size: int) -> None:
 
 
 def test_any_change_to_encrypted_data_is_detected() -> None:
-    head, one, two, last = encrypt([bytes(2 * CHUNK_BYTES)], KEY)
-    whole = head + one + two + last
-    changes = [head + two + one + last, head + one + last, whole + b"x"]
-    for at in (0, 10, 20, HEAD_BYTES, HEAD_BYTES + SEALED_BYTES, -len(last), -2):
-        changes += [whole[:at], whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :]]
+    head, first, second, last = encrypt([bytes(2 * CHUNK_BYTES)], KEY)
+    whole = head + first + second + last
+    changes = [head + second + first + last, head + first + last, whole + b"x"]
+    for offset in (0, 10, 20, HEAD_BYTES, HEAD_BYTES + SEALED_BYTES, -len(last), -2):
+        flipped = bytes([whole[offset] ^ 1])
+        changes.append(whole[:offset])
+        changes.append(whole[:offset] + flipped + whole[offset + 1 :])
     for changed in changes:
         with pytest.raises(BackupError):
             list(decrypt([changed], KEY))

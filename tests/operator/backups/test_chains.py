@@ -71,14 +71,17 @@ async def history(tmp_path_factory: pytest.TempPathFactory) -> History:
         broken = shutil.copytree(good, cluster.root / "broken")
         max(broken.glob("*Z.dwcpbackup")).write_bytes(b"")
         cluster.repaired = await cluster.create(broken, *options, "--keep", 1)
+
         unreadable = shutil.copytree(good, cluster.root / "unreadable")
         newest = max(unreadable.glob("*Z.dwcpbackup"))
         newest.unlink()
         newest.mkdir()  # even root cannot read this
         cluster.after_read_error = await cluster.create(unreadable, *options)
+
         shared = shutil.copytree(good, cluster.root / "shared")
         for _ in range(2):
             await cluster.create(shared, "--series", "weekly", "--keep", 1)
+
         for path in cluster.root.glob("*/archive/*.seg"):
             path.write_bytes(b"")
         cluster.after_gap = await cluster.create(cluster.root / "gap", *options)
@@ -112,13 +115,15 @@ def test_a_point_in_time_has_all_earlier_writes_and_no_later_one(
     times = times_of_writes(catalog)
     assert len(times) == history.written
     stamps = sorted(set(times.values()))
-    for stamp_ms in {*stamps[: -1 : len(stamps) // 6 + 1], stamps[-1] - 1}:
+    stride = len(stamps) // 6 + 1
+    for stamp_ms in {*stamps[:-1:stride], stamps[-1] - 1}:
         out = tmp_path / str(stamp_ms)
         run("export", tmp_path, *history.options, *at(stamp_ms), "--to", out)
         data = out.read_bytes()
         earlier = {key for key in times if times[key] <= stamp_ms}
         assert out.stat().st_mode & 0o777 == 0o600
         assert imported(data).revision == 1 + len(earlier)
+        # In MessagePack, a key of four bytes follows the header c4 04.
         assert not any(b"\xc4\x04" + key in data for key in times.keys() - earlier)
 
 
@@ -173,26 +178,26 @@ def test_a_failed_attempt_deletes_nothing(
 
 
 def test_a_wrong_key_is_refused(history: History, tmp_path: Path) -> None:
-    words = ("verify", history.root / "good", "--data", history.root)
-    other = tmp_path / "key"
-    run("keygen", other)
-    assert "exists" in run("keygen", other, code=1)
-    assert "with another key" in run(*words, "--key-file", other, code=1)
-    assert "it is encrypted" in run(*words, code=1)
-    other.write_text("secret")
-    assert "is not a key" in run(*words, "--key-file", other, code=1)
+    arguments = ("verify", history.root / "good", "--data", history.root)
+    other_key = tmp_path / "key"
+    run("keygen", other_key)
+    assert "exists" in run("keygen", other_key, code=1)
+    assert "with another key" in run(*arguments, "--key-file", other_key, code=1)
+    assert "it is encrypted" in run(*arguments, code=1)
+    other_key.write_text("secret")
+    assert "is not a key" in run(*arguments, "--key-file", other_key, code=1)
 
 
 def test_old_backups_are_reported(history: History, catalog: Catalog, tmp_path: Path) -> None:
-    words = ("verify", tmp_path, *history.options, "--max-age", 86400)
-    run(*words)
+    arguments = ("verify", tmp_path, *history.options, "--max-age", 86400)
+    run(*arguments)
     for path in tmp_path.iterdir():
         os.utime(path, (1, 1))
-    assert "no good backup was written" in run(*words, code=1)
+    assert "no good backup was written" in run(*arguments, code=1)
 
 
 @pytest.mark.parametrize(
-    ("damage", "sentence"),
+    ("damage", "message"),
     [
         (lambda path, _: path.unlink(), "0002.dwcpbackup is missing"),
         (lambda path, _: os.truncate(path, 500), "damaged or incomplete"),
@@ -204,53 +209,67 @@ def test_damage_is_found_and_earlier_times_can_be_restored(
     catalog: Catalog,
     tmp_path: Path,
     damage: Callable[[Path, Path], None],
-    sentence: str,
+    message: str,
 ) -> None:
     chain = catalog.chains()[0]
     early_ms = times_of_writes(catalog)[b"k004"]
     damage(tmp_path / chain.name(2), tmp_path / chain.name(3))
-    assert sentence in run("verify", tmp_path, *history.options, code=1)
+    assert message in run("verify", tmp_path, *history.options, code=1)
     run("export", tmp_path, *history.options, *at(early_ms), "--to", tmp_path / "out")
 
 
 def _hidden(entries: tuple[Entry, ...], end: BackupEnd) -> list[BackupPart]:
-    return [BackupLinks(tuple(e.header for e in entries[:-1])), BackupEntries(entries[-1:]), end]
+    return [
+        BackupLinks(tuple(entry.header for entry in entries[:-1])),
+        BackupEntries(entries[-1:]),
+        end,
+    ]
 
 
 FORGERIES: dict[str, Callable[[tuple[Entry, ...], BackupEnd], list[BackupPart]]] = {
-    "gap": lambda es, end: [BackupEntries(es[:-3] + es[-2:]), end],
-    "other body": lambda es, end: [BackupEntries((replace(es[0], body=es[-1].body), *es[1:])), end],
-    "no proof": lambda es, _: [BackupEntries(es[:-1]), BackupEnd(None)],
-    "one vote": lambda es, end: [
-        BackupEntries(es),
+    "gap": lambda entries, end: [BackupEntries(entries[:-3] + entries[-2:]), end],
+    "other body": lambda entries, end: [
+        BackupEntries((replace(entries[0], body=entries[-1].body), *entries[1:])),
+        end,
+    ],
+    "no proof": lambda entries, _: [BackupEntries(entries[:-1]), BackupEnd(None)],
+    "one vote": lambda entries, end: [
+        BackupEntries(entries),
         BackupEnd(replace(end.certificate, votes=end.certificate.votes[:1])),
     ],
     "hidden writes": _hidden,
-    "headers only": lambda es, end: [BackupLinks(tuple(e.header for e in es)), end],
+    "headers only": lambda entries, end: [
+        BackupLinks(tuple(entry.header for entry in entries)),
+        end,
+    ],
 }
 
 
-def forged(catalog: Catalog, how: str, *, is_stored: bool = False) -> bytes:
+def forged(catalog: Catalog, forgery: str, *, is_stored: bool = False) -> bytes:
     epochs, entries, documents, end = parts_of(catalog.read(catalog.chains()[0].name(1)))
-    *log, end = FORGERIES[how](entries.entries, end)
-    return b"".join(map(framed, [epochs, *log, *[documents] * is_stored, end]))
+    *log, end = FORGERIES[forgery](entries.entries, end)
+    parts = [epochs, *log]
+    if is_stored:
+        parts.append(documents)
+    return b"".join(map(framed, [*parts, end]))
 
 
-@pytest.mark.parametrize("how", FORGERIES)
+@pytest.mark.parametrize("forgery", FORGERIES)
 def test_the_key_is_not_enough_to_forge_a_backup(
-    history: History, catalog: Catalog, tmp_path: Path, how: str
+    history: History, catalog: Catalog, tmp_path: Path, forgery: str
 ) -> None:
     when = at(times_of_writes(catalog)[b"k010"])
     catalog.storage.write(
-        catalog.chains()[0].name(1), encrypt([forged(catalog, how, is_stored=True)], catalog.key)
+        catalog.chains()[0].name(1),
+        encrypt([forged(catalog, forgery, is_stored=True)], catalog.key),
     )
     run("verify", tmp_path, *history.options, code=1)
     run("export", tmp_path, *history.options, *when, "--to", tmp_path / "out", code=1)
 
 
-@pytest.mark.parametrize("how", FORGERIES)
+@pytest.mark.parametrize("forgery", FORGERIES)
 def test_a_forged_log_is_not_taken_without_a_test_either(
-    history: History, catalog: Catalog, tmp_path: Path, how: str
+    history: History, catalog: Catalog, tmp_path: Path, forgery: str
 ) -> None:
     genesis = history.genesis.record
     honest = b"".join(catalog.read(catalog.chains()[0].name(1)))
@@ -260,7 +279,8 @@ def test_a_forged_log_is_not_taken_without_a_test_either(
     file = tmp_path / "download"
     file.write_bytes(honest)
     assert check_log(file, start, genesis, genesis).index == log.entries[-1].header.index
-    file.write_bytes(forged(catalog, how))
+
+    file.write_bytes(forged(catalog, forgery))
     with suppress(BackupError):
         assert check_log(file, start, genesis, genesis) == start
 
@@ -271,9 +291,9 @@ def _padding() -> bytes:
     return len(body).to_bytes(4, "big") + body
 
 
-@pytest.mark.parametrize("how", ["forged", "padded", "few statuses"])
+@pytest.mark.parametrize("forgery", ["forged", "padded", "few statuses"])
 async def test_members_that_send_forged_or_old_data_are_skipped(
-    history: History, catalog: Catalog, tmp_path: Path, how: str
+    history: History, catalog: Catalog, tmp_path: Path, forgery: str
 ) -> None:
     """Liars take over the members' ports. The first ones to be asked send a bad log."""
     chain = catalog.chains()[0]
@@ -287,27 +307,30 @@ async def test_members_that_send_forged_or_old_data_are_skipped(
         "padded": [honest, _padding() * 3 + sent],
         "few statuses": [],
     }
-    answers = [*bad[how], sent]
+    answers = [*bad[forgery], sent]
     keys = {
-        f"{m.client}/dwcp/v1/backup/documents": m.identity for m in history.genesis.record.members
+        f"{member.client}/dwcp/v1/backup/documents": member.identity
+        for member in history.genesis.record.members
     }
-    claims = [10**9, wanted["index"], wanted["index"], 0]
+    claimed_indexes = [10**9, wanted["index"], wanted["index"], 0]
     for file in catalog.storage.files():
         if file != chain.files[0]:
             catalog.storage.delete(file.name)
 
     async def answer(request: web.BaseRequest) -> web.Response:
         if request.path.endswith("/status"):
-            if how == "few statuses" and len(claims) <= 2:
+            if forgery == "few statuses" and len(claimed_indexes) <= 2:
                 return web.Response(status=503)
-            (asked,) = (one for one in history.places if one.client_port == request.url.port)
-            body = msgspec.json.encode({"name": asked.name, "appliedIndex": claims.pop()})
+            (asked,) = (place for place in history.places if place.client_port == request.url.port)
+            body = msgspec.json.encode({"name": asked.name, "appliedIndex": claimed_indexes.pop()})
             scope = scope_of(history.genesis.record, history.genesis.record)
             signed = scope.signing_bytes("status", bytes.fromhex(request.query["nonce"]) + body)
             sig = Ed25519Signer.load(asked.data / "identity.key").sign(signed)
             return web.Response(body=body, headers={"DWCP-Signature": b64encode(sig).decode()})
         if request.path.endswith("/documents"):
-            own = tuple(one for one in documents.witnesses if one.key == keys[str(request.url)])
+            own = tuple(
+                witness for witness in documents.witnesses if witness.key == keys[str(request.url)]
+            )
             return web.Response(body=framed(BackupWitnesses(own)) + framed(BackupEnd(None)))
         if request.path.endswith("/backup"):
             return web.Response(body=answers.pop(0))
@@ -324,12 +347,13 @@ async def test_members_that_send_forged_or_old_data_are_skipped(
         )
     finally:
         await runner.cleanup()
-    assert ("may lack recent writes" in taken.get("warning", "")) == (how == "few statuses")
+    assert ("may lack recent writes" in taken.get("warning", "")) == (forgery == "few statuses")
     assert b"".join(catalog.read(chain.name(1))) == honest
 
 
 def test_a_series_deletes_only_its_own_backups(history: History) -> None:
-    before, after = ({p.name for p in (history.root / d).iterdir()} for d in ("good", "shared"))
+    before = {path.name for path in (history.root / "good").iterdir()}
+    after = {path.name for path in (history.root / "shared").iterdir()}
     backup, lineage = sorted(before ^ after)
     assert "_weekly-" in backup
     assert lineage == backup.replace(".dwcpbackup", ".lineage")
@@ -340,20 +364,25 @@ async def test_an_incremental_backup_spans_epochs_whose_records_were_dropped(
 ) -> None:
     monkeypatch.setattr(past_epochs, "RECENT_MAX", 1)
     async with History(tmp_path) as cluster:
-        (to := tmp_path / "backups").mkdir()
+        folder = tmp_path / "backups"
+        folder.mkdir()
         await cluster.begin()
         await cluster.write(1)
-        await cluster.create(to, "--incremental", 1)
-        members = [one.running for one in cluster.running.values() if one.running is not None]
+        await cluster.create(folder, "--incremental", 1)
+        members = [
+            replica.running for replica in cluster.running.values() if replica.running is not None
+        ]
         records = cluster.writer.records
-        while records.current.epoch < 2 or any(one.engine.core.chain.record(1) for one in members):
+        while records.current.epoch < 2 or any(
+            member.engine.core.chain.record(1) for member in members
+        ):
             order = cluster.operator.order(records, records.current.members)
             await cluster.operator.post(cluster.places, order)
             await reach(cluster.http, cluster.places, records.current.epoch + 1)
             await cluster.writer.follow(cluster.http, cluster.places[0])
             await cluster.write(15)
-        assert "warning" not in await cluster.create(to, "--incremental", 1)
-    assert len(list(to.glob("*Z.dwcpbackup"))) == 1, "the second one is not a full backup"
+        assert "warning" not in await cluster.create(folder, "--incremental", 1)
+    assert len(list(folder.glob("*Z.dwcpbackup"))) == 1, "the second one is not a full backup"
 
 
 def test_the_agreed_time_continues_after_a_restore(

@@ -75,7 +75,7 @@ class Forgery:
     def parts(self, stamp_ms: int, *records: CertifiedRecord) -> list[BackupPart]:
         """A backup whose state has this agreed time."""
         keys = self.keys
-        store = Store(self.keys.genesis, records=MemoryRecords())
+        store = Store(keys.genesis, records=MemoryRecords())
         store.apply(1, Batch(stamp_ms, (), None, stamp_ms))
         signed = vote_signing_bytes(keys.scope, "checkpoint", self.header, store.digest())
         votes = tuple(VoteSig(n, keys.signers[n].sign(signed)) for n in range(3))
@@ -206,6 +206,7 @@ async def test_an_idle_cluster_is_backed_up_after_all_members_were_replaced(tmp_
         operator = cluster.operator
         for number in range(12):
             client.agreed(await http.post_all(places, client.put(b"k%d" % number)))
+
         invited = [await cluster.invite(client.records) for _ in range(4)]
         order = operator.order(client.records, [member for _, member in invited], is_learning=True)
         await operator.post(places, order)
@@ -213,8 +214,10 @@ async def test_an_idle_cluster_is_backed_up_after_all_members_were_replaced(tmp_
             await catch_up(http, place, 13)
         order = operator.order(client.records, [member for _, member in invited])
         await operator.post(places, order)
-        await reach(http, [place for place, _ in invited], 1)
-        await client.follow(http, invited[0][0])
+        new_places = [place for place, _ in invited]
+        await reach(http, new_places, 1)
+        await client.follow(http, new_places[0])
+
         data = tmp_path / "data"
         data.mkdir()
         (data / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(cluster.genesis))
@@ -226,6 +229,7 @@ async def test_an_idle_cluster_is_backed_up_after_all_members_were_replaced(tmp_
         assert result.exit_code == 0, result.output
         row = json.loads(result.stdout)
         assert (row["epoch"], row["revision"], row["verdict"]) == (1, 13, "proven")
+
     trusted = TrustedHistory.of(client.records)
     volumes = Volumes(tmp_path, None, 60, "--until", print)
     assert volumes.take(cluster.genesis.record, trusted, data / "recovered").finding.is_proven

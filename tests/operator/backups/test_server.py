@@ -117,9 +117,10 @@ async def test_the_operator_believes_only_the_real_server(
         ):
             async with served(mounted(keys, SERVER, tmp_path / state)) as (_, port):
                 monkeypatch.setattr("dwcp_operator.kube.restore.ORIGIN_PORT", port)
-                seen = await platform.served_backup(begun=False)
-            assert (seen.state, "TLS certificate" in seen.problem) == (state, keys is not real)
-        assert seen.cluster_version == 2
+                offered = await platform.served_backup(begun=False)
+            assert offered.state == state
+            assert ("TLS certificate" in offered.problem) == (keys is not real)
+        assert offered.cluster_version == 2
 
 
 @pytest.mark.thorough

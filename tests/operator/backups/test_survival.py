@@ -46,6 +46,7 @@ from support.wait import until
 KEPT = "kept byte for byte"
 CHANGED = "checked through a client"
 DROPPED = "left behind"
+# For the first byte of a record's key: what a restore does with the record, and what it holds.
 KINDS = {
     0x00: (CHANGED, "log index and agreed time"),
     0x01: (DROPPED, "sessions"),
@@ -71,6 +72,7 @@ KINDS = {
     0x1E: (DROPPED, "the audit trail"),
     0x1F: (KEPT, "users and roles"),
 }
+KEPT_KINDS = {kind for kind, (fate, _) in KINDS.items() if fate == KEPT}
 RIGHTS = ClientRights(read=("documents/",), write=("documents/",))
 SETTINGS = DocumentSettings((StrategyRule("notes", "Name", (), "MultiValue"),), 1, 10**6)
 OLD_TEXT = "0123456789"
@@ -110,7 +112,8 @@ class World(Tasks):
         self.operator.admin.save(root / "admin.key")
         source = None if backup is None else str(backup)
         self.places = [
-            WithRetention(p.name, p.data, p.token_file, restore=source) for p in self.places
+            WithRetention(place.name, place.data, place.token_file, restore=source)
+            for place in self.places
         ]
         if backup is not None:
             sources = Sources(TrustedHistory(bytes.fromhex(genesis)), print)
@@ -133,7 +136,7 @@ class World(Tasks):
     def kept(self) -> dict[bytes, bytes]:
         records = dict(self.members()[0].store.state_records())
         assert {key[0] for key in records} <= KINDS.keys()
-        return {key: value for key, value in records.items() if KINDS[key[0]][0] == KEPT}
+        return {key: value for key, value in records.items() if key[0] in KEPT_KINDS}
 
     async def replace_all_members(self) -> None:
         old = self.places
@@ -144,21 +147,28 @@ class World(Tasks):
             new.append(WithRetention(made.name, made.data, made.token_file))
             self.start(new[-1])
             members.append(await self.operator.invite(new[-1], self.genesis, self.raw.records))
+
         order = self.operator.order(self.raw.records, members, is_learning=True)
         await self.operator.post(old, order)
         for place in new:  # the operator waits for the same
             await catch_up(self.http, place, self.members()[0].store.applied_index)
             replica = self.running[place.name]
             await until(
-                lambda r=replica: not r.status().documents_behind, what="documents", timeout_s=30
+                lambda replica=replica: not replica.status().documents_behind,
+                what="documents",
+                timeout_s=30,
             )
+
         order = self.operator.order(self.raw.records, members)
         await self.operator.post(old, order)
         await reach(self.http, new, 1)
         await self.raw.follow(self.http, new[0])
         (self.root / EPOCHS_FILE).write_bytes(records_file(self.raw.records.certified))
         replicas = [self.running[place.name] for place in new]
-        await until(lambda: all(one.status().settled for one in replicas), what="the new epoch")
+        await until(
+            lambda: all(replica.status().settled for replica in replicas), what="the new epoch"
+        )
+
         for place in old:
             await self.stop(place)
         self.places = new
@@ -206,10 +216,12 @@ async def fill(world: World) -> Expected:
         return [member.documents.member.store.find("notes") for member in world.members()]
 
     await until(
-        lambda: all(one.image for one in notes()), what="a compacted document", timeout_s=30
+        lambda: all(document.image for document in notes()),
+        what="a compacted document",
+        timeout_s=30,
     )
     kept = world.kept()
-    assert {key[0] for key in kept} == {kind for kind, (fate, _) in KINDS.items() if fate == KEPT}
+    assert {key[0] for key in kept} == KEPT_KINDS
     return Expected(lease, kept, revision, {lease}, archive)
 
 
@@ -219,19 +231,24 @@ async def check(world: World, expected: Expected) -> None:
     async with world.connect() as client, world.connect(world.limited) as limited:
         assert (await client.get("key")).value == b"value"
         lifetime = await client.lease_time_to_live(expected.lease, keys=True)
-        assert (lifetime.granted_ttl_s, tuple(lifetime.keys)) == (3600, (b"leased",))
+        assert lifetime.granted_ttl_s == 3600
+        assert tuple(lifetime.keys) == (b"leased",)
         await client.lease_keep_alive(expected.lease)
         assert [found.trees for found in await find_archives(client)] == [expected.archive.trees]
+
         assert await limited.rights() == RIGHTS
         with pytest.raises(errors.Refused, match="permission denied"):
             await limited.get("key")
         assert await client.document_settings() == SETTINGS
         accounts, alarms = (await client.execute(AccountsGetRequest(), AlarmRequest())).results
-        assert (accounts.data, alarms.alarms) == (b"users and roles", ("NOSPACE",))
+        assert accounts.data == b"users and roles"
+        assert alarms.alarms == ("NOSPACE",)
+
         notes = limited.doc("notes")
         young = limited.doc("young")
         await asyncio.gather(notes.synced(), young.synced())
-        assert (notes.view(), young.view()) == ({"body": expected.notes}, {"body": "no image"})
+        assert notes.view() == {"body": expected.notes}
+        assert young.view() == {"body": "no image"}
         typed(notes, "+")
         await notes.safe()
         expected.notes += "+"
@@ -270,16 +287,19 @@ async def test_everything_survives_new_members_a_restore_and_a_recovery(tmp_path
         options = ("--data", world.root, "--key-file", key)
         create = ("create", *options, "--to", tmp_path, "--incremental", 1)
         expected = await fill(world)
+
         pruning = ("create", *options, "--to", world.root, "--keep", 1)
         await asyncio.to_thread(rows, *pruning)
         await world.replace_all_members()
         await asyncio.to_thread(rows, *pruning)
         assert len(list(world.root.glob("*.dwcpbackup"))) == 1
+
         await asyncio.to_thread(rows, *create)
         await check(world, expected)
         (row,) = await asyncio.to_thread(rows, *create)
         await use_up_numbers(world, expected)
-    assert (row["documents"], row.get("warning")) == (2, None)
+    assert row["documents"] == 2
+    assert row.get("warning") is None
     assert row["file"].endswith(".0001.dwcpbackup")
     run("export", row["file"], *options, "--to", file)
 
@@ -290,9 +310,9 @@ async def test_everything_survives_new_members_a_restore_and_a_recovery(tmp_path
             await world.stop(place)
 
     volumes = Volumes(world.root / "members", None, 60, "--until", pytest.fail)
-    genesis = volumes.take(
-        world.genesis.record, TrustedHistory(world.genesis.record.hash()), file
-    ).origin.genesis.hex()
+    trusted = TrustedHistory(world.genesis.record.hash())
+    recovered = volumes.take(world.genesis.record, trusted, file)
+    genesis = recovered.origin.genesis.hex()
     async with started(tmp_path / "recovered", file, genesis) as world:
         await check(world, expected)
         await check_new_history(world, expected)

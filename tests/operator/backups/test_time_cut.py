@@ -40,7 +40,7 @@ def test_a_restore_ends_at_the_point(
     rest = entries
     while rest and not after:
         before, after = cut.split(rest[:part])
-        restored = restored + before
+        restored += before
         rest = rest[part:]
     assert len(restored) == count
     left_out = [*after, *cut.take_undecided(), *(entry for entry, _ in rest)]

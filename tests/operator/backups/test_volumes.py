@@ -8,6 +8,7 @@ import shutil
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 import pytest_asyncio
@@ -41,8 +42,12 @@ from support.replica.harness import PATIENT, Tasks
 from support.replica.ports import free_port
 from support.wait import until
 
-Stopped = tuple[Path, EpochRecord]
 PUTS = 20  # the last entry lies well between two checkpoints
+
+
+class Stopped(NamedTuple):
+    folder: Path
+    genesis: EpochRecord
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -63,7 +68,7 @@ async def stopped(tmp_path_factory: pytest.TempPathFactory) -> Stopped:
         second = cluster.running[cluster.places[1].name].running
         await until(lambda: second.store.revision > PUTS, what="the last put")
         await cluster.stop(cluster.places[1])  # only a clean stop proves the newest entry
-        return cluster.places[0].data.parent, cluster.genesis.record
+        return Stopped(cluster.places[0].data.parent, cluster.genesis.record)
 
 
 def take(
@@ -97,24 +102,30 @@ def test_a_backup_ends_at_the_named_entry(stopped: Stopped, tmp_path: Path) -> N
 
 @pytest.mark.thorough
 def test_damaged_volumes_do_not_hide_a_good_one(stopped: Stopped, tmp_path: Path) -> None:
-    folder = Path(shutil.copytree(stopped[0], tmp_path / "members"))
+    folder = Path(shutil.copytree(stopped.folder, tmp_path / "members"))
     first, _, third, _ = volumes_in(folder)
     state = first / "state" / "live" / "data.mdb"
     state.write_bytes(state.read_bytes().replace(b"k1", b"k!"))
     (third / "genesis.msgpack").write_bytes(b"\xc1")
     warnings: list[str] = []
-    assert take(folder, stopped[1], tmp_path / "backup", warn=warnings.append).revision == PUTS + 1
+    assert (
+        take(folder, stopped.genesis, tmp_path / "backup", warn=warnings.append).revision
+        == PUTS + 1
+    )
     assert warnings == [f"the volume {third.name} is damaged: its genesis is damaged or missing"]
 
 
 @pytest.mark.thorough
 def test_a_former_members_volume_is_no_loss(stopped: Stopped, tmp_path: Path) -> None:
-    folder = Path(shutil.copytree(stopped[0], tmp_path / "members"))
+    folder = Path(shutil.copytree(stopped.folder, tmp_path / "members"))
     former = volumes_in(folder)[3]
     (former / "identity.key").unlink()
     (former / "removed.json").write_text('{"epoch": 1}')
     warnings: list[str] = []
-    assert take(folder, stopped[1], tmp_path / "backup", warn=warnings.append).revision == PUTS + 1
+    assert (
+        take(folder, stopped.genesis, tmp_path / "backup", warn=warnings.append).revision
+        == PUTS + 1
+    )
     assert warnings == []
 
 
@@ -122,7 +133,7 @@ def test_a_former_members_volume_is_no_loss(stopped: Stopped, tmp_path: Path) ->
 def test_volumes_and_plain_backups_show_the_keys(stopped: Stopped, tmp_path: Path) -> None:
     """The security model warns of this. Change the page if it is no longer true."""
     take(*stopped, tmp_path / "backup")
-    (log,) = volumes_in(stopped[0])[0].glob("wal/*.seg")
+    (log,) = volumes_in(stopped.folder)[0].glob("wal/*.seg")
     assert all(b"k19" in file.read_bytes() for file in (log, tmp_path / "backup"))
 
 
@@ -130,11 +141,14 @@ def test_volumes_and_plain_backups_show_the_keys(stopped: Stopped, tmp_path: Pat
 def test_a_volume_cannot_make_the_command_copy_other_files(
     stopped: Stopped, tmp_path: Path
 ) -> None:
-    folder = Path(shutil.copytree(stopped[0], tmp_path / "members"))
+    folder = Path(shutil.copytree(stopped.folder, tmp_path / "members"))
     first = volumes_in(folder)[0]
     (first / "wal" / "bait.seg").symlink_to("/dev/null")  # /dev/zero would fill the disk
     warnings: list[str] = []
-    assert take(folder, stopped[1], tmp_path / "backup", warn=warnings.append).revision == PUTS + 1
+    assert (
+        take(folder, stopped.genesis, tmp_path / "backup", warn=warnings.append).revision
+        == PUTS + 1
+    )
     problem = "bait.seg cannot be read: it is not a regular file"
     assert warnings == [f"the volume {first.name} is damaged: {problem}"]
 
@@ -149,7 +163,8 @@ def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
     names = [str(volumes_in(folder)[1])]
     first, second = (sources.assemble(names, tmp_path / name) for name in "ab")
     assert first.origin == second.origin
-    assert (first.origin.genesis, first.revision) == (genesis.hash(), PUTS + 1)
+    assert first.origin.genesis == genesis.hash()
+    assert first.revision == PUTS + 1
     with pytest.raises(BackupError, match="not to 0000"):
         Sources(TrustedHistory(bytes(32)), print).assemble(names, tmp_path / "c")
 
@@ -175,11 +190,11 @@ async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
     stopped: Stopped, tmp_path: Path
 ) -> None:
     """The newest volume has lost its documents and state, and the other one lacks the last puts."""
-    held = restore.new_secret(subject())
-    genesis = stopped[1].hash().hex()
-    secrets = {subject().restore_secret: data_of(held)}
+    restore_secret = restore.new_secret(subject())
+    genesis = stopped.genesis.hash().hex()
+    secrets = {subject().restore_secret: data_of(restore_secret)}
     for name, number, dropped in (("behind", 3, "nothing"), ("liar", 1, "documents*")):
-        volume = volumes_in(stopped[0])[number]
+        volume = volumes_in(stopped.folder)[number]
         ignore = shutil.ignore_patterns(dropped)
         shutil.copytree(volume, tmp_path / name / "backup", ignore=ignore)
     shutil.rmtree(tmp_path / "liar/backup/state")
@@ -198,7 +213,7 @@ async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
         source = {"claim": "backups", "file": "offered", "genesisHash": genesis}
         pod = restore_pod(subject(bootstrap={"backup": source}), SETTINGS, urls)
         command, env = as_process(pod, secrets, tmp_path / "site")
-        take(tmp_path / offered / "backup", stopped[1], tmp_path / "site/backup/offered")
+        take(tmp_path / offered / "backup", stopped.genesis, tmp_path / "site/backup/offered")
         done = subprocess.run(command, env=env, capture_output=True, timeout=90, check=False)
         return done.stderr.decode()
 
@@ -207,6 +222,7 @@ async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
         urls = [serve(reader, name)[0] for name in ("behind", "liar")]
         assert "lacks edits of the document 'notes'" in refusal("liar")
         assert "the backup ends at entry" in refusal("behind")
+
         wiped, _, _ = serve(reader, "wiped")
         pod = restore_pod(subject(), SETTINGS, [*urls, wiped])
         command, env = as_process(pod, secrets, tmp_path / "without-consent")
@@ -214,26 +230,33 @@ async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
             subprocess.run, command, env=env, capture_output=True, timeout=90, check=False
         )
         assert b"the volume wiped cannot be used" in refused.stderr
+
         pod["spec"]["containers"][0]["args"].append("--accept-loss")
         url, open_port, process = serve(pod, "joined")
-        origin = served_origin(open_port, pinning_context(data_of(held)["server.crt"]), process)
+        origin = served_origin(
+            open_port, pinning_context(data_of(restore_secret)["server.crt"]), process
+        )
         assert origin.documents_bytes > 0
         assert origin.loss == f"writes-after={origin.index} document-copies=2 unused-volumes=1"
-        source = VolumeSource(urls[0], mounted(held, "server", tmp_path / "server"))
-        (signer,) = source.signers([stopped[1].members[3].identity])
-        vote = scope_of(stopped[1], stopped[1]).signing_bytes("commit", b"a vote")
+
+        source = VolumeSource(urls[0], mounted(restore_secret, "server", tmp_path / "server"))
+        (signer,) = source.signers([stopped.genesis.members[3].identity])
+        vote = scope_of(stopped.genesis, stopped.genesis).signing_bytes("commit", b"a vote")
         with pytest.raises(OSError, match="403"):
             await asyncio.to_thread(signer.sign, vote)
-        tls = mounted(held, "member", tmp_path / "tls")
-        statement = scope_of(stopped[1], stopped[1]).signing_bytes("backup-witness", b"a state")
+
+        tls = mounted(restore_secret, "member", tmp_path / "tls")
+        statement = scope_of(stopped.genesis, stopped.genesis).signing_bytes(
+            "backup-witness", b"a state"
+        )
         assert await asyncio.to_thread(signer.sign, statement)
-        intruder = mounted(held, "member", tmp_path / "intruder")
-        shutil.copyfile(
-            intruder / "tls.crt", intruder / "ca.crt"
-        )  # so that only the reader refuses
+        intruder = mounted(restore_secret, "member", tmp_path / "intruder")
+        # The intruder trusts the reader, so that only the reader refuses.
+        shutil.copyfile(intruder / "tls.crt", intruder / "ca.crt")
         (as_new_member,) = VolumeSource(urls[0], intruder).signers([signer.public_key])
         with pytest.raises(OSError, match="does not answer"):
             await asyncio.to_thread(as_new_member.sign, statement)
+
         async with from_backup(tmp_path / "new", url, origin, tls) as new:
             assert len(await keys(new, await new.bootstrap())) == PUTS
 
@@ -244,22 +267,23 @@ async def test_a_leader_with_a_nested_entry_stops_neither_writes_nor_recovery(
     tmp_path: Path,
 ) -> None:
     """A member that accepted it could not decode it again where its stack is deeper."""
-    lied: list[Outbound] = []
+    lies: list[Outbound] = []
 
     def hooks(genesis: EpochRecord, me: int, signer: Signer):  # type: ignore[no-untyped-def]
         def nested(entry: Entry, depth: int) -> PrePrepare:
+            # Add a field of `depth` nested arrays to the batch, which is a MessagePack array.
             body = bytes([entry.body[0] + 1]) + entry.body[1:] + b"\x91" * depth + b"\xc0"
             header = replace(entry.header, batch=batch_digest(body))
             sig = signer.sign(header.signing_bytes(scope_of(genesis, genesis)))
             return PrePrepare(Entry(replace(header, sig=sig), body))
 
         def lie(outbound: list[Outbound]) -> list[Outbound]:
-            if lied:
+            if lies:
                 return []
-            for message in (one.message for one in outbound):
+            for message in (outgoing.message for outgoing in outbound):
                 if isinstance(message, PrePrepare) and b"trigger" in message.entry.body:
-                    lied.extend(Outbound(to, nested(message.entry, 800)) for to in (1, 2))
-            return lied or outbound
+                    lies.extend(Outbound(to, nested(message.entry, 800)) for to in (1, 2))
+            return lies or outbound
 
         return lie if me == 0 else honest, honest_reply
 
@@ -269,14 +293,16 @@ async def test_a_leader_with_a_nested_entry_stops_neither_writes_nor_recovery(
         async with Client.connect(cluster.genesis.record, cluster.client) as client:
             for key in ("before", "trigger", "after"):
                 await client.put(key, "v", timeout_ms=60_000)
-        assert lied
+        assert lies
         for place in cluster.places[1:]:
             store = cluster.running[place.name].running.store
             await until(lambda store=store: store.revision == 4, what="the last put")
         for place in cluster.places[1:]:
             await cluster.stop(place)
+
     for place in cluster.places[1:]:
         log = b"".join(file.read_bytes() for file in place.data.glob("wal/*.seg"))
-        assert (b"trigger" in log, b"\x91" * 800 in log) == (True, False)
+        assert b"trigger" in log
+        assert b"\x91" * 800 not in log
         backup = tmp_path / f"backup-{place.name}"
         assert take(place.data, cluster.genesis.record, backup, warn=pytest.fail).revision == 4

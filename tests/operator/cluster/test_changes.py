@@ -43,7 +43,7 @@ IDLE = Resource(
         },
     }
 )
-ALL = (
+CHANGES = (
     Scale(4),
     SetMode("Hybrid"),
     ReplaceMembers(("a",)),
@@ -55,67 +55,71 @@ ALL = (
 )
 
 
-def saved(now: Resource, *changes: ClusterChange) -> Resource:
+def with_changes(resource: Resource, *changes: ClusterChange) -> Resource:
     for change in changes:
-        change.check(now)
-        now = Resource(patched(now.raw, change.patch(now)))
-    return now
+        change.check(resource)
+        resource = Resource(patched(resource.raw, change.patch(resource)))
+    return resource
 
 
-def showing(now: Resource, **status: object) -> Resource:
-    return Resource(patched(now.raw, {"status": status}))
+def with_status(resource: Resource, **status: object) -> Resource:
+    return Resource(patched(resource.raw, {"status": status}))
 
 
-@pytest.mark.parametrize("change", ALL, ids=lambda one: type(one).__name__)
+@pytest.mark.parametrize("change", CHANGES, ids=lambda change: type(change).__name__)
 def test_an_idle_operator_is_no_success_and_a_paused_one_a_refusal(change: ClusterChange) -> None:
-    assert not change.is_done(IDLE, saved(IDLE, change))
+    assert not change.is_done(IDLE, with_changes(IDLE, change))
     with pytest.raises(ChangeError, match="is paused"):
         change.check(Resource(patched(IDLE.raw, annotation(PAUSED_ANNOTATION, "true"))))
 
 
 def test_changes_of_members_add_up() -> None:
-    now = saved(
+    resource = with_changes(
         IDLE, Scale(10), ReplaceMembers(("a",)), RemoveMembers(("b", "b")), ReplaceMembers(("c",))
     )
-    assert (now.leaving, now.spec["replicas"]) == ({"a", "b", "c"}, 9)
+    assert resource.leaving == {"a", "b", "c"}
+    assert resource.spec["replicas"] == 9
     with pytest.raises(ChangeError, match="b is already leaving"):
-        saved(now, RemoveMembers(("b",)))
-    later = showing(now, membership={"names": list("cdefghijk")})
+        with_changes(resource, RemoveMembers(("b",)))
+    later = with_status(resource, membership={"names": list("cdefghijk")})
     assert [ReplaceMembers((name,)).is_done(IDLE, later) for name in "ac"] == [True, False]
 
 
 def test_a_change_that_was_overruled_fails() -> None:
-    now = saved(IDLE, Scale(10), SetMode("Auto"), Hibernate(is_on=False))
-    now = Resource(patched(now.raw, annotation(REMOVE_MEMBERS_ANNOTATION, "b")))
+    resource = with_changes(IDLE, Scale(10), SetMode("Auto"), Hibernate(is_on=False))
+    resource = Resource(patched(resource.raw, annotation(REMOVE_MEMBERS_ANNOTATION, "b")))
     for change in (Scale(4), SetMode("Internet"), Hibernate(is_on=True), ReplaceMembers(("a",))):
         with pytest.raises(ChangeError, match="somebody has"):
-            change.is_done(IDLE, now)
+            change.is_done(IDLE, resource)
 
 
 def test_a_rotation_never_cancels_an_earlier_one() -> None:
-    asked = saved(IDLE, RotateKey("a"))
+    asked = with_changes(IDLE, RotateKey("a"))
     keys = {"asked": asked.annotations[ROTATE_KEYS_ANNOTATION]}
-    for now in (asked, showing(asked, membership={"keys": keys | {"pending": ["a"]}})):
-        assert not RotateKey("a").is_done(IDLE, now)
+    for resource in (asked, with_status(asked, membership={"keys": keys | {"pending": ["a"]}})):
+        assert not RotateKey("a").is_done(IDLE, resource)
         with pytest.raises(ChangeError, match="not complete"):
-            saved(now, RotateKey("b"))
-    done = showing(asked, membership={"keys": keys})
+            with_changes(resource, RotateKey("b"))
+    done = with_status(asked, membership={"keys": keys})
     assert RotateKey("a").is_done(IDLE, done)
-    saved(done, RotateKey("b"))
+    with_changes(done, RotateKey("b"))
 
 
 def test_a_later_restart_completes_an_earlier_one() -> None:
-    now = saved(IDLE, first := Restart(), Restart())
-    upgrade = {"revision": "new", "stable": {"restart": now.annotations[RESTART_ANNOTATION]}}
-    assert first.is_done(IDLE, showing(now, upgrade=upgrade))
+    first = Restart()
+    resource = with_changes(IDLE, first, Restart())
+    upgrade = {"revision": "new", "stable": {"restart": resource.annotations[RESTART_ANNOTATION]}}
+    assert first.is_done(IDLE, with_status(resource, upgrade=upgrade))
 
 
 def test_the_console_offers_a_site_only_what_it_may_do_alone() -> None:
     sites = [{"name": "paris", "members": ["b"]}, {"name": "ohio", "members": ["a"]}]
-    now = showing(IDLE, policy={"version": 1, "site": "paris"}, sites=sites)
-    offers = offers_of(Resource(patched(now.raw, {"spec": {"policy": {}}})))
-    assert [(one.kind, one.choices) for one in offers if not one.refusal] == [("replace", ("b",))]
-    assert not any(one.refusal for one in offers_of(IDLE))
+    resource = with_status(IDLE, policy={"version": 1, "site": "paris"}, sites=sites)
+    offers = offers_of(Resource(patched(resource.raw, {"spec": {"policy": {}}})))
+    assert [(offer.kind, offer.choices) for offer in offers if not offer.refusal] == [
+        ("replace", ("b",))
+    ]
+    assert not any(offer.refusal for offer in offers_of(IDLE))
 
 
 def test_only_a_new_state_postpones_the_deadline() -> None:

@@ -25,12 +25,14 @@ async def apply(server: ApiServer, loop: Reconciler, site: dict[str, Any]) -> No
     """Both steps of the founding, for two of seven members."""
     server.put("dwcpclusters", resource(site=site))
     await rounds(loop, 2)
-    (own,) = yaml.safe_load(status_of(server)["policy"]["line"])
+
+    (own_entry,) = yaml.safe_load(status_of(server)["policy"]["line"])
     others = [
-        {"name": f"s{n}", "address": f"127.0.0.{n}:1", "key": str(n) * 64} for n in range(1, 6)
+        {"name": f"s{number}", "address": f"127.0.0.{number}:1", "key": str(number) * 64}
+        for number in range(1, 6)
     ]
     prefixes = [{"prefix": "a/", "quota": "1Mi"}]
-    policy = {"version": 1, "sites": [own | {"members": 2}, *others], "prefixes": prefixes}
+    policy = {"version": 1, "sites": [own_entry | {"members": 2}, *others], "prefixes": prefixes}
     server.put("dwcpclusters", resource(site=site, policy=policy))
     await rounds(loop, 4)
     await loop.close()
@@ -38,22 +40,27 @@ async def apply(server: ApiServer, loop: Reconciler, site: dict[str, Any]) -> No
 
 def routes(server: ApiServer) -> dict[int, list[tuple[str, int]]]:
     """The Pods and their ports behind each port of the Service, as Kubernetes resolves them."""
-    found: dict[int, list[tuple[str, int]]] = {}
+    targets: dict[int, list[tuple[str, int]]] = {}
     for port in server.objects["services", "shop", "demo-site"]["spec"]["ports"]:
         for name in server.names("pods"):
-            for own in server.objects["pods", "shop", name]["spec"]["containers"][0]["ports"]:
-                if own["name"] == port["targetPort"]:
-                    found.setdefault(port["port"], []).append((name, own["containerPort"]))
-    return found
+            container = server.objects["pods", "shop", name]["spec"]["containers"][0]
+            for pod_port in container["ports"]:
+                if pod_port["name"] == port["targetPort"]:
+                    targets.setdefault(port["port"], []).append((name, pod_port["containerPort"]))
+    return targets
 
 
 @pytest.mark.thorough
 async def test_each_port_leads_to_one_member_and_follows_a_corrected_address() -> None:
     async with serving() as (server, api), open_session() as http:
-        for first in (7000, 8000):
-            await apply(server, reconciler(api, http), SITE | {"address": f"a.example:{first}"})
-            targets = [[(f"demo-paris-{n}", port)] for n in (0, 1) for port in (7420, 7421)]
-            assert routes(server) == dict(enumerate(targets, first))
+        for first_port in (7000, 8000):
+            await apply(
+                server, reconciler(api, http), SITE | {"address": f"a.example:{first_port}"}
+            )
+            targets = []
+            for pod in ("demo-paris-0", "demo-paris-1"):
+                targets += [[(pod, 7420)], [(pod, 7421)]]
+            assert routes(server) == dict(enumerate(targets, first_port))
         assert f"demo-{UID[:8]}-admin" not in server.names("secrets")
         assert condition(server, "Degraded")["reason"] == "NoLoadBalancer"
         assert "clusterId" not in status_of(server), "the sites have not chosen it yet"
@@ -75,22 +82,28 @@ async def test_closing_the_budget_is_retried() -> None:
         await apply(server, reconciler(api, http), SITE)
         platform = platform_of(api)
         await platform.read()
-        for is_allowed, is_away, least in ((True, False, 1), (False, True, 1), (False, False, 2)):
+        for is_allowed, is_away, min_available in (
+            (True, False, 1),
+            (False, True, 1),
+            (False, False, 2),
+        ):
             server.away = is_away
             await platform.allow_drain(is_allowed=is_allowed)
             budget = server.objects["poddisruptionbudgets", "shop", "demo"]
-            assert budget["spec"]["minAvailable"] == least
+            assert budget["spec"]["minAvailable"] == min_available
 
 
 @pytest.mark.thorough
 async def test_a_new_operator_closes_the_budget_of_a_paused_site() -> None:
     async with serving() as (server, api), open_session() as http:
         await apply(server, reconciler(api, http), SITE)
-        await (platform := platform_of(api)).read()
+        platform = platform_of(api)
+        await platform.read()
         await platform.allow_drain(is_allowed=True)
         metadata = server.objects["dwcpclusters", "shop", "demo"]["metadata"]
         metadata["annotations"] = {"dwcp.dev/paused": "true"}
-        await (loop := reconciler(api, http)).round()
+        loop = reconciler(api, http)
+        await loop.round()
         await loop.close()
         assert server.objects["poddisruptionbudgets", "shop", "demo"]["spec"]["minAvailable"] == 2
 
@@ -99,7 +112,8 @@ async def test_a_new_operator_closes_the_budget_of_a_paused_site() -> None:
 async def test_a_step_that_keeps_failing_does_not_make_a_site_miss_its_turns() -> None:
     async with serving() as (server, api), open_session() as http:
         server.fail = lambda method, path: method == "PATCH" and path.endswith("/demo-site")
-        await apply(server, loop := reconciler(api, http), SITE)
+        loop = reconciler(api, http)
+        await apply(server, loop, SITE)
         assert await loop.round() == IDLE_S
         await loop.close()
 
@@ -109,7 +123,9 @@ async def test_a_key_that_the_policy_names_is_not_replaced_if_it_is_lost() -> No
     async with serving() as (server, api), open_session() as http:
         await apply(server, reconciler(api, http), SITE)
         status_of(server)["policy"]["version"] = 1
-        del server.objects["secrets", "shop", name := f"demo-{UID[:8]}-site"]
+        name = f"demo-{UID[:8]}-site"
+        del server.objects["secrets", "shop", name]
+
         platform = platform_of(api)
         await platform.read()
         assert name not in server.names("secrets")
@@ -119,7 +135,7 @@ async def test_a_key_that_the_policy_names_is_not_replaced_if_it_is_lost() -> No
 
 
 def test_the_record_decides_where_a_member_is() -> None:
-    """Another site's address takes no port, and that of a member without a Pod stays taken."""
+    """Another site's address reserves no port. A member without a Pod keeps its ports."""
     urls = {"demo-paris-0": "https://old:7001", "demo-ohio-0": "https://paris.example:7004"}
     raw = {"status": {"policy": {"site": "paris", "line": "", "key": "ab" * 32}}}
     snapshot = KubeSnapshot(replace(subject(site=SITE), urls=urls), raw, {}, frozenset())
@@ -139,18 +155,18 @@ def test_the_record_decides_where_a_member_is() -> None:
 def test_members_see_source_addresses_once_there_are_other_sites(
     kind: str, member: str, traffic: str | None
 ) -> None:
-    own = replace(subject(site=SITE | {"service": {"type": kind}}), urls={member: ""})
-    assert own.cluster.spec.site is not None
-    spec = service(own, own.cluster.spec.site, ())["spec"]
+    cluster = replace(subject(site=SITE | {"service": {"type": kind}}), urls={member: ""})
+    assert cluster.cluster.spec.site is not None
+    spec = service(cluster, cluster.cluster.spec.site, ())["spec"]
     assert spec.get("externalTrafficPolicy") == traffic
     assert spec["ports"][0].get("nodePort") == (7000 if kind == "NodePort" else None)
 
 
 def test_a_site_can_move_from_a_load_balancer_to_node_ports() -> None:
-    own = subject(site=SITE | {"address": "192.0.2.7:30000", "service": {"type": "NodePort"}})
-    assert own.cluster.spec.site is not None
-    body = service(own, own.cluster.spec.site, ("https://old:7000", "https://old:31000"))
-    node_ports = {one["port"]: one.get("nodePort") for one in body["spec"]["ports"]}
+    cluster = subject(site=SITE | {"address": "192.0.2.7:30000", "service": {"type": "NodePort"}})
+    assert cluster.cluster.spec.site is not None
+    body = service(cluster, cluster.cluster.spec.site, ("https://old:7000", "https://old:31000"))
+    node_ports = {port["port"]: port.get("nodePort") for port in body["spec"]["ports"]}
     kept = (*range(30000, 30020), 31000, 31001)
     assert node_ports == {7000: None, 7001: None} | {port: port for port in kept}
 
@@ -174,6 +190,7 @@ def test_the_manifest_of_a_recovery_means_the_first_policy(
         "origin": {"revision": 7, "hash": "ab" * 32},
     }
     raw["status"] = {"recoveredFrom": source, "policy": {"version": agreed}}
+
     policy = subject_of(raw).cluster.spec.policy
     assert policy is not None
     assert policy.version == wanted

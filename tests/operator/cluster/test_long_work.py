@@ -86,8 +86,8 @@ def test_invented_progress_gains_a_day_and_cannot_flood_the_status() -> None:
     waited_ms = int(WORK_S_MAX + 500) * 1000
     liar = MemberObserved(name="demo-0", running=True, unready_for_ms=waited_ms)
     liar = replace(liar, progress=Progress("\n" * 10_000, 1, 2**62))
-    seen = WorkTracker().tracked(Observed(members=(liar,)), None, "Crash", 0, "now")
-    assert seen.members[0].unready_for_ms == 500_000
-    assert seen.work.text is not None
-    assert seen.work.text.isprintable()
-    assert len(seen.work.text) < 200
+    tracked = WorkTracker().tracked(Observed(members=(liar,)), None, "Crash", 0, "now")
+    assert tracked.members[0].unready_for_ms == 500_000
+    assert tracked.work.text is not None
+    assert tracked.work.text.isprintable()
+    assert len(tracked.work.text) < 200

@@ -1,4 +1,4 @@
-"""Notices on a real member that waits for its genesis, and what another site makes of them."""
+"""How a site publishes notices on a real member before the genesis, and how others poll them."""
 
 from __future__ import annotations
 
@@ -24,8 +24,9 @@ from support.cli.sites import NAMES, free_address, local_sites, policy_of
 @pytest.mark.thorough
 async def test_notices_cannot_be_replayed_and_closed_ports_are_named(tmp_path: Path) -> None:
     with local_sites(tmp_path) as sites:
-        paris, *_ = four = [sites.add(name) for name in NAMES]
-        paris.apply(policy=policy_of(four))
+        all_sites = [sites.add(name) for name in NAMES]
+        paris = all_sites[0]
+        paris.apply(policy=policy_of(all_sites))
         key = Ed25519Signer.load(paris.root / "site.key")
         url = f"https://{paris.line['address']}"
         async with open_session() as http:
@@ -36,31 +37,35 @@ async def test_notices_cannot_be_replayed_and_closed_ports_are_named(tmp_path: P
                     if signed := await probe.notice():
                         notice = notices.read_notice(signed, key.public_key, Ed25519Verifier())
             psutil.Process(read_supervisor(Layout(paris.root)).pid).kill()
+
             with pytest.raises(MemberError, match="answers 403"):
                 await probe.leave_notice(b"forged", Ed25519Signer.generate())
             assert await probe.notice() != b"forged"
+
             async with http.get(url + notices.NOTICE_PATH, ssl=False) as answer:
                 nonce = answer.headers[notices.NONCE_HEADER]
-            put = key.sign(notices.put_signing_bytes(nonce, signed)) + signed
-            await probe.request("PUT", notices.NOTICE_PATH, put)
+            put_body = key.sign(notices.put_signing_bytes(nonce, signed)) + signed
+            await probe.request("PUT", notices.NOTICE_PATH, put_body)
             with pytest.raises(MemberError, match="answers 403"):
-                await probe.request("PUT", notices.NOTICE_PATH, put)
+                await probe.request("PUT", notices.NOTICE_PATH, put_body)
 
             ohio = Standing(
                 cluster="ledger", name="ohio", address="", key=b"", wanted=notice.policy
             )
-            (one,) = notice.listed.members
-            async with open_session(connector := Connector()) as polling:
+            (listed,) = notice.listed.members
+            connector = Connector()
+            async with open_session(connector) as polling:
                 for _ in range(5):
-                    await remote_probe(polling, one.member).notice()
+                    await remote_probe(polling, listed.member).notice()
                 assert len(connector.connected) == 1, "polls share a connection"
-            for fields, words in (
+
+            for fields, expected_problem in (
                 ({}, "fine"),
                 ({"peer": free_address()}, "its peer port"),
                 ({"client": f"https://{free_address()}"}, "its client port"),
                 ({"certificate": bytes(32)}, "its client port"),
             ):
-                members = (replace(one, member=replace(one.member, **fields)),)
+                members = (replace(listed, member=replace(listed.member, **fields)),)
                 shown = replace(notice, listed=replace(notice.listed, members=members))
                 await probe.leave_notice(notices.sign_notice(shown, key), key)
                 others = OtherSites(http)
@@ -69,7 +74,8 @@ async def test_notices_cannot_be_replayed_and_closed_ports_are_named(tmp_path: P
                     await asyncio.sleep(0)
                     heard = (await others.hear(ohio)).get(key.public_key)
                 await others.close()
-                assert words in (heard.problem or "fine")
+                assert expected_problem in (heard.problem or "fine")
+
             with pytest.raises(MemberError, match="no member has sent"):
                 await others.fetch(bytes(32), bytes(32), [url])
 
@@ -85,7 +91,8 @@ async def test_a_question_that_hangs_is_asked_once_and_delays_no_other() -> None
     for _ in range(3):
         answers = await polls.ask({"perth": hang, "ohio": lambda: asyncio.sleep(0)})
     await polls.close()
-    assert (list(answers), asked) == (["ohio"], [True])
+    assert list(answers) == ["ohio"]
+    assert asked == [True]
 
 
 async def test_a_resting_site_keeps_its_answer_and_is_asked_at_once_after_the_rest() -> None:

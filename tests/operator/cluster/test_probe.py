@@ -170,7 +170,7 @@ async def test_health_and_suspicions_are_read() -> None:
         "peers": [{"name": "demo-0", "suspicion": "silent"}, {"name": "demo-2"}],
     }
     report = await ask(
-        status_handler(json.dumps(status).encode()), lambda p: p.report(GENESIS, "now")
+        status_handler(json.dumps(status).encode()), lambda probe: probe.report(GENESIS, "now")
     )
     assert (report.illness, report.suspects) == ("??w" * 100, {"demo-0": "silent"})
 

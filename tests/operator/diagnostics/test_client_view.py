@@ -1,4 +1,4 @@
-"""A client's status calls unknown what it cannot know, and one member cannot change it."""
+"""A client's status shows Unknown for what the client cannot know. One liar cannot change it."""
 
 from __future__ import annotations
 
@@ -28,32 +28,38 @@ HONEST = Report(
 SUCCESS = RequestResult()
 
 
-def status(*first: Report | str, request: RequestResult | None = SUCCESS) -> dict[str, Any]:
-    answers = dict(zip(NAMES, [*first, *[HONEST] * 4], strict=False))
+def status(*first_answers: Report | str, request: RequestResult | None = SUCCESS) -> dict[str, Any]:
+    """The status if the first members give these answers and the others are honest."""
+    answers = dict(zip(NAMES, [*first_answers, *[HONEST] * 4], strict=False))
     tree = status_of(GENESIS, GENESIS, answers, request)
-    return tree | {one["type"]: one["status"] for one in tree["conditions"]}
+    return tree | {condition["type"]: condition["status"] for condition in tree["conditions"]}
 
 
 def test_a_liar_chooses_neither_the_leader_nor_who_is_faulty() -> None:
     accusation = (EvidenceSeen(NAMES[2], "equivocation", 1, 1),) * 2
     lie = replace(HONEST, view=99, primary=NAMES[0], final_index=10**9, evidence=accusation)
     tree = status(replace(lie, mode="Datacenter"))
-    assert (tree["leader"], tree["term"], tree["mode"]) == (NAMES[1], 1, "Internet")
-    assert (tree["Available"], tree["ByzantineFault"]) == ("True", "Unknown")
+    assert tree["leader"] == NAMES[1]
+    assert tree["term"] == 1
+    assert tree["mode"] == "Internet"
+    assert tree["Available"] == "True"
+    assert tree["ByzantineFault"] == "Unknown"
     assert [member["lag"] for member in tree["members"]] == [0] * 4
 
 
 def test_a_silent_member_is_not_called_stopped() -> None:
     tree = status("no answer")
-    assert (tree["members"][0]["role"], tree["members"][0]["ready"]) == ("unknown", None)
-    assert (tree["summary"], tree["Available"]) == ("3 of 4 members answer", "True")
+    assert tree["members"][0]["role"] == "unknown"
+    assert tree["members"][0]["ready"] is None
+    assert tree["summary"] == "3 of 4 members answer"
+    assert tree["Available"] == "True"
     assert tree["Degraded"] == tree["QuorumAtRisk"] == "Unknown"
 
 
 def test_a_client_that_is_cut_off_or_revoked_does_not_blame_the_cluster() -> None:
     revoked = RequestResult("the key was revoked", was_sent=False)
     electing = replace(HONEST, active=False)
-    halves = [status("a", "b", one, one, request=None) for one in (HONEST, electing)]
+    halves = [status("a", "b", report, report, request=None) for report in (HONEST, electing)]
     for tree in (*halves, status(*"abcd"), status(request=revoked)):
         assert tree["Available"] == tree["summary"] == "Unknown"
 

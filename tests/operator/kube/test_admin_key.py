@@ -35,7 +35,7 @@ from support.kube.subjects import UID
 replace = msgspec.structs.replace
 
 
-class Stage:
+class Cluster:
     """A cluster whose operator is killed after each step."""
 
     def __init__(
@@ -55,6 +55,11 @@ class Stage:
         observer = Observer(self.platform, genesis, self._http)
         observer.clock_ms = 0
         return AdminKey(self.platform, genesis, observer)
+
+    async def round(self, *, votes: bool) -> None:
+        """Run one round of a new operator."""
+        operator = await self.operator()
+        await operator.round(votes=votes)
 
     def ask(self, value: str) -> None:
         cluster = self.server.objects["dwcpclusters", "shop", "demo"]
@@ -82,7 +87,7 @@ class Stage:
 
     async def order(self) -> None:
         with pytest.raises(MemberError, match="no member accepts the order"):
-            await (await self.operator()).round(votes=True)
+            await self.round(votes=True)
 
     async def concerns(
         self, joining: tuple[str, ...] = (), running: AdminKey | None = None
@@ -96,149 +101,151 @@ class Stage:
         members = members.model_copy(update={"keys": self.keys})
         written = ClusterStatus(admin_key=self.status, membership=members)
         assert await self.platform.write_status(written)
-        return {str(one.reason): one.message for one in admin.concerns(self.status)}
+        return {str(concern.reason): concern.message for concern in admin.concerns(self.status)}
 
 
 @asynccontextmanager
-async def staged() -> AsyncIterator[Stage]:
+async def running_cluster() -> AsyncIterator[Cluster]:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
-        stage = Stage(server, api, http, (await published(server, api))[0])
-        assert await stage.concerns() == {}
-        yield stage
+        genesis, _ = await published(server, api)
+        cluster = Cluster(server, api, http, genesis)
+        assert await cluster.concerns() == {}
+        yield cluster
 
 
 @pytest.mark.thorough
 async def test_a_rotation_survives_a_restart_of_the_operator_after_each_step() -> None:
-    async with staged() as stage:
-        old = stage.stored()["admin.key"].seed
-        stage.ask("1")
-        await (await stage.operator()).round(votes=False)
-        assert stage.stored().keys() == {"admin.key"}
-        await stage.order()
-        new = stage.stored()["admin.next.key"]
-        stage.ask("2")  # the members may still carry out the first order
-        await stage.order()
-        assert [key.seed for key in stage.stored().values()] == [old, new.seed]
+    async with running_cluster() as cluster:
+        old = cluster.stored()["admin.key"].seed
+        cluster.ask("1")
+        await cluster.round(votes=False)
+        assert cluster.stored().keys() == {"admin.key"}
+        await cluster.order()
+        new = cluster.stored()["admin.next.key"]
+        cluster.ask("2")  # the members may still carry out the first order
+        await cluster.order()
+        assert [key.seed for key in cluster.stored().values()] == [old, new.seed]
 
-        stage.hand_over(new)
-        assert await stage.concerns() == {}
-        await (await stage.operator()).round(votes=False)
-        assert {name: key.seed for name, key in stage.stored().items()} == {"admin.key": new.seed}
+        cluster.hand_over(new)
+        assert await cluster.concerns() == {}
+        await cluster.round(votes=False)
+        assert {name: key.seed for name, key in cluster.stored().items()} == {"admin.key": new.seed}
 
-        await stage.order()
-        stage.hand_over(stage.stored()["admin.next.key"])
-        await (await stage.operator()).round(votes=True)
-        assert (await stage.operator()).pending() == ()
-        assert await stage.concerns() == {}
-        stage.begin_epoch()
-        await stage.concerns()
-        assert stage.status is not None
-        assert stage.status.epoch == 2
-        assert stage.status.public_key == stage.stored()["admin.key"].public_key.hex()
+        await cluster.order()
+        cluster.hand_over(cluster.stored()["admin.next.key"])
+        await cluster.round(votes=True)
+        assert (await cluster.operator()).pending() == ()
+        assert await cluster.concerns() == {}
+        cluster.begin_epoch()
+        await cluster.concerns()
+        assert cluster.status is not None
+        assert cluster.status.epoch == 2
+        assert cluster.status.public_key == cluster.stored()["admin.key"].public_key.hex()
 
 
 @pytest.mark.thorough
 async def test_the_status_warns_of_a_thiefs_orders_until_the_key_is_rotated() -> None:
-    async with staged() as stage:
-        first, *others = stage.record.members
-        await stage.concerns(joining=("demo-4",))
-        stage.begin_epoch(members=(replace(first, name="demo-4"), *others))
-        assert await stage.concerns() == {}
+    async with running_cluster() as cluster:
+        first, *others = cluster.record.members
+        await cluster.concerns(joining=("demo-4",))
+        cluster.begin_epoch(members=(replace(first, name="demo-4"), *others))
+        assert await cluster.concerns() == {}
 
-        clients = stage.record.clients
-        stage.begin_epoch(clients=(*clients, ClientIdentity("spy", bytes(32), ALL_RIGHTS)))
-        stage.begin_epoch(clients=clients, members=(replace(first, name="demo-9"), *others))
+        clients = cluster.record.clients
+        cluster.begin_epoch(clients=(*clients, ClientIdentity("spy", bytes(32), ALL_RIGHTS)))
+        cluster.begin_epoch(clients=clients, members=(replace(first, name="demo-9"), *others))
         for _ in range(2):
-            warning = (await stage.concerns())["AdminKeyMisused"]
+            warning = (await cluster.concerns())["AdminKeyMisused"]
             assert "client spy in epoch 2; member demo-9 in epoch 3" in warning
         for number in range(FOREIGN_CHANGES_MAX):
-            stage.begin_epoch(
+            cluster.begin_epoch(
                 clients=(*clients, ClientIdentity(f"spy-{number}", bytes(32), ALL_RIGHTS))
             )
 
-        stage.ask("1")
-        await stage.order()
-        stage.hand_over(stage.stored()["admin.next.key"])
-        assert await stage.concerns() == {}
-        assert stage.status is not None
-        assert len(stage.status.foreign_changes) == FOREIGN_CHANGES_MAX
+        cluster.ask("1")
+        await cluster.order()
+        cluster.hand_over(cluster.stored()["admin.next.key"])
+        assert await cluster.concerns() == {}
+        assert cluster.status is not None
+        assert len(cluster.status.foreign_changes) == FOREIGN_CHANGES_MAX
 
 
 @pytest.mark.thorough
 async def test_the_status_warns_of_rights_that_no_operator_can_have_ordered() -> None:
-    async with staged() as stage:
-        stage.change_last_client(rights=ClientRights(read=("before the restart/",)))
-        running = await stage.operator()
-        assert await stage.concerns(running=running) == {}
-        stage.change_last_client(rights=ClientRights(read=("under way at the restart/",)))
-        assert await stage.concerns(running=running) == {}
-        stage.change_last_client(rights=ALL_RIGHTS)
-        assert await stage.concerns(running=running) == {}, "the manifest has these"
-        stage.change_last_client(rights=ClientRights(read=("thief/",)))
-        warnings = await stage.concerns(running=running)
+    async with running_cluster() as cluster:
+        cluster.change_last_client(rights=ClientRights(read=("before the restart/",)))
+        running = await cluster.operator()
+        assert await cluster.concerns(running=running) == {}
+        cluster.change_last_client(rights=ClientRights(read=("under way at the restart/",)))
+        assert await cluster.concerns(running=running) == {}
+        cluster.change_last_client(rights=ALL_RIGHTS)
+        assert await cluster.concerns(running=running) == {}, "the manifest has these"
+        cluster.change_last_client(rights=ClientRights(read=("thief/",)))
+        warnings = await cluster.concerns(running=running)
         assert "client batch in epoch 4" in warnings["AdminKeyMisused"]
 
 
 async def test_a_restart_of_the_operator_does_not_hide_a_thiefs_client_key() -> None:
-    async with staged() as stage:
-        stage.change_last_client(key=b"t" * 32)
-        assert "client batch in epoch 1" in (await stage.concerns())["AdminKeyMisused"]
+    async with running_cluster() as cluster:
+        cluster.change_last_client(key=b"t" * 32)
+        assert "client batch in epoch 1" in (await cluster.concerns())["AdminKeyMisused"]
 
 
 async def test_new_rights_for_a_client_whose_key_is_lost_are_not_foreign() -> None:
-    async with staged() as stage:
-        stage.change_last_client(rights=ClientRights())
-        del stage.server.objects["secrets", "shop", f"demo-{UID[:8]}-key-batch"]
-        running = await stage.operator()
-        await stage.concerns(running=running)
-        stage.begin_epoch()
-        stage.change_last_client(rights=ALL_RIGHTS)
-        assert await stage.concerns(running=running) == {}
+    async with running_cluster() as cluster:
+        cluster.change_last_client(rights=ClientRights())
+        del cluster.server.objects["secrets", "shop", f"demo-{UID[:8]}-key-batch"]
+        running = await cluster.operator()
+        await cluster.concerns(running=running)
+        cluster.begin_epoch()
+        cluster.change_last_client(rights=ALL_RIGHTS)
+        assert await cluster.concerns(running=running) == {}
 
 
 async def test_the_status_says_so_if_a_thief_rotates_first() -> None:
-    async with staged() as stage:
-        stage.ask("1")
-        await stage.order()
-        stage.hand_over(Ed25519Signer.generate())
-        assert (await stage.concerns()).keys() == {"AdminKeyLost"}
-        assert (await stage.operator()).pending() == ()
-        stage.ask("2")
+    async with running_cluster() as cluster:
+        cluster.ask("1")
+        await cluster.order()
+        cluster.hand_over(Ed25519Signer.generate())
+        assert (await cluster.concerns()).keys() == {"AdminKeyLost"}
+        assert (await cluster.operator()).pending() == ()
+        cluster.ask("2")
         with pytest.raises(StoreError, match="not the one in force"):
-            await (await stage.operator()).round(votes=True)
-        assert stage.stored().keys() == {"admin.key", "admin.next.key"}, "nothing is erased"
+            await cluster.round(votes=True)
+        assert cluster.stored().keys() == {"admin.key", "admin.next.key"}, "nothing is erased"
 
 
 @pytest.mark.thorough
 async def test_an_old_request_for_new_keys_does_not_hide_a_thiefs_key() -> None:
-    async with staged() as stage:
-        stage.keys = KeyRotationStatus(asked="2030", epoch=1)
-        await stage.concerns()
-        first, *others = stage.record.members
-        stage.begin_epoch(members=(replace(first, identity=b"o" * 32), *others))
-        assert await stage.concerns() == {}
-        stage.begin_epoch(members=(replace(first, identity=b"t" * 32), *others))
-        assert f"member {first.name} in epoch 2" in (await stage.concerns())["AdminKeyMisused"]
+    async with running_cluster() as cluster:
+        cluster.keys = KeyRotationStatus(asked="2030", epoch=1)
+        await cluster.concerns()
+        first, *others = cluster.record.members
+        cluster.begin_epoch(members=(replace(first, identity=b"o" * 32), *others))
+        assert await cluster.concerns() == {}
+        cluster.begin_epoch(members=(replace(first, identity=b"t" * 32), *others))
+        assert f"member {first.name} in epoch 2" in (await cluster.concerns())["AdminKeyMisused"]
 
 
 async def test_a_promotion_that_has_left_the_new_key_in_both_files_is_finished() -> None:
-    async with staged() as stage:
-        stage.ask("1")
-        await stage.order()
-        stage.hand_over(new := stage.stored()["admin.next.key"])
-        data = stage.server.objects["secrets", "shop", f"demo-{UID[:8]}-admin"]["data"]
+    async with running_cluster() as cluster:
+        cluster.ask("1")
+        await cluster.order()
+        new = cluster.stored()["admin.next.key"]
+        cluster.hand_over(new)
+        data = cluster.server.objects["secrets", "shop", f"demo-{UID[:8]}-admin"]["data"]
         data["admin.key"] = data["admin.next.key"]
-        await (await stage.operator()).round(votes=True)
-        assert {name: key.seed for name, key in stage.stored().items()} == {"admin.key": new.seed}
+        await cluster.round(votes=True)
+        assert {name: key.seed for name, key in cluster.stored().items()} == {"admin.key": new.seed}
 
 
 @pytest.mark.thorough
 async def test_an_operator_with_an_old_snapshot_cannot_overwrite_the_next_key() -> None:
-    async with staged() as stage:
-        stage.ask("1")
-        late = await stage.operator()
-        await stage.order()
-        ordered = stage.stored()["admin.next.key"].seed
+    async with running_cluster() as cluster:
+        cluster.ask("1")
+        late = await cluster.operator()
+        await cluster.order()
+        ordered = cluster.stored()["admin.next.key"].seed
         with pytest.raises(ApiError, match="has been modified"):
             await late.round(votes=True)
-        assert stage.stored()["admin.next.key"].seed == ordered
+        assert cluster.stored()["admin.next.key"].seed == ordered

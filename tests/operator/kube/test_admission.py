@@ -102,15 +102,20 @@ def test_every_kind_of_pod_gets_its_template_and_keeps_our_container_first() -> 
     )
     for body, name in zip(all_pods(owner), ("replica", "gateway", "backup", "backup"), strict=True):
         ours, theirs = body["spec"]["containers"]
-        assert (ours["name"], ours["image"], theirs) == (name, "dwcp:1", sidecar("mesh:1"))
-        assert [v["value"] for v in ours["env"] if v["name"] == "TMPDIR"] == ["/mnt"]
+        assert ours["name"] == name
+        assert ours["image"] == "dwcp:1"
+        assert theirs == sidecar("mesh:1")
+        assert [variable["value"] for variable in ours["env"] if variable["name"] == "TMPDIR"] == [
+            "/mnt"
+        ]
         assert body["metadata"]["labels"]["team"] == name
         assert body["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"] == name
         security = body["spec"]["securityContext"]
         assert (security["runAsUser"], security["runAsNonRoot"]) == (1234, True)
         assert body["spec"]["serviceAccountName"] == "demo-member"
     reader = backup.reader_pod(owner, "demo-0-ffffffff", SETTINGS)["spec"]
-    assert (len(reader["containers"]), reader["securityContext"]["runAsUser"]) == (2, 1234)
+    assert len(reader["containers"]) == 2
+    assert reader["securityContext"]["runAsUser"] == 1234
 
 
 def test_odd_values_that_the_api_server_accepts_are_merged() -> None:
@@ -129,8 +134,11 @@ async def test_claims_follow_the_labels_of_the_spec_and_keep_those_of_others() -
         loop = reconciler(api, http)
         place = ("persistentvolumeclaims", "shop", "demo-0-01234567")
         await rounds(loop, 2)
-        assert not [w for w in server.writes if w.startswith("PATCH") and "claims" in w]
+        assert not [
+            write for write in server.writes if write.startswith("PATCH") and "claims" in write
+        ]
         assert server.objects[place]["metadata"]["annotations"]["note"] == "c d"
+
         server.objects[place]["metadata"]["labels"]["backup"] = "daily"
         raw["spec"]["storage"] = {"labels": {"team": "z"}}
         await rounds(loop, 1)
@@ -150,13 +158,20 @@ async def test_templates_that_break_a_member_or_reach_a_key_are_refused_with_a_r
             refusals = await PodPolicy(
                 api, SETTINGS, subject(podTemplate={"spec": spec})
             ).refusals()
-            assert [r for r in refusals if r.startswith("spec.podTemplate") and reason in r], spec
+            assert [
+                refusal
+                for refusal in refusals
+                if refusal.startswith("spec.podTemplate") and reason in refusal
+            ], spec
+
         copied = subject(podTemplate={"metadata": {"labels": {RESTORED_LABEL: "x"}}})
         assert RESTORED_LABEL in "".join(await PodPolicy(api, SETTINGS, copied).refusals())
+
         fine = {**with_claim("logs"), "serviceAccountName": "mesh", "hostPID": False}
         fine["volumes"] += [TOKEN, {"name": "s", "secret": {"secretName": "api-clients"}}]
         admission = PodPolicy(api, SETTINGS, subject(podTemplate={"spec": fine}))
         assert await admission.refusals() == ()
+
         server.away = True
         with pytest.raises(ApiError):
             await admission.member()
@@ -232,8 +247,8 @@ def fields_of(node: Object, path: str = "") -> Iterator[tuple[str, Object]]:
 def test_no_field_of_a_resource_can_name_the_operators_secrets() -> None:
     specs = (schema["properties"]["spec"] for schema in (crds.schema(), crds.backup_schema()))
     fields = [field for spec in specs for field in fields_of(spec)]
-    naming = [(p, node) for p, node in fields if node.get("type") == "string"]
-    naming = [(p, node) for p, node in naming if re.search(r"(?i)secret\w*(\.name)?$", p)]
+    naming = [(path, node) for path, node in fields if node.get("type") == "string"]
+    naming = [(path, node) for path, node in naming if re.search(r"(?i)secret\w*(\.name)?$", path)]
     assert len(naming) > 30
     for path, node in naming:
         assert rules.OWN_SECRET_PATTERN in str(node.get("x-kubernetes-validations")), path

@@ -61,14 +61,14 @@ def backup(**spec: Any) -> dict[str, Any]:
     }
 
 
-def loop(api: Any, metrics: OperatorMetrics | None = None) -> BackupReconciler:
+def new_reconciler(api: Any, metrics: OperatorMetrics | None = None) -> BackupReconciler:
     writer = Writer(api, lambda: None)
     return BackupReconciler(
         writer, KubeSettings(PodSettings("dwcp:1")), metrics or OperatorMetrics(), "shop", "nightly"
     )
 
 
-def begun(server: ApiServer) -> None:
+def put_cluster(server: ApiServer) -> None:
     """A cluster with its keys and its genesis published."""
     cluster = {**resource(), "status": {"genesisHash": GENESIS}}
     server.put("dwcpclusters", cluster)
@@ -86,7 +86,12 @@ def status(server: ApiServer) -> dict[str, Any]:
     return written
 
 
-def end(server: ApiServer, phase: str, message: str) -> None:
+def condition_of(server: ApiServer, kind: str) -> dict[str, Any]:
+    by_type = {condition["type"]: condition for condition in status(server)["conditions"]}
+    return by_type[kind]
+
+
+def end_attempt(server: ApiServer, phase: str, message: str) -> None:
     """Make the attempt's container exit, while a sidecar keeps the Pod running."""
     (name,) = server.names("pods")
     pod = server.objects["pods", "shop", name]
@@ -103,7 +108,7 @@ async def test_a_bucket_without_a_secret_needs_an_account_whose_owner_agrees(
     account: str | None, advice: str | None
 ) -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         for name, labels in (("root", {}), ("lent", {"dwcp.dev/allow-pod-templates": "true"})):
             metadata = {"name": name, "namespace": "shop", "labels": labels}
             server.put("serviceaccounts", {"metadata": metadata})
@@ -112,10 +117,10 @@ async def test_a_bucket_without_a_secret_needs_an_account_whose_owner_agrees(
             cluster["spec"]["jobPodTemplate"] = {"spec": {"serviceAccountName": account}}
         bucket = {"url": "az://backups", "storageAccount": "shop"}
         server.put("dwcpbackups", backup(claim=None, bucket=bucket))
-        await loop(api).round()
+        await new_reconciler(api).round()
         if advice is not None:
             assert not server.names("pods")
-            assert advice in status(server)["conditions"][0]["message"]
+            assert advice in condition_of(server, "Complete")["message"]
             return
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]
@@ -125,76 +130,81 @@ async def test_a_bucket_without_a_secret_needs_an_account_whose_owner_agrees(
 
 async def test_the_status_is_renewed_until_no_attempt_is_planned() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup())
-        work = loop(api)
+        reconciler = new_reconciler(api)
         for _ in range(2):
-            await work.round()
+            await reconciler.round()
         for age_s, is_renewed in ((5, False), (40, True)):
             stored = now(-age_s)
             status(server)["lastSeen"] = stored
-            await work.round()
+            await reconciler.round()
             assert (status(server)["lastSeen"] != stored) == is_renewed
-        end(server, "Succeeded", json.dumps(TAKEN))
+
+        end_attempt(server, "Succeeded", json.dumps(TAKEN))
         for _ in range(2):
-            await work.round()
+            await reconciler.round()
         assert "lastSeen" not in status(server)
 
 
 async def test_a_single_backup_is_taken_once_and_shown_in_the_status() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup())
-        work = loop(api)
-        await work.round()
+        reconciler = new_reconciler(api)
+        await reconciler.round()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]
         assert "dwcp.dev/cluster" not in pod["metadata"]["labels"]  # it is not a member
-        mounted = {v.get("secret", {}).get("secretName") for v in pod["spec"]["volumes"]}
+        mounted = {volume.get("secret", {}).get("secretName") for volume in pod["spec"]["volumes"]}
         assert mounted == {None, "demo-client", name}  # and never the admin's key
         shown = build.data_of(server.objects["secrets", "shop", name])["permit"]
         permit = msgspec.msgpack.decode(shown, type=Permit)
         assert 0 < permit.expires_ms / 1000 - time.time() <= 900
-        await work.round()
+        await reconciler.round()
         assert server.names("pods") == {name}
-        end(server, "Succeeded", json.dumps(TAKEN))
-        await work.round()
+
+        end_attempt(server, "Succeeded", json.dumps(TAKEN))
+        await reconciler.round()
         assert not server.names("pods")
         assert name not in server.names("secrets")
         last = status(server)["last"]
         assert (last["file"], last["revision"]) == ("demo-1.dwcpbackup", 3)
-        condition = status(server)["conditions"][0]
+        condition = condition_of(server, "Complete")
         assert (condition["status"], condition["reason"]) == ("True", "Taken")
-        await work.round()  # removes lastSeen
+
+        await reconciler.round()  # removes lastSeen
         writes = len(server.writes)
         for _ in range(3):
-            await work.round()
+            await reconciler.round()
         assert len(server.writes) == writes
 
 
 async def test_a_failure_is_shown_and_an_edit_ends_the_wait() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup())
-        work = loop(api)
-        await work.round()
-        end(server, "Failed", json.dumps({"error": "set spec.fromVolume.until to 7"}))
-        await work.round()
-        assert status(server)["conditions"][0]["message"] == "set spec.fromVolume.until to 7"
+        reconciler = new_reconciler(api)
+        await reconciler.round()
+        end_attempt(server, "Failed", json.dumps({"error": "set spec.fromVolume.until to 7"}))
+        await reconciler.round()
+        assert condition_of(server, "Complete")["message"] == "set spec.fromVolume.until to 7"
+
         status(server)["failures"] = 9
-        await work.round()
+        await reconciler.round()
         assert not server.names("pods")
+
         server.objects["dwcpbackups", "shop", "nightly"]["metadata"]["generation"] += 1
-        await work.round()
-        end(server, "Failed", "")
-        await work.round()
-        await work.round()
+        await reconciler.round()
+        end_attempt(server, "Failed", "")
+        await reconciler.round()
+        await reconciler.round()
         assert not server.names("pods"), "an edit starts only one attempt"
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("phase", "message", "why"),
+    ("phase", "message", "expected"),
     [
         ("Failed", json.dumps({"error": "no member answers"}), "no member answers"),
         ("Failed", "Traceback", "Traceback"),
@@ -202,61 +212,68 @@ async def test_a_failure_is_shown_and_an_edit_ends_the_wait() -> None:
         ("Failed", "[]", "gave no reason"),
     ],
 )
-async def test_a_failed_attempt_is_reported_and_retried(phase: str, message: str, why: str) -> None:
+async def test_a_failed_attempt_is_reported_and_retried(
+    phase: str, message: str, expected: str
+) -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup(schedule=RARELY))
-        work, began_s = loop(api), int(time.time())  # the status has whole seconds
-        await work.round()
-        end(server, phase, message)
-        await work.round()
-        condition = status(server)["conditions"][0]
+        reconciler = new_reconciler(api)
+        began_s = int(time.time())  # the status has whole seconds
+        await reconciler.round()
+        end_attempt(server, phase, message)
+        await reconciler.round()
+        condition = condition_of(server, "Complete")
         assert condition["reason"] == "Failed"
-        assert why in condition["message"]
+        assert expected in condition["message"]
         assert status(server)["failures"] == 1
-        delay_s = await work.round()
+        delay_s = await reconciler.round()
         assert delay_s is not None
         assert began_s + 10 - time.time() <= delay_s <= 10
+
         status(server)["triedAt"] = "2026-01-01T00:00:00Z"
-        await work.round()
+        await reconciler.round()
         assert len(server.names("pods")) == 1
 
 
 async def test_a_backup_reports_a_missing_cluster_or_key_and_starts_no_pod() -> None:
     async with serving() as (server, api):
         server.put("dwcpbackups", backup())
-        work = loop(api)
-        await work.round()
-        assert "there is no DWCPCluster demo" in status(server)["conditions"][0]["message"]
+        reconciler = new_reconciler(api)
+        await reconciler.round()
+        assert "there is no DWCPCluster demo" in condition_of(server, "Complete")["message"]
+
         server.put("dwcpclusters", resource())
-        await work.round()
-        assert "has not begun yet" in status(server)["conditions"][0]["message"]
-        begun(server)
+        await reconciler.round()
+        assert "has not begun yet" in condition_of(server, "Complete")["message"]
+
+        put_cluster(server)
         damaged = build.named(
             subject(), SecretId("admin"), {"admin.key": ADMIN.seed.hex().encode()}
         )
         damaged["data"] = {"admin.key": "eHg="}
         server.put("secrets", damaged)
-        await work.round()
-        assert "holds no key" in status(server)["conditions"][0]["message"]
+        await reconciler.round()
+        assert "holds no key" in condition_of(server, "Complete")["message"]
         assert not server.names("pods")
 
 
 async def test_a_first_attempt_says_what_it_waits_for_now() -> None:
     async with serving() as (server, api):
         server.put("dwcpbackups", backup())
-        work = loop(api)
-        await work.round()
-        begun(server)
-        await work.round()
-        await work.round()
-        assert status(server)["conditions"][0]["reason"] == "Running", "the cluster exists now"
+        reconciler = new_reconciler(api)
+        await reconciler.round()
+        put_cluster(server)
+        await reconciler.round()
+        await reconciler.round()
+        assert condition_of(server, "Complete")["reason"] == "Running", "the cluster exists now"
+
         (name,) = server.names("pods")
         no_room = {"type": "PodScheduled", "status": "False", "message": "Insufficient cpu"}
         pod = server.objects["pods", "shop", name]
         pod["status"] = {"phase": "Pending", "conditions": [no_room]}
-        await work.round()
-        complete = status(server)["conditions"][0]
+        await reconciler.round()
+        complete = condition_of(server, "Complete")
         assert complete["status"] == "Unknown", "an autoscaler may still add a node"
         assert "Insufficient cpu" in complete["message"]
 
@@ -264,64 +281,68 @@ async def test_a_first_attempt_says_what_it_waits_for_now() -> None:
 async def test_a_wrong_schedule_starts_nothing_until_it_is_corrected() -> None:
     metrics = OperatorMetrics()
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup(schedule="0 25 * * *"))
-        work = loop(api, metrics)
-        await work.round()
+        reconciler = new_reconciler(api, metrics)
+        await reconciler.round()
         _, ready, stalled = status(server)["conditions"]
-        assert (ready["reason"], stalled["status"]) == ("InvalidSchedule", "True")
+        assert ready["reason"] == "InvalidSchedule"
+        assert stalled["status"] == "True"
         assert not server.names("pods")
         (deadline,) = metrics.backup_deadline.collect()
         assert deadline.samples[0].value < time.time()
+
         server.objects["dwcpbackups", "shop", "nightly"]["spec"]["schedule"] = "* 2 * * *"
-        await work.round()
-        await work.round()
-        assert status(server)["conditions"][1]["reason"] == "Running"
+        await reconciler.round()
+        await reconciler.round()
+        assert condition_of(server, "Ready")["reason"] == "Running"
         (name,) = server.names("pods")
-        words = server.objects["pods", "shop", name]["spec"]["containers"][0]["args"]
-        assert "--incremental 59" in " ".join(words), "60 full backups would push out all others"
+        arguments = server.objects["pods", "shop", name]["spec"]["containers"][0]["args"]
+        assert "--incremental 59" in " ".join(arguments), (
+            "60 full backups would push out all others"
+        )
 
 
 async def test_the_status_tells_the_newest_backup_from_the_newest_tested_one() -> None:
     untested = {**TAKEN, "file": "demo-1.0002.dwcpbackup", "testedUpTo": "demo-1.dwcpbackup"}
     del untested["revision"]
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup(schedule=RARELY))
-        work = loop(api)
+        reconciler = new_reconciler(api)
         for outcome in (TAKEN, untested):
-            await work.round()
-            end(server, "Succeeded", json.dumps(outcome))
-            await work.round()
+            await reconciler.round()
+            end_attempt(server, "Succeeded", json.dumps(outcome))
+            await reconciler.round()
             del status(server)["triedAt"]
         assert status(server)["last"]["file"] == untested["file"]
         assert status(server)["tested"]["file"] == untested["testedUpTo"]
-        assert "no trial restore yet" in status(server)["conditions"][0]["message"]
+        assert "no trial restore yet" in condition_of(server, "Complete")["message"]
 
 
 async def test_a_suspended_backup_is_not_taken() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup(suspend=True))
-        await loop(api).round()
+        await new_reconciler(api).round()
         assert not server.names("pods")
         assert status(server)["observedGeneration"] == 1
 
 
 async def test_a_backup_pod_that_never_starts_fails_the_attempt() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup())
-        work = loop(api)
-        await work.round()
+        reconciler = new_reconciler(api)
+        await reconciler.round()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]
         assert pod["metadata"]["creationTimestamp"] <= now()
         pod["metadata"]["creationTimestamp"] = "2026-01-01T00:00:00Z"
         unbound = {"type": "PodScheduled", "status": "False", "message": "claim not found"}
         pod["status"] = {"phase": "Pending", "conditions": [unbound]}
-        await work.round()
-        assert "claim not found" in status(server)["conditions"][0]["message"]
+        await reconciler.round()
+        assert "claim not found" in condition_of(server, "Complete")["message"]
         assert not server.names("pods")
 
 
@@ -337,19 +358,20 @@ async def test_an_attempt_shows_its_progress_until_it_stalls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup())
-        work = loop(api)
-        await work.round()
+        reconciler = new_reconciler(api)
+        await reconciler.round()
         (name,) = server.names("pods")
         server.objects["pods", "shop", name]["status"] = {"phase": "Running", "podIP": "127.0.0.1"}
         with published(ignore_progress) as report:
             report(Progress("storing the backup", 2**30, 2**31))
-            await work.round()
+            await reconciler.round()
         assert status(server)["progress"] == "storing the backup: 1.0 of 2.0 GiB"
+
         monkeypatch.setattr(job_progress, "DEADLINE_S", 0)
-        await work.round()
-        assert "made no progress" in status(server)["conditions"][0]["message"]
+        await reconciler.round()
+        assert "made no progress" in condition_of(server, "Complete")["message"]
         assert "progress" not in status(server)
         assert not server.names("pods")
 
@@ -367,11 +389,11 @@ async def test_each_advance_postpones_the_deadline_even_in_a_second_pass() -> No
 
 async def test_a_pod_that_reports_no_progress_gets_a_day() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.objects["dwcpclusters", "shop", "demo"]["spec"] = {"storage": {"size": "32Gi"}}
         server.put("dwcpbackups", backup())
-        work = loop(api)
-        await work.round()
+        reconciler = new_reconciler(api)
+        await reconciler.round()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]
         assert pod["spec"]["activeDeadlineSeconds"] == 24 * 3600
@@ -380,7 +402,7 @@ async def test_a_pod_that_reports_no_progress_gets_a_day() -> None:
         for minutes, left in ((1435, {name}), (1445, set())):
             began = datetime.now(UTC) - timedelta(minutes=minutes)
             pod["metadata"]["creationTimestamp"] = began.isoformat()
-            await work.round()
+            await reconciler.round()
             assert server.names("pods") == left
 
 
@@ -388,83 +410,95 @@ async def test_only_a_good_backup_moves_the_deadline_of_the_alert() -> None:
     metrics = OperatorMetrics()
 
     async def deadlines() -> list[float]:
-        await work.round()
-        await work.round()
-        return [s.value for family in metrics.backup_deadline.collect() for s in family.samples]
+        await reconciler.round()
+        await reconciler.round()
+        return [
+            sample.value
+            for family in metrics.backup_deadline.collect()
+            for sample in family.samples
+        ]
 
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup(schedule=RARELY))
-        work = loop(api, metrics)
+        reconciler = new_reconciler(api, metrics)
         first_s = datetime(1970, 7, 1, 12, 10, tzinfo=UTC).timestamp()
         assert await deadlines() == [first_s]
-        end(server, "Failed", "")
+        end_attempt(server, "Failed", "")
         assert await deadlines() == [first_s]
+
         status(server)["triedAt"] = "2026-01-01T00:00:00Z"
-        await work.round()
+        await reconciler.round()
         outcome = {**TAKEN, "file": "s3://backups/demo/demo-1.dwcpbackup", "warning": "a gap"}
-        end(server, "Succeeded", json.dumps(outcome))
+        end_attempt(server, "Succeeded", json.dumps(outcome))
         due_s = Schedule(RARELY, "UTC").next_s(time.time())
         assert await deadlines() == [due_s + 12 * 3600 + 600]
         assert status(server)["last"]["file"] == "demo-1.dwcpbackup"
-        assert status(server)["conditions"][0]["reason"] == "TakenWithWarning"
+        assert condition_of(server, "Complete")["reason"] == "TakenWithWarning"
+
         del server.objects["dwcpbackups", "shop", "nightly"]
         assert await deadlines() == []
 
 
 async def test_a_backup_from_a_volume_mounts_only_that_members_claim_read_only() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         del server.objects["secrets", "shop", subject().admin_secret]  # no member is asked
         source = {"member": "demo-2", "until": 0}
         server.put("dwcpbackups", backup(fromVolume=source, incremental=5))
         claim = storage.claim(subject(), "demo-2", "ReadWriteOnce")
         claim["metadata"]["labels"]["dwcp.dev/cluster"] = "other"
         server.put("persistentvolumeclaims", claim)
-        await loop(api).round()
-        assert "has no volume of demo-2" in status(server)["conditions"][0]["message"]
+        await new_reconciler(api).round()
+        assert "has no volume of demo-2" in condition_of(server, "Complete")["message"]
+
         server.put("persistentvolumeclaims", storage.claim(subject(), "demo-2", "ReadWriteOnce"))
         server.put("pods", {"metadata": {"name": "demo-2", "namespace": "shop"}})
-        await loop(api).round()
-        assert "demo-2 still uses its volume" in status(server)["conditions"][0]["message"]
+        await new_reconciler(api).round()
+        assert "demo-2 still uses its volume" in condition_of(server, "Complete")["message"]
+
         del server.objects["pods", "shop", "demo-2"]
-        await loop(api).round()
+        await new_reconciler(api).round()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]["spec"]
-        claims = [v.get("persistentVolumeClaim") for v in pod["volumes"]]
+        claims = [volume.get("persistentVolumeClaim") for volume in pod["volumes"]]
         assert {"claimName": subject().claim("demo-2")} in claims
         mount = {"name": "member", "mountPath": "/members/demo-2", "readOnly": True}
         assert mount in pod["containers"][0]["volumeMounts"]
-        words = " ".join(pod["containers"][0]["args"])
-        assert "--volumes /members/demo-2 --until 0" in words
-        assert "--incremental 0" in words
+        arguments = " ".join(pod["containers"][0]["args"])
+        assert "--volumes /members/demo-2 --until 0" in arguments
+        assert "--incremental 0" in arguments
 
 
 async def test_a_former_volume_is_read_only_if_a_recovery_of_this_cluster_has_kept_it() -> None:
     async def message() -> str:
-        await loop(api).round()
-        return status(server)["conditions"][0]["message"]
+        await new_reconciler(api).round()
+        return condition_of(server, "Complete")["message"]
 
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         former = replace(subject(), adopted_id="f" * 32)
         source = {"member": "demo-2", "clusterId": former.cluster_id}
         server.put("dwcpbackups", backup(fromVolume=source))
         claim = storage.claim(former, "demo-2", "ReadWriteOnce")
         server.put("persistentvolumeclaims", claim)
         assert "no recovery of demo has kept" in await message()
+
         kept = merged(claim, storage.replaced_patch(claim))
         foreign = merged(kept, {"metadata": {"labels": {"dwcp.dev/cluster": "other"}}})
         server.put("persistentvolumeclaims", foreign)
         assert "no recovery of demo has kept" in await message()
+
         server.put("persistentvolumeclaims", kept)
         assert "demo-ffffffff-genesis is missing" in await message()
+
         server.put("configmaps", {"metadata": former.kept_metadata(former.genesis_map)})
         reader = subject().reader("demo-2-ffffffff")
         server.put("pods", {"metadata": {"name": reader, "namespace": "shop"}})
         assert f"delete the Pod {reader}" in await message()
+
         del server.objects["pods", "shop", reader]
-        await loop(api).round()
+        await new_reconciler(api).round()
         (name,) = server.names("pods")
         volumes = json.dumps(server.objects["pods", "shop", name]["spec"]["volumes"])
         assert "demo-2-ffffffff" in volumes
@@ -473,54 +507,56 @@ async def test_a_former_volume_is_read_only_if_a_recovery_of_this_cluster_has_ke
 
 async def test_backups_are_not_written_to_a_members_volume_whatever_its_name() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup())
         claim = server.objects["persistentvolumeclaims", "shop", "backups"]
         claim["metadata"]["labels"] = subject().labels("demo-0")
-        await loop(api).round()
-        assert "a member's volume" in status(server)["conditions"][0]["message"]
+        await new_reconciler(api).round()
+        assert "a member's volume" in condition_of(server, "Complete")["message"]
         assert not server.names("pods")
 
 
 async def test_a_pod_that_cannot_be_created_leaves_no_permit_behind() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup())
         before = server.names("secrets")
         server.fail = lambda method, path: method == "POST" and path.endswith("/pods")
         with pytest.raises(ApiError):
-            await loop(api).round()
+            await new_reconciler(api).round()
         assert server.names("secrets") == before
 
 
 async def test_a_pod_that_the_quota_refuses_is_reported_with_the_field_to_set() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup())
         server.invalid = lambda pod: f"{pod['metadata']['name']}: must specify limits.cpu"
-        await loop(api).round()
-        message = status(server)["conditions"][0]["message"]
+        await new_reconciler(api).round()
+        message = condition_of(server, "Complete")["message"]
         assert "nightly-*: must specify limits.cpu" in message, "the same for each attempt"
         assert message.endswith("spec.resources")
 
 
 async def test_ready_and_stalled_follow_the_attempts_and_the_secrets() -> None:
     async def verdict() -> tuple[str, str, str]:
-        await work.round()
+        await reconciler.round()
         _, ready, stalled = status(server)["conditions"]
         return ready["status"], ready["reason"], stalled["status"]
 
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup(schedule=RARELY, keySecretName="key"))
-        work = loop(api)
-        await work.round()
+        reconciler = new_reconciler(api)
+        await reconciler.round()
         assert await verdict() == ("False", "Running", "False")
+
         (name,) = server.names("pods")
         waits = {"name": "backup", "state": {"waiting": {"reason": "ErrImagePull"}}}
         server.objects["pods", "shop", name]["status"] = {"containerStatuses": [waits]}
         assert await verdict() == ("False", "ImageUnavailable", "False")
-        end(server, "Succeeded", json.dumps(TAKEN))
+
+        end_attempt(server, "Succeeded", json.dumps(TAKEN))
         assert await verdict() == ("True", "Taken", "False")
         assert await verdict() == ("False", "SecretMissing", "True")
         server.put("secrets", build.certificate(subject(), "key", {"backup.key": b"x"}))
@@ -530,41 +566,49 @@ async def test_ready_and_stalled_follow_the_attempts_and_the_secrets() -> None:
 @pytest.mark.parametrize("is_owned", [False, True])
 async def test_a_pod_that_poses_as_an_attempt_gets_no_secret_deleted(*, is_owned: bool) -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup(suspend=True))
         name = subject().admin_secret
         metadata = {"name": name, "namespace": "shop", "labels": {"dwcp.dev/backup": "nightly"}}
         owners = {"ownerReferences": [{"uid": "u1", "controller": is_owned}]}
         server.put("pods", {"metadata": metadata | owners})
-        end(server, "Succeeded", json.dumps(TAKEN))
-        await loop(api).round()
+        end_attempt(server, "Succeeded", json.dumps(TAKEN))
+        await new_reconciler(api).round()
         assert name in server.names("secrets")
         assert server.names("pods") == (set() if is_owned else {name})
 
 
 async def test_a_crash_is_shown_until_a_round_succeeds_and_the_last_result_stays() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup())
-        await loop(api).round()
-        end(server, "Succeeded", json.dumps(TAKEN))
-        await loop(api).round()
-        await loop(api).report_failure("a bug")
-        assert [c["status"] for c in status(server)["conditions"]] == ["True", "False", "True"]
-        await loop(api).round()
-        assert [c["status"] for c in status(server)["conditions"]] == ["True", "True", "False"]
+        await new_reconciler(api).round()
+        end_attempt(server, "Succeeded", json.dumps(TAKEN))
+        await new_reconciler(api).round()
+        await new_reconciler(api).report_failure("a bug")
+        assert [condition["status"] for condition in status(server)["conditions"]] == [
+            "True",
+            "False",
+            "True",
+        ]
+        await new_reconciler(api).round()
+        assert [condition["status"] for condition in status(server)["conditions"]] == [
+            "True",
+            "True",
+            "False",
+        ]
 
 
 async def test_the_permit_of_a_running_attempt_is_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dwcp_operator.kube.backup_reconciler.RENEW_S", 0)
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup())
-        work = loop(api)
+        reconciler = new_reconciler(api)
         with monkeypatch.context() as patch:
             patch.setattr("dwcp_operator.kube.backup_reconciler.PERMIT_MS", 60_000)
-            await work.round()
-        await work.round()
+            await reconciler.round()
+        await reconciler.round()
         (name,) = server.names("pods")
         secret = server.objects["secrets", "shop", name]
         permit = msgspec.msgpack.decode(build.data_of(secret)["permit"], type=Permit)
@@ -576,22 +620,24 @@ async def test_the_permit_of_a_running_attempt_is_renewed(monkeypatch: pytest.Mo
 @pytest.mark.parametrize("kind", ["valid", "expired", "forged", "malformed"])
 async def test_a_restarted_operator_renews_only_a_valid_permit(kind: str) -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup())
-        await loop(api).round()
+        await new_reconciler(api).round()
         (name,) = server.names("pods")
-        old = Permit(int(time.time() + (-60 if kind == "expired" else 60)) * 1000, bytes(64))
-        old = old if kind == "forged" else old.signed(bytes.fromhex(GENESIS), ADMIN)
+        left_s = -60 if kind == "expired" else 60
+        old = Permit(int(time.time() + left_s) * 1000, bytes(64))
+        if kind != "forged":
+            old = old.signed(bytes.fromhex(GENESIS), ADMIN)
         data = b"?" if kind == "malformed" else msgspec.msgpack.encode(old)
         server.objects["secrets", "shop", name]["data"]["permit"] = base64.b64encode(data).decode()
-        await loop(api).round()
+        await new_reconciler(api).round()
         after = build.data_of(server.objects["secrets", "shop", name])["permit"]
         assert (after != data) == (kind == "valid")
 
 
-def archiving(server: ApiServer, **rights: object) -> None:
+def put_archiving_schedule(server: ApiServer, **rights: object) -> None:
     """A schedule that archives as a client with these rights."""
-    begun(server)
+    put_cluster(server)
     clients = [{"name": "default"}, {"name": "archiver", **rights}]
     server.objects["dwcpclusters", "shop", "demo"]["spec"] = {"clients": clients}
     server.put("secrets", build.named(subject(), SecretId("published", "archiver"), {}))
@@ -600,10 +646,10 @@ def archiving(server: ApiServer, **rights: object) -> None:
 
 async def test_the_pod_of_an_archive_gets_only_the_auditors_key() -> None:
     async with serving() as (server, api):
-        archiving(server, audit=True)
+        put_archiving_schedule(server, audit=True)
         del server.objects["secrets", "shop", subject().admin_secret]
         secrets = server.names("secrets")
-        await loop(api).round()
+        await new_reconciler(api).round()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]["spec"]
         mounted = [
@@ -619,9 +665,9 @@ async def test_the_pod_of_an_archive_gets_only_the_auditors_key() -> None:
 )
 async def test_only_a_client_that_may_do_nothing_else_archives(rights: dict[str, object]) -> None:
     async with serving() as (server, api):
-        archiving(server, **{"audit": True, **rights})
-        await loop(api).round()
-        assert "{name: archiver, audit: true}" in status(server)["conditions"][0]["message"]
+        put_archiving_schedule(server, **{"audit": True, **rights})
+        await new_reconciler(api).round()
+        assert "{name: archiver, audit: true}" in condition_of(server, "Complete")["message"]
         assert not server.names("pods")
 
 
@@ -638,17 +684,17 @@ async def test_a_gap_stays_in_the_status_and_only_a_new_one_raises_the_alert() -
 
     async def attempt(phase: str, outcome: object) -> tuple[str, str, float]:
         status(server).pop("triedAt", None)
-        await work.round()
-        end(server, phase, json.dumps(outcome))
-        await work.round()
-        await work.round()
+        await reconciler.round()
+        end_attempt(server, phase, json.dumps(outcome))
+        await reconciler.round()
+        await reconciler.round()
         (family,) = metrics.audit_gap.collect()
         (sample,) = family.samples
-        return status(server)["conditions"][0]["reason"], sample.labels["archive"], sample.value
+        return condition_of(server, "Complete")["reason"], sample.labels["archive"], sample.value
 
     async with serving() as (server, api):
-        archiving(server, audit=True)
-        work = loop(api, metrics)
+        put_archiving_schedule(server, audit=True)
+        reconciler = new_reconciler(api, metrics)
         assert await attempt("Failed", {"error": "no space"}) == ("Failed", "none", 0)
         assert await attempt("Succeeded", archived | {"gaps": 0}) == ("Archived", "a1", 0)
         new_gap = ("ArchivedWithGaps", "a1", pytest.approx(time.time(), abs=60))
@@ -666,61 +712,62 @@ async def test_a_gap_stays_in_the_status_and_only_a_new_one_raises_the_alert() -
 
 async def test_a_pod_on_a_dead_node_stalls_the_backups_and_names_the_way_out() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("dwcpbackups", backup(schedule=RARELY))
-        work = loop(api)
-        await work.round()
+        reconciler = new_reconciler(api)
+        await reconciler.round()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]
         pod["spec"]["nodeName"] = "dead"
-        await work.round()
+        await reconciler.round()
         for deleted_at, is_stalled in ((now(), "False"), ("2000-01-01T00:00:00Z", "True")):
             pod["metadata"]["deletionTimestamp"] = deleted_at
-            await work.round()
-            assert status(server)["conditions"][2]["status"] == is_stalled
-        assert "kubectl taint node dead" in status(server)["conditions"][2]["message"]
+            await reconciler.round()
+            assert condition_of(server, "Stalled")["status"] == is_stalled
+        assert "kubectl taint node dead" in condition_of(server, "Stalled")["message"]
         assert server.names("pods") == {name}
         assert name not in server.names("secrets"), "each eviction would leave a permit behind"
 
         del server.objects["pods", "shop", name]
-        await work.round()
-        await work.round()
+        await reconciler.round()
+        await reconciler.round()
         assert server.names("pods")
-        assert status(server)["conditions"][2]["status"] == "False"
+        assert condition_of(server, "Stalled")["status"] == "False"
 
 
 async def test_a_pod_whose_two_volumes_fit_no_node_is_not_called_running() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         server.put("persistentvolumeclaims", storage.claim(subject(), "demo-2", "ReadWriteOnce"))
         server.put("dwcpbackups", backup(fromVolume={"member": "demo-2"}))
-        work = loop(api)
-        await work.round()
-        await work.round()
+        reconciler = new_reconciler(api)
+        await reconciler.round()
+        await reconciler.round()
         (name,) = server.names("pods")
         refusal = {"type": "PodScheduled", "status": "False", "message": "affinity conflict"}
         server.objects["pods", "shop", name]["status"] = {
             "phase": "Pending",
             "conditions": [refusal],
         }
-        await work.round()
-        complete = status(server)["conditions"][0]
+        await reconciler.round()
+        complete = condition_of(server, "Complete")
         assert complete["status"] == "Unknown"
         assert "spec.claim is in another zone" in complete["message"]
 
 
 async def test_a_schedule_waits_while_the_history_went_back() -> None:
     async with serving() as (server, api):
-        begun(server)
+        put_cluster(server)
         cluster_status = server.objects["dwcpclusters", "shop", "demo"]["status"]
         cluster_status["conditions"] = [{"type": "Consistent", "reason": "HistoryWentBack"}]
         server.put("dwcpbackups", backup(schedule=RARELY))
-        work = loop(api)
-        await work.round()
+        reconciler = new_reconciler(api)
+        await reconciler.round()
         assert not server.names("pods")
         _, ready, stalled = status(server)["conditions"]
         assert ready["reason"] == "HistoryWentBack"
         assert stalled["status"] == "True"
+
         del cluster_status["conditions"]
-        await work.round()
+        await reconciler.round()
         assert server.names("pods")

@@ -80,7 +80,11 @@ async def test_a_pod_waits_for_its_volume_and_then_the_status_says_why_there_is_
         server.put("dwcpclusters", resource(storage={"storageClassName": "fast"}))
         loop = reconciler(api, http)
         await rounds(loop, 2)
-        claims = [v for k, v in server.objects.items() if k[0] == "persistentvolumeclaims"]
+        claims = [
+            body
+            for (kind, _, _), body in server.objects.items()
+            if kind == "persistentvolumeclaims"
+        ]
         for claim in claims:
             claim["status"] = {"phase": "Pending"}
             claim["metadata"]["annotations"] |= {"volume.kubernetes.io/storage-provisioner": "x"}

@@ -27,10 +27,16 @@ async def test_the_status_warns_before_a_users_certificate_expires(tmp_path: Pat
                 name: (tmp_path / name).read_bytes() for name in ("ca.crt", "tls.crt", "tls.key")
             }
             server.put("secrets", secrets.certificate(subject(), "mine", data))
+
             status = await reconciler.current_status()
             assert status is not None
-            assert [one.file for one in status.certificates] == ["ca.crt", "tls.crt"]
-            (degraded,) = (one for one in status.conditions if one.type == "Degraded")
+            assert [certificate.file for certificate in status.certificates] == [
+                "ca.crt",
+                "tls.crt",
+            ]
+            (degraded,) = (
+                condition for condition in status.conditions if condition.type == "Degraded"
+            )
             assert (degraded.status == "True") == (reason is not None)
             if reason is not None:
                 assert degraded.reason == f"Certificate{reason}"

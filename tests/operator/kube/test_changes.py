@@ -37,10 +37,10 @@ def events(server: ApiServer) -> list[str]:
     return [body["reason"] for (kind, _, _), body in server.objects.items() if kind == "events"]
 
 
-def changes(server: ApiServer, mark: int) -> list[str]:
+def changes(server: ApiServer, write_count: int) -> list[str]:
     """The writes since `mark`, except for statuses and Events."""
-    later = server.writes[mark:]
-    return [w for w in later if "/events" not in w and not w.endswith("/status")]
+    later = server.writes[write_count:]
+    return [write for write in later if "/events" not in write and not write.endswith("/status")]
 
 
 # --- images ----------------------------------------------------------------------------------
@@ -55,7 +55,7 @@ async def test_before_the_genesis_pods_with_a_wrong_image_are_evicted() -> None:
         change(server, image="dwcp:right")
         await rounds(loop, 3)
         assert images(server) == ["dwcp:right"] * 4
-        assert len([w for w in server.writes if w.endswith("/eviction")]) == 4
+        assert len([write for write in server.writes if write.endswith("/eviction")]) == 4
         assert "MemberRolled" in events(server)
 
 
@@ -69,9 +69,9 @@ async def test_no_member_is_evicted_if_its_new_pod_fails_the_dry_run() -> None:
             "no such priority class" if "priorityClassName" in body.get("spec", {}) else ""
         )
         change(server, image="dwcp:1", podTemplate={"spec": {"priorityClassName": "none"}})
-        mark = len(server.writes)
+        write_count = len(server.writes)
         await rounds(loop, 8)
-        assert changes(server, mark) == []
+        assert changes(server, write_count) == []
         assert images(server) == ["dwcp:1"] * 4
         degraded = condition(server, "Degraded")
         assert degraded["reason"] == "ActionFailed"
@@ -120,10 +120,10 @@ async def test_another_image_of_the_operator_restarts_no_member() -> None:
         change(server)
         await rounds(reconciler(api, http), 4)
         newer = reconciler(api, http, image="dwcp:2")
-        mark = len(server.writes)
+        write_count = len(server.writes)
         await rounds(newer, 4)
         assert images(server) == ["dwcp:1"] * 4
-        assert not [w for w in server.writes[mark:] if "/pods" in w]
+        assert not [write for write in server.writes[write_count:] if "/pods" in write]
 
 
 # --- pause -----------------------------------------------------------------------------------
@@ -139,9 +139,9 @@ async def test_a_paused_cluster_is_unchanged_and_keeps_its_observed_generation()
         change(server, paused, image="dwcp:2", storage={"size": "2Gi"}, monitoring={"rules": True})
         del server.objects["pods", "shop", "demo-1"]
         del server.objects["services", "shop", "demo"]
-        mark = len(server.writes)
+        write_count = len(server.writes)
         await rounds(loop, 4)
-        assert changes(server, mark) == []
+        assert changes(server, write_count) == []
         assert condition(server, "Progressing")["reason"] == "Paused"
         assert await loop.round() == IDLE_S, "a pause may last for days"
         assert status_of(server)["observedGeneration"] == 1
@@ -182,9 +182,11 @@ async def test_claims_grow_with_the_resource_although_no_member_answers() -> Non
         await rounds(loop, 2)
         assert sizes(server) == {"3Gi"}
         assert status_of(server)["storageSize"] == "3Gi"
-        mark = len(server.writes)
+        write_count = len(server.writes)
         await rounds(loop, 2)
-        assert not [w for w in server.writes[mark:] if "persistentvolumeclaims" in w]
+        assert not [
+            write for write in server.writes[write_count:] if "persistentvolumeclaims" in write
+        ]
 
 
 @pytest.mark.thorough
@@ -232,11 +234,13 @@ async def test_a_volume_that_needs_a_restart_to_grow_gets_exactly_one() -> None:
         loop = reconciler(api, http)
         await rounds(loop, 3)
         assert server.objects["pods", "shop", "demo-1"]["metadata"]["uid"] != uid
-        assert [w for w in server.writes if w.endswith("/eviction")] == [
+        assert [write for write in server.writes if write.endswith("/eviction")] == [
             "POST /api/v1/namespaces/shop/pods/demo-1/eviction"
         ]
         notes = [
-            b.get("note", "") for (kind, _, _), b in server.objects.items() if kind == "events"
+            body.get("note", "")
+            for (kind, _, _), body in server.objects.items()
+            if kind == "events"
         ]
         assert any("VolumeGrown" in note for note in notes)
 
@@ -251,9 +255,9 @@ async def test_a_volume_that_still_grows_is_waited_for() -> None:
         await rounds(loop, 1)
         assert "demo-2" in condition(server, "Progressing")["message"]
         claim_says(server, 2, asked="2Gi", holds="2Gi")
-        mark = len(server.writes)
+        write_count = len(server.writes)
         await rounds(loop, 2)
-        assert changes(server, mark) == []
+        assert changes(server, write_count) == []
 
 
 # --- interruptions -----------------------------------------------------------------------------
@@ -275,7 +279,7 @@ async def test_another_operator_finishes_a_change_that_was_interrupted_at_any_wr
             assert images(server) == ["dwcp:2"] * 4
             assert sizes(server) == {"2Gi"}
             assert "demo-dashboard" in server.names("configmaps")
-            evicted = [w for w in server.writes if w.endswith("/eviction")]
+            evicted = [write for write in server.writes if write.endswith("/eviction")]
             assert len(evicted) == len(set(evicted)) == 4, "nobody is restarted twice"
 
 
@@ -295,9 +299,13 @@ async def test_monitoring_objects_are_created_and_removed_with_the_spec() -> Non
         assert server.names("podmonitors") == {"demo"}
         assert server.names("prometheusrules") == {"demo"}
         assert "demo-dashboard" in server.names("configmaps")
-        mark = len(server.writes)
+        write_count = len(server.writes)
         await rounds(loop, 3)
-        assert not [w for w in server.writes[mark:] if "monitor" in w or "configmaps" in w]
+        assert not [
+            write
+            for write in server.writes[write_count:]
+            if "monitor" in write or "configmaps" in write
+        ]
         change(server)
         await rounds(loop, 2)
         assert server.names("podmonitors") == server.names("prometheusrules") == set()
@@ -310,7 +318,7 @@ async def test_certificates_are_requested_only_if_cert_manager_is_installed() ->
         change(server, tls=tls, gateway={"tls": tls})
         await rounds(reconciler(api, http), 2)
         assert not server.names("certificates")
-        notes = [b["note"] for (kind, _, _), b in server.objects.items() if kind == "events"]
+        notes = [body["note"] for (kind, _, _), body in server.objects.items() if kind == "events"]
         assert any("install cert-manager" in note for note in notes)
         server.apis = {"cert-manager.io/v1"}
         loop = reconciler(api, http)
@@ -385,4 +393,6 @@ async def test_a_new_member_may_take_the_node_of_the_one_that_it_replaces() -> N
         await rounds(reconciler(api, http), 6)
         *_, rule = server.objects["pods", "shop", "demo-4"]["spec"]["topologySpreadConstraints"]
         (ignored,) = rule["labelSelector"]["matchExpressions"]
-        assert (rule["maxSkew"], ignored["operator"], ignored["values"]) == (1, "NotIn", ["demo-1"])
+        assert rule["maxSkew"] == 1
+        assert ignored["operator"] == "NotIn"
+        assert ignored["values"] == ["demo-1"]

@@ -31,7 +31,7 @@ from support.kube.genesis_setup import platform_of, published
 from support.kube.subjects import UID, resource
 
 
-class Stage:
+class ClientsHarness:
     """One cluster's clients, from the resource to their Secrets."""
 
     def __init__(self, server: ApiServer, api: KubeApi, http: aiohttp.ClientSession) -> None:
@@ -82,71 +82,77 @@ class Stage:
 @pytest.mark.thorough
 async def test_a_client_has_its_secret_when_an_epoch_names_its_key() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
-        stage = Stage(server, api, http)
-        await stage.begin()
-        assert stage.clients.pending() == ()
-        kept = f"demo-{UID[:8]}-key-web"
-        await stage.ask_for("app", "batch", "web")
-        assert stage.clients.pending() == ("web",)
-        assert kept in server.names("secrets")
-        assert "demo-client-web" not in server.names("secrets"), "nobody would know it yet"
-        key = stage.key("web")
-        await stage.ask_for("app", "batch", "web")
-        assert stage.key("web") == key
-        with pytest.raises(MemberError, match="no member accepts the order"):
-            await stage.clients.round(votes=True)
-        await stage.clients.round(votes=False)
-        stage.observer.clock_ms = None
-        with pytest.raises(ActionError, match="waits until a quorum"):
-            await stage.clients.round(votes=True)
+        harness = ClientsHarness(server, api, http)
+        await harness.begin()
+        assert harness.clients.pending() == ()
 
-        stage.begin_epoch()
-        await stage.ask_for("app", "batch", "web")
-        assert stage.key_in("demo-client-web") == key
-        await stage.clients.round(votes=True)
+        key_secret = f"demo-{UID[:8]}-key-web"
+        await harness.ask_for("app", "batch", "web")
+        assert harness.clients.pending() == ("web",)
+        assert key_secret in server.names("secrets")
+        assert "demo-client-web" not in server.names("secrets"), "no member knows the key yet"
+
+        key = harness.key("web")
+        await harness.ask_for("app", "batch", "web")
+        assert harness.key("web") == key
+
+        with pytest.raises(MemberError, match="no member accepts the order"):
+            await harness.clients.round(votes=True)
+        await harness.clients.round(votes=False)
+        harness.observer.clock_ms = None
+        with pytest.raises(ActionError, match="waits until a quorum"):
+            await harness.clients.round(votes=True)
+
+        harness.begin_epoch()
+        await harness.ask_for("app", "batch", "web")
+        assert harness.key_in("demo-client-web") == key
+        await harness.clients.round(votes=True)
 
 
 @pytest.mark.thorough
 async def test_new_rights_and_new_keys_are_pending_until_an_epoch_has_them() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
-        stage = Stage(server, api, http)
-        await stage.begin()
+        harness = ClientsHarness(server, api, http)
+        await harness.begin()
         wanted = resource(clients=[*with_all_rights("app"), {"name": "batch"}])
         wanted["metadata"]["annotations"] = {rotation_annotation("app"): "1"}
         server.put("dwcpclusters", wanted)
-        await stage.platform.read()
-        assert stage.clients.pending() == ("app", "batch")
-        await stage.clients.create_keys()
-        assert stage.clients.pending() == ("app", "batch")
-        assert [client.rights for client in stage.clients.status()] == ["do everything"] * 2
-        stage.begin_epoch()
-        assert stage.clients.pending() == ()
-        assert stage.clients.status()[1].rights == "do nothing"
+        await harness.platform.read()
+        assert harness.clients.pending() == ("app", "batch")
+        await harness.clients.create_keys()
+        assert harness.clients.pending() == ("app", "batch")
+        assert [client.rights for client in harness.clients.status()] == ["do everything"] * 2
+
+        harness.begin_epoch()
+        assert harness.clients.pending() == ()
+        assert harness.clients.status()[1].rights == "do nothing"
 
 
 @pytest.mark.thorough
 async def test_records_that_do_not_fit_into_a_secret_are_reported() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
-        stage = Stage(server, api, http)
-        await stage.begin()
-        chain = stage.genesis.chain
+        harness = ClientsHarness(server, api, http)
+        await harness.begin()
+        chain = harness.genesis.chain
         assert chain is not None
         for _ in range(700):
             chain.add(CertifiedRecord(successor(chain.current), 0, ()))
-        await stage.ask_for("app", "batch")
+        await harness.ask_for("app", "batch")
         files = secrets.data_of(server.objects["secrets", "shop", "demo-client-batch"])
-        assert [one.record for one in read_records(files[secrets.EPOCHS])] == [chain.current]
+        assert [certified.record for certified in read_records(files[secrets.EPOCHS])] == [
+            chain.current
+        ]
 
-        seen = situation(Desired("demo", ("demo-0",)), Observed(), ())
-        assert "ManyChanges" not in {one.reason for one in stage.platform.concerns(seen)}
+        state = situation(Desired("demo", ("demo-0",)), Observed(), ())
+        assert "ManyChanges" not in {concern.reason for concern in harness.platform.concerns(state)}
         many = (
             ClientIdentity("other", os.urandom(32), ALL_RIGHTS)
             for _ in range(EPOCHS_WARNING_BYTES // 34)  # a key and its place, compressed
         )
         chain.add(CertifiedRecord(successor(chain.current, clients=tuple(many)), 0, ()))
-        await stage.genesis.publish()
-        await stage.platform.read()
-        assert "ManyChanges" in {one.reason for one in stage.platform.concerns(seen)}
+        await harness.genesis.publish()
+        await harness.platform.read()
+        assert "ManyChanges" in {concern.reason for concern in harness.platform.concerns(state)}
 
         many = (
             ClientIdentity("other", os.urandom(32), ALL_RIGHTS)
@@ -154,56 +160,56 @@ async def test_records_that_do_not_fit_into_a_secret_are_reported() -> None:
         )
         chain.add(CertifiedRecord(successor(chain.current, clients=tuple(many)), 0, ()))
         with pytest.raises(ActionError, match="does not fit into the clients' Secrets"):
-            await stage.clients.round(votes=False)
+            await harness.clients.round(votes=False)
 
 
 @pytest.mark.thorough
 async def test_a_revoked_client_loses_its_secrets_and_its_name_gets_another_key() -> None:
     """Revokes a genesis client, then a client added later."""
     async with serving() as (server, api), aiohttp.ClientSession() as http:
-        stage = Stage(server, api, http)
-        await stage.begin()
-        seen = {stage.key_in("demo-client-batch")}
+        harness = ClientsHarness(server, api, http)
+        await harness.begin()
+        used_keys = {harness.key_in("demo-client-batch")}
         for _ in range(2):
-            await stage.ask_for("app")
-            stage.begin_epoch()
+            await harness.ask_for("app")
+            harness.begin_epoch()
             assert "demo-client-batch" in server.names("secrets")
-            await stage.clients.round(votes=True)
+            await harness.clients.round(votes=True)
             names = server.names("secrets")
             assert not names & {"demo-client-batch", f"demo-{UID[:8]}-key-batch"}
             assert {"demo-client", f"demo-{UID[:8]}-key-app"} <= names
 
-            await stage.ask_for("app", "batch")
-            stage.begin_epoch()
-            await stage.ask_for("app", "batch")
-            assert stage.key_in("demo-client-batch") not in seen
-            seen.add(stage.key_in("demo-client-batch"))
+            await harness.ask_for("app", "batch")
+            harness.begin_epoch()
+            await harness.ask_for("app", "batch")
+            assert harness.key_in("demo-client-batch") not in used_keys
+            used_keys.add(harness.key_in("demo-client-batch"))
 
 
 @pytest.mark.thorough
 async def test_an_annotation_gives_the_first_client_and_any_other_a_new_key_each_time() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
-        stage = Stage(server, api, http)
-        await stage.begin()
+        harness = ClientsHarness(server, api, http)
+        await harness.begin()
         names = {"app": "demo-client", "batch": "demo-client-batch"}
         for name, secret in names.items():
-            other = next(s for s in names.values() if s != secret)
-            seen = {stage.key_in(secret)}
-            kept = stage.key_in(other)
+            other_secret = next(candidate for candidate in names.values() if candidate != secret)
+            used_keys = {harness.key_in(secret)}
+            other_key = harness.key_in(other_secret)
             for value in ("1", "2"):
-                await stage.ask_for("app", "batch", **{name: value})
-                assert stage.key_in(secret) in seen, "its key counts until an epoch begins"
-                key = stage.key(name)
-                await stage.ask_for("app", "batch", **{name: value})
-                assert stage.key(name) == key
-                stage.begin_epoch()
-                await stage.ask_for("app", "batch", **{name: value})
-                assert stage.key_in(secret) == key
-                assert key not in seen
-                seen.add(key)
-            assert stage.key_in(other) == kept
-            await stage.ask_for("app", "batch")
-            assert stage.key_in(secret) in seen, "without the annotation it stays"
+                await harness.ask_for("app", "batch", **{name: value})
+                assert harness.key_in(secret) in used_keys, "its key counts until an epoch begins"
+                key = harness.key(name)
+                await harness.ask_for("app", "batch", **{name: value})
+                assert harness.key(name) == key
+                harness.begin_epoch()
+                await harness.ask_for("app", "batch", **{name: value})
+                assert harness.key_in(secret) == key
+                assert key not in used_keys
+                used_keys.add(key)
+            assert harness.key_in(other_secret) == other_key
+            await harness.ask_for("app", "batch")
+            assert harness.key_in(secret) in used_keys, "without the annotation it stays"
 
 
 async def test_a_key_created_after_the_annotation_is_not_rotated_again() -> None:
@@ -254,6 +260,7 @@ async def test_a_key_that_is_lost_with_the_genesis_is_not_created_again(lost: st
         await published(server, api)
         del server.objects["secrets", "shop", f"demo-{UID[:8]}-{lost}"]
         del server.objects["configmaps", "shop", f"demo-{UID[:8]}-genesis"]
-        await (platform := platform_of(api)).read()
+        platform = platform_of(api)
+        await platform.read()
         with pytest.raises(ActionError, match=f"{lost} of an existing cluster is missing"):
             await Keyring(platform).create_missing()

@@ -16,7 +16,7 @@ from support.kube.genesis_setup import platform_of, published, reconciler
 from support.kube.rounds import rounds
 from support.kube.subjects import resource
 
-ZONES = {"zones": [{"name": z, "nodeSelector": {ZONE_LABEL: z}} for z in "dcba"]}
+ZONES = {"zones": [{"name": zone, "nodeSelector": {ZONE_LABEL: zone}} for zone in "dcba"]}
 
 
 def add_nodes(server: ApiServer) -> None:
@@ -62,7 +62,9 @@ async def test_a_successor_takes_the_free_zone_or_else_any(may_list_nodes: bool)
         await rounds(loop, 2)
         assert PLACE not in pod(server, 4)["metadata"]["annotations"]
         assert "nodeSelector" not in pod(server, 4)["spec"]
-        assert [t["matchExpressions"][0]["values"][0] for t in terms(pod(server, 4))] == [*"dcba"]
+        assert [term["matchExpressions"][0]["values"][0] for term in terms(pod(server, 4))] == [
+            *"dcba"
+        ]
 
 
 @pytest.mark.thorough

@@ -25,13 +25,18 @@ def copier(api: KubeApi, *names: str) -> PullSecret:
 
 
 def store(server: ApiServer, name: str, files: dict[str, Any], namespace: str = "system") -> None:
-    data = {key: base64.b64encode(json.dumps(v).encode()).decode() for key, v in files.items()}
+    data = {
+        key: base64.b64encode(json.dumps(content).encode()).decode()
+        for key, content in files.items()
+    }
     metadata = {"name": name, "namespace": namespace}
     server.put("secrets", {"kind": "Secret", "metadata": metadata, "data": data})
 
 
 def copied(server: ApiServer) -> dict[str, Any]:
-    return {key: json.loads(v) for key, v in secrets.data_of(server.objects[COPY]).items()}
+    return {
+        key: json.loads(content) for key, content in secrets.data_of(server.objects[COPY]).items()
+    }
 
 
 async def test_only_credentials_are_copied_and_the_copy_follows_the_originals() -> None:
@@ -43,15 +48,19 @@ async def test_only_credentials_are_copied_and_the_copy_follows_the_originals() 
         await pull.reconcile(subject())
         assert copied(server) == {".dockerconfigjson": {"auths": {"a": 1, "b": 2}}}
         assert len(server.writes) == 1
+
         store(server, "new", {".dockerconfigjson": {"auths": {"a": 3}}})
         await pull.reconcile(subject())
         assert copied(server)[".dockerconfigjson"]["auths"] == {"a": 3, "b": 2}
+
         del server.objects[COPY]["metadata"]["ownerReferences"]
         await pull.reconcile(subject())
         assert server.objects[COPY]["metadata"]["ownerReferences"] == [subject().owner()]
+
         del server.objects[COPY]
         await pull.reconcile(subject())
         assert COPY in server.objects
+
         await copier(api).reconcile(subject())
         assert COPY not in server.objects
 

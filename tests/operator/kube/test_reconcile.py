@@ -39,7 +39,9 @@ def objects(server: ApiServer) -> set[tuple[str, str]]:
 
 
 def writes(server: ApiServer) -> list[str]:
-    return [w for w in server.writes if "/events" not in w and not w.endswith("/status")]
+    return [
+        write for write in server.writes if "/events" not in write and not write.endswith("/status")
+    ]
 
 
 @pytest.mark.thorough
@@ -50,6 +52,7 @@ async def test_a_new_resource_gets_keys_volumes_and_pods() -> None:
         for _ in range(4):
             assert await loop.round() is not None
             loop.touch()
+
         tag = UID[:8]
         assert server.names("pods") == {f"demo-{i}" for i in range(4)}
         assert server.names("persistentvolumeclaims") == {f"demo-{i}-{tag}" for i in range(4)}
@@ -87,13 +90,14 @@ async def test_a_restarted_operator_touches_no_pod_key_or_volume() -> None:
         first = reconciler(api, http)
         await rounds(first, 4)
         before = objects(server)
-        mark = len(server.writes)
+        write_count = len(server.writes)
+
         second = reconciler(api, http)
         await rounds(second, 3)
         assert objects(server) == before
-        later = [w for w in server.writes[mark:] if "/events" not in w]
+        later = [write for write in server.writes[write_count:] if "/events" not in write]
         kept = ("/pods", "/secrets", "/persistentvolumeclaims", "/configmaps")
-        assert not [w for w in later if any(part in w for part in kept)]
+        assert not [write for write in later if any(part in write for part in kept)]
 
 
 @pytest.mark.slow
@@ -104,13 +108,14 @@ async def test_creation_interrupted_at_any_write_ends_with_the_same_objects_and_
         await rounds(whole, 4)
         wanted = objects(server)
         total = len(writes(server))
+
     for writes_before_death in range(total):
         async with serving() as (server, api), aiohttp.ClientSession() as http:
             put_resource(server)
             doomed = reconciler(api, http, lease_lost_after(writes_before_death))
             with pytest.raises(LeaseLostError):
                 await rounds(doomed, ROUNDS_MAX)
-            keys = {k: v for k, v in server.objects.items() if k[0] == "secrets"}
+            keys = {key: body for key, body in server.objects.items() if key[0] == "secrets"}
             fresh = reconciler(api, http)
             await rounds(fresh, 5)
             assert objects(server) == wanted
@@ -151,10 +156,11 @@ async def test_a_terminating_pod_is_replaced_only_after_it_is_gone() -> None:
         await rounds(loop, 3)
         pod = server.objects["pods", "shop", "demo-1"]
         pod["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
-        mark = len(server.writes)
+        write_count = len(server.writes)
         await rounds(loop, 3)
-        assert not [w for w in server.writes[mark:] if "/pods" in w]
+        assert not [write for write in server.writes[write_count:] if "/pods" in write]
         assert condition(server, "Progressing")["reason"] == "BackingOff"
+
         del server.objects["pods", "shop", "demo-1"]
         loop.touch()
         await loop.round()
@@ -188,12 +194,13 @@ async def test_a_foreign_service_is_left_alone_and_reported() -> None:
         assert server.objects["services", "shop", "demo"]["spec"] == {"x": 1}
         assert condition(server, "Degraded")["reason"] == "ActionFailed"
         assert "Service named demo" in condition(server, "Degraded")["message"]
-        assert server.names("pods"), "the rest is made"
+        assert server.names("pods"), "the other objects are still created"
+
         condition(server, "Degraded")["lastTransitionTime"] = "2026-01-01T00:00:00Z"
-        mark = len(server.writes)
+        write_count = len(server.writes)
         await rounds(loop, 3)
         assert condition(server, "Degraded")["lastTransitionTime"] == "2026-01-01T00:00:00Z"
-        assert not [w for w in server.writes[mark:] if w.endswith("/status")]
+        assert not [write for write in server.writes[write_count:] if write.endswith("/status")]
 
 
 @pytest.mark.thorough
@@ -206,12 +213,17 @@ async def test_objects_of_a_deleted_cluster_with_the_same_name_are_not_reused() 
         raw["metadata"]["uid"] = "aaaaaaaa-89ab-4cde-8f01-23456789abcd"
         server.put("dwcpclusters", raw)
         loop.touch()
-        assert await loop.round() is None, "another resource: it begins without our memory"
+        assert await loop.round() is None, "a resource with another UID needs a new reconciler"
+
         new = reconciler(api, http)
         await rounds(new, 2)
-        mark = len(server.writes)
+        write_count = len(server.writes)
         await new.round()
-        assert not [w for w in server.writes[mark:] if w == "POST /api/v1/namespaces/shop/pods"]
+        assert not [
+            write
+            for write in server.writes[write_count:]
+            if write == "POST /api/v1/namespaces/shop/pods"
+        ]
         assert {f"demo-{i}-aaaaaaaa" for i in range(4)} <= server.names("persistentvolumeclaims")
 
 
@@ -221,18 +233,24 @@ async def test_volumes_and_keys_follow_a_changed_reclaim() -> None:
         put_resource(server)
         loop = reconciler(api, http)
         await rounds(loop, 3)
-        kept = [k for k in server.objects if k[0] == "persistentvolumeclaims" or "admin" in k[2]]
-        assert all("ownerReferences" not in server.objects[k]["metadata"] for k in kept)
+        kept = [
+            (kind, namespace, name)
+            for kind, namespace, name in server.objects
+            if kind == "persistentvolumeclaims" or "admin" in name
+        ]
+        assert all("ownerReferences" not in server.objects[key]["metadata"] for key in kept)
+
         put_resource(server, storage={"reclaim": "Delete"})
         await loop.round()
         assert len(kept) == 5
-        for k in kept:
-            (owner,) = server.objects[k]["metadata"]["ownerReferences"]
+        for key in kept:
+            (owner,) = server.objects[key]["metadata"]["ownerReferences"]
             assert owner["uid"] == UID
+
         put_resource(server)
         loop.touch()
         await loop.round()
-        assert all("ownerReferences" not in server.objects[k]["metadata"] for k in kept)
+        assert all("ownerReferences" not in server.objects[key]["metadata"] for key in kept)
 
 
 @pytest.mark.thorough
@@ -253,16 +271,17 @@ async def test_an_invalid_resource_is_reported_and_left_alone() -> None:
         raw = resource(replicas=14)
         server.put("dwcpclusters", raw)
         assert await reconciler(api, http).round() is not None
-        (event,) = [v for k, v in server.objects.items() if k[0] == "events"]
+        (event,) = [body for (kind, _, _), body in server.objects.items() if kind == "events"]
         assert event["reason"] == "ResourceUnreadable"
         assert "use 4 to 13" in event["note"]
         assert not writes(server)
         degraded = condition(server, "Degraded")
         assert degraded["reason"] == "ResourceUnreadable"
         assert "use 4 to 13" in degraded["message"]
-        mark = len(server.writes)
+
+        write_count = len(server.writes)
         await reconciler(api, http).round()
-        assert [w for w in server.writes[mark:] if w.endswith("/status")] == []
+        assert [write for write in server.writes[write_count:] if write.endswith("/status")] == []
 
 
 @pytest.mark.thorough
@@ -286,7 +305,8 @@ async def test_a_crash_is_shown_with_one_event_until_a_round_succeeds() -> None:
             await reconciler(api, http).report_failure("a bug")
         stalled = condition(server, "Stalled")
         assert (stalled["status"], stalled["message"]) == ("True", "a bug")
-        assert [o.get("note") for o in server.objects.values()].count("a bug") == 1
+        assert [body.get("note") for body in server.objects.values()].count("a bug") == 1
+
         await rounds(reconciler(api, http), 1)
         assert condition(server, "Stalled")["status"] == "absent"
 
@@ -300,7 +320,7 @@ def test_only_a_new_value_of_the_annotation_rotates_keys() -> None:
     again = rotation("b", before, 3)
     assert again is not None
     assert (again.asked, again.epoch) == ("b", 4)
-    assert rotation(None, before, 3) is None, "who removes it stops the change"
+    assert rotation(None, before, 3) is None, "removing the annotation stops the rotation"
 
 
 @pytest.mark.thorough

@@ -31,8 +31,11 @@ async def setup() -> AsyncIterator[Setup]:
 
 def watched(server: ApiServer) -> dict[tuple[str, str, str], Object]:
     others = ("dwcpclusters", "secrets", "events")
-    ours = {place: o for place, o in server.objects.items() if place[2] != "backups"}
-    return {place: o for place, o in ours.items() if place[0] not in others}
+    return {
+        (plural, namespace, name): body
+        for (plural, namespace, name), body in server.objects.items()
+        if plural not in others and name != "backups"
+    }
 
 
 async def test_every_object_is_watched_and_the_restore_service_comes_back(setup: Setup) -> None:
@@ -67,14 +70,17 @@ async def test_objects_get_their_labels_and_owner_back_and_none_is_replaced(
 
     def identities() -> dict[object, object]:
         parts = ("uid", "labels", "ownerReferences")
-        return {k: [o["metadata"].get(p) for p in parts] for k, o in watched(server).items()}
+        return {
+            key: [body["metadata"].get(part) for part in parts]
+            for key, body in watched(server).items()
+        }
 
     loop = reconciler(api, http)
     await rounds(loop, 4)
     before = identities()
-    for place, body in watched(server).items():
-        if place[2] != "demo-restore":
-            server.put(place[0], merged(body, {"metadata": edit}))
+    for (plural, _, name), body in watched(server).items():
+        if name != "demo-restore":
+            server.put(plural, merged(body, {"metadata": edit}))
     await rounds(reconciler(api, http) if restarts else loop, 2)
     assert identities() == before
 
@@ -90,5 +96,6 @@ async def test_a_deleted_or_edited_genesis_is_put_back_without_the_members(
         before = server.objects.pop(place)
         if data is not None:
             server.put("configmaps", {**before, "binaryData": data})
-        await (await refreshed(platform)).publish()
+        genesis = await refreshed(platform)
+        await genesis.publish()
         assert server.objects[place]["binaryData"] == before["binaryData"]

@@ -34,10 +34,10 @@ from support.kube.rounds import condition, lease_lost_after, rounds, status_of
 from support.kube.subjects import UID, resource
 from support.stored_data import UNREADABLE, unpacked
 
-OLD = UID.replace("-", "")
+OLD_CLUSTER_ID = UID.replace("-", "")
 TAG = UID[:8]
 NEW_UID = "aaaaaaaa-89ab-4cde-8f01-23456789abcd"
-LAST = ("demo-0", "demo-2", "demo-3", "demo-4")
+LAST_MEMBERS = ("demo-0", "demo-2", "demo-3", "demo-4")
 CLAIMS = "persistentvolumeclaims"
 BACKUP = {"backup": {"claim": "backups", "file": "old.dwcpbackup", "genesisHash": "0" * 64}}
 
@@ -77,15 +77,17 @@ class Namespace:
         self.server.objects.pop(("pods", "shop", "demo-1"), None)
 
     def delete(self, *, orphan: bool = False) -> None:
-        for place, one in list(self.server.objects.items()):
-            if place[0] == "events" or (one["metadata"].pop("ownerReferences", 0) and not orphan):
-                del self.server.objects[place]
+        """Delete the events and the objects with an owner, or only orphan those objects."""
+        for (plural, namespace, name), body in list(self.server.objects.items()):
+            owners = body["metadata"].pop("ownerReferences", None)
+            if plural == "events" or (owners and not orphan):
+                del self.server.objects[plural, namespace, name]
 
     def restore(self) -> None:
         """Replace everything with what Velero would create."""
         self.delete(orphan=True)
-        for place, one in list(self.server.objects.items()):
-            self.server.put(place[0], velero.restored(one, "shop"))
+        for (plural, _, _), body in list(self.server.objects.items()):
+            self.server.put(plural, velero.restored(body, "shop"))
 
     def create(self, **spec: Any) -> None:
         raw = resource(**spec)
@@ -99,29 +101,35 @@ class Namespace:
         ((kind, key, value),) = re.findall(
             f"{purpose}[^`]*`kubectl annotate (\\w+) [^`]* (\\S+)=(\\S+)`", message
         )
-        for (plural, _, _), one in self.server.objects.items():
+        for (plural, _, _), body in self.server.objects.items():
             if plural == {"dwcp": "dwcpclusters", "pvc": CLAIMS}[kind]:
-                one["metadata"].setdefault("annotations", {})[key] = value
+                body["metadata"].setdefault("annotations", {})[key] = value
 
     def mounted(self) -> set[str]:
         pods = (self.get("pods", name) for name in self.server.names("pods"))
         volumes = (volume for pod in pods for volume in pod["spec"]["volumes"])
         return {
-            v["persistentVolumeClaim"]["claimName"] for v in volumes if "persistentVolumeClaim" in v
+            volume["persistentVolumeClaim"]["claimName"]
+            for volume in volumes
+            if "persistentVolumeClaim" in volume
         }
 
     def assert_adopted(self) -> None:
-        assert status_of(self.server)["clusterId"] == OLD
-        assert self.mounted() == {f"{member}-{TAG}" for member in LAST}
-        assert not [w for w in self.server.writes if re.match(f"POST .*/{CLAIMS}", w)]
+        assert status_of(self.server)["clusterId"] == OLD_CLUSTER_ID
+        assert self.mounted() == {f"{member}-{TAG}" for member in LAST_MEMBERS}
+        assert not [write for write in self.server.writes if re.match(f"POST .*/{CLAIMS}", write)]
 
-    def assert_waiting(self, why: str) -> None:
-        assert why in condition(self.server, "Degraded")["message"]
+    def assert_waiting(self, message_part: str) -> None:
+        assert message_part in condition(self.server, "Degraded")["message"]
         for kind, status in (("Available", "Unknown"), ("Ready", "False")):
             assert condition(self.server, kind)["status"] == status
-        (event,) = (one for place, one in self.server.objects.items() if place[0] == "events")
+        (event,) = (
+            body for (plural, _, _), body in self.server.objects.items() if plural == "events"
+        )
         assert (event["type"], event["reason"]) == ("Warning", "RetainedVolumes")
-        assert not [w for w in self.server.writes if re.match("(POST|PATCH) (?!.*events)", w)]
+        assert not [
+            write for write in self.server.writes if re.match("(POST|PATCH) (?!.*events)", write)
+        ]
 
 
 @pytest.fixture
@@ -140,6 +148,7 @@ async def test_the_last_members_start_once_their_old_pods_are_gone(shop: Namespa
     shop.create(gateway={})
     await shop.run(3)
     assert shop.get("pods", "demo-2") == old
+
     del shop.server.objects["pods", "shop", "demo-2"]
     await shop.run(1)
     shop.assert_adopted()
@@ -153,9 +162,11 @@ async def test_orphans_get_the_new_owner_and_keep_running(shop: Namespace) -> No
     shop.create()
     await shop.run()
     shop.assert_adopted()
-    assert not [w for w in shop.server.writes if re.match("(POST|DELETE) .*/pods", w)]
+    assert not [write for write in shop.server.writes if re.match("(POST|DELETE) .*/pods", write)]
     for place in (("pods", "demo-4"), ("services", "demo"), ("secrets", "demo-client")):
-        assert [r["uid"] for r in shop.get(*place)["metadata"]["ownerReferences"]] == [NEW_UID]
+        assert [owner["uid"] for owner in shop.get(*place)["metadata"]["ownerReferences"]] == [
+            NEW_UID
+        ]
     assert "ownerReferences" not in shop.get("secrets", f"demo-{TAG}-admin")["metadata"]
 
 
@@ -166,7 +177,7 @@ async def test_a_hibernated_cluster_is_adopted_without_starting_a_member(shop: N
     shop.create(hibernate=True)
     await shop.run(3)
     assert "demo-client" in shop.server.names("secrets")
-    assert not [w for w in shop.server.writes if "/pods" in w]
+    assert not [write for write in shop.server.writes if "/pods" in write]
 
 
 @pytest.mark.slow
@@ -183,7 +194,7 @@ async def test_the_backup_in_an_old_manifest_is_not_restored_again(shop: Namespa
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("spec", "gone", "why"),
+    ("spec", "gone", "message_part"),
     [
         ({"trust": "Crash", "replicas": 3}, None, "its spec.trust was Byzantine"),
         ({"clients": [{"name": "other"}]}, None, "it has no client other"),
@@ -197,15 +208,16 @@ async def test_the_backup_in_an_old_manifest_is_not_restored_again(shop: Namespa
     ],
 )
 async def test_a_resource_waits_if_something_differs_or_is_missing(
-    shop: Namespace, spec: Object, gone: tuple[str, str] | None, why: str
+    shop: Namespace, spec: Object, gone: tuple[str, str] | None, message_part: str
 ) -> None:
     await shop.begin()
     shop.delete()
     if gone is not None:
-        del shop.server.objects[gone[0], "shop", gone[1]]
+        plural, name = gone
+        del shop.server.objects[plural, "shop", name]
     shop.create(**spec)
     await shop.run()
-    shop.assert_waiting(why)
+    shop.assert_waiting(message_part)
 
 
 @pytest.mark.slow
@@ -228,7 +240,9 @@ async def test_volumes_that_are_being_deleted_or_were_never_used_do_not_count(
 async def test_a_resource_that_is_restored_after_its_secrets_waits(shop: Namespace) -> None:
     await shop.begin()
     shop.delete(orphan=True)
-    shop.server.objects = {k: one for k, one in shop.server.objects.items() if k[0] == "secrets"}
+    shop.server.objects = {
+        key: body for key, body in shop.server.objects.items() if key[0] == "secrets"
+    }
     shop.create()
     await shop.run(1)
     shop.assert_waiting("0 original, 0 copied")
@@ -242,13 +256,15 @@ async def test_copies_are_adopted_only_if_the_user_vouches_for_them(shop: Namesp
     shop.get("pods", "demo-0")["spec"]["initContainers"] = [{"name": "restore-wait"}]
     shop.create()
     shop.get("dwcpclusters", "demo")["status"] = status
-    users = {"name": "app", "namespace": "shop", "labels": {"dwcp.dev/cluster": "demo"}}
-    shop.server.put("pods", {"kind": "Pod", "metadata": users, "spec": {"volumes": []}})
+    app_metadata = {"name": "app", "namespace": "shop", "labels": {"dwcp.dev/cluster": "demo"}}
+    shop.server.put("pods", {"kind": "Pod", "metadata": app_metadata, "spec": {"volumes": []}})
+
     await shop.run(1)
     await shop.run(1)
     shop.assert_waiting("0 original, 4 copied")
     assert "genesisHash" not in status_of(shop.server), "the restored status is not true"
     assert shop.server.names("pods") == {"app", "demo-0"}, "Velero still fills demo-0's volume"
+
     shop.get("pods", "demo-0")["status"] = {"phase": "Running"}
     shop.answer("To adopt it if")
     await shop.run(3)
@@ -283,7 +299,7 @@ async def test_an_original_that_velero_fills_with_files_becomes_a_copy(
     shop: Namespace, *, is_deleted: bool
 ) -> None:
     await shop.begin()
-    pods = [velero.restored(shop.get("pods", member), "shop") for member in LAST]
+    pods = [velero.restored(shop.get("pods", member), "shop") for member in LAST_MEMBERS]
     if is_deleted:
         shop.delete()
         shop.create()
@@ -291,13 +307,14 @@ async def test_an_original_that_velero_fills_with_files_becomes_a_copy(
         pod["spec"]["initContainers"] = [{"name": "restore-wait"}]
         shop.server.put("pods", pod)
     await shop.run(1)
-    assert shop.server.names("pods") >= {*LAST}, "Velero still fills their volumes"
+    assert shop.server.names("pods") >= {*LAST_MEMBERS}, "Velero still fills their volumes"
+
     for pod in pods:
         pod["status"] = {"phase": "Running"}
     await shop.run(3)
-    assert not shop.server.names("pods") & {*LAST}
-    why = "0 original, 4 copied" if is_deleted else "are copies"
-    assert why in condition(shop.server, "Degraded")["message"]
+    assert not shop.server.names("pods") & {*LAST_MEMBERS}
+    message_part = "0 original, 4 copied" if is_deleted else "are copies"
+    assert message_part in condition(shop.server, "Degraded")["message"]
 
 
 async def test_a_forged_pod_cannot_mark_the_claims_of_another_namespace(shop: Namespace) -> None:
@@ -306,6 +323,7 @@ async def test_a_forged_pod_cannot_mark_the_claims_of_another_namespace(shop: Na
     metadata = {"name": "data", "namespace": "bank", "uid": UID, "annotations": dict(stamp)}
     claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata}
     shop.server.put(CLAIMS, claim)
+
     forged = velero.restored(shop.get("pods", "demo-0"), "shop")
     forged["metadata"]["name"] = "forged"
     forged["spec"]["initContainers"] = [{"name": "restore-wait"}]
@@ -313,6 +331,7 @@ async def test_a_forged_pod_cannot_mark_the_claims_of_another_namespace(shop: Na
     forged["spec"]["volumes"] = [{"name": "data", "persistentVolumeClaim": source}]
     forged["status"] = {"phase": "Running"}
     shop.server.put("pods", forged)
+
     await shop.run(1)
     assert "forged" not in shop.server.names("pods"), "the operator has handled the Pod"
     assert shop.server.objects[CLAIMS, "bank", "data"]["metadata"]["annotations"] == stamp
@@ -331,7 +350,7 @@ async def test_labels_that_others_change_are_repaired_by_the_next_operator(shop:
     }
     shop.get(*claim)["metadata"]["labels"] = {}
     await shop.run()
-    assert status_of(shop.server)["clusterId"] == OLD
+    assert status_of(shop.server)["clusterId"] == OLD_CLUSTER_ID
     assert [shop.get(*place)["metadata"]["labels"] for place in (pod, claim)] == before
 
 
@@ -348,6 +367,7 @@ async def test_a_recovery_waits_for_velero_and_for_volumes_that_may_be_newer(
     await shop.run(3)
     assert "demo-client" in shop.server.names("secrets"), "Velero's Pods need their Secrets"
     assert "kubectl delete pod demo-0" in condition(shop.server, "Degraded")["message"]
+
     del shop.server.objects["pods", "shop", "demo-0"]
     await shop.run(2)
     start_readers(shop, "demo-0")
@@ -355,11 +375,12 @@ async def test_a_recovery_waits_for_velero_and_for_volumes_that_may_be_newer(
     assert "demo-restore" not in shop.server.names("pods")
     message = condition(shop.server, "Degraded")["message"]
     assert "ran out of memory" in message
+
     (claims,) = re.findall("`kubectl label pvc (.*) -n shop dwcp.dev/cluster-`", message)
     for name in claims.split():
         del shop.get(CLAIMS, name)["metadata"]["labels"]["dwcp.dev/cluster"]
     await shop.run(1)
-    assert served(shop)[:4] == [*map(url_of, LAST[1:]), "--accept-unproven"]
+    assert restore_arguments(shop)[:4] == [*map(url_of, LAST_MEMBERS[1:]), "--accept-unproven"]
 
 
 @pytest.mark.slow
@@ -380,7 +401,7 @@ async def test_a_recovery_names_the_dead_node_of_an_old_member(shop: Namespace) 
 
 def start_readers(shop: Namespace, *killed: str) -> None:
     """The readers of the members `killed` run out of memory, and the others serve."""
-    for member in LAST:
+    for member in LAST_MEMBERS:
         failed = {"lastState": {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}}
         container = {"name": "backup", **(failed if member in killed else {"ready": True})}
         status = {"phase": "Running", "podIP": f"127.0.1.{member[-1]}"}
@@ -392,7 +413,7 @@ def url_of(member: str) -> str:
     return f"https://127.0.1.{member[-1]}:{SERVE_PORT}/backup#{member}-{TAG}"
 
 
-def served(shop: Namespace) -> list[str]:
+def restore_arguments(shop: Namespace) -> list[str]:
     return shop.get("pods", "demo-restore")["spec"]["containers"][0]["args"][2:]
 
 
@@ -409,23 +430,29 @@ async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: 
             await rounds(doomed, 2)
         await doomed.close()
         shop.create()
+
     await shop.run(3)
     assert "demo-client" not in shop.server.names("secrets"), "it had the old keys"
     assert "demo-restore" not in shop.server.names("pods"), "the volumes are still being read"
     assert f"demo-1-{TAG}" not in shop.mounted(), "a former member"
     assert "--restore" in shop.get("pods", "demo-0")["spec"]["containers"][0]["args"]
+
     start_readers(shop)
     await shop.run(1)
-    assert served(shop)[:5] == [*map(url_of, LAST), "--accept-unproven"]
-    assert "--data" in served(shop)
+    assert restore_arguments(shop)[:5] == [*map(url_of, LAST_MEMBERS), "--accept-unproven"]
+    assert "--data" in restore_arguments(shop)
     volumes = {
         volume["name"]: volume for volume in shop.get("pods", "demo-restore")["spec"]["volumes"]
     }
     (records,) = volumes["records"]["projected"]["sources"]
     assert records["configMap"]["name"] == f"demo-{TAG}-genesis"
+
     shop.get("pods", f"demo-0-{TAG}-aaaaaaaa-read")["status"]["podIP"] = "127.0.1.99"
     await shop.run(3)
-    assert "127.0.1.99" in served(shop)[0], "the restore Pod follows a reader's new address"
+    assert "127.0.1.99" in restore_arguments(shop)[0], (
+        "the restore Pod follows a reader's new address"
+    )
+
     platform = platform_of(shop.api)
     await platform.read()
     await platform.drop_backup()

@@ -1,3 +1,5 @@
+"""Rotating and reading the log files of a local cluster."""
+
 from __future__ import annotations
 
 from pathlib import Path

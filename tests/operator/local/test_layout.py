@@ -1,3 +1,5 @@
+"""The data directory of a local cluster, and how a new manifest is merged with the stored one."""
+
 from __future__ import annotations
 
 from pathlib import Path
@@ -28,7 +30,13 @@ def manifest(spec: str = "{}", name: str = "demo", namespace: str = "default") -
 
 
 def make(path: Path, wanted: DWCPCluster) -> None:
-    prepare(path, wanted)[1].release()
+    _, lock = prepare(path, wanted)
+    lock.release()
+
+
+def stored_manifest(path: Path) -> DWCPCluster:
+    _, _, stored = open_layout(path)
+    return stored
 
 
 def test_a_new_data_directory_is_private_and_has_ports_and_an_id(tmp_path: Path) -> None:
@@ -36,11 +44,14 @@ def test_a_new_data_directory_is_private_and_has_ports_and_an_id(tmp_path: Path)
     make(root, manifest("{requestTimeout: 500ms}"))
     layout, cluster, applied = open_layout(root)
     assert cluster.name == "demo"
-    assert [m.name for m in cluster.members] == ["demo-0", "demo-1", "demo-2", "demo-3"]
-    assert len({p for m in cluster.members for p in (m.client_port, m.peer_port)}) == 8
+    assert [member.name for member in cluster.members] == ["demo-0", "demo-1", "demo-2", "demo-3"]
+    assert (
+        len({port for member in cluster.members for port in (member.client_port, member.peer_port)})
+        == 8
+    )
     assert len(bytes.fromhex(cluster.cluster_id)) == 16
     assert applied.spec.settings.request_timeout_ms == 500
-    assert layout.root.stat().st_mode & 0o077 == 0, "keys will lie there"
+    assert layout.root.stat().st_mode & 0o077 == 0, "it will hold private keys"
 
 
 def test_members_of_a_local_cluster_use_tls(tmp_path: Path) -> None:
@@ -53,26 +64,28 @@ def test_members_of_a_local_cluster_use_tls(tmp_path: Path) -> None:
 @pytest.mark.thorough
 def test_the_same_manifest_resumes_with_the_same_id_and_ports(tmp_path: Path) -> None:
     make(tmp_path / "d", manifest())
-    before = open_layout(tmp_path / "d")[1]
+    _, before, _ = open_layout(tmp_path / "d")
     make(tmp_path / "d", manifest())
-    assert open_layout(tmp_path / "d")[1] == before
+    _, after, _ = open_layout(tmp_path / "d")
+    assert after == before
 
 
 @pytest.mark.thorough
 def test_an_allowed_change_increments_the_generation(tmp_path: Path) -> None:
     make(tmp_path / "d", manifest())
     make(tmp_path / "d", manifest("{mode: Internet}"))
-    applied = open_layout(tmp_path / "d")[2]
+    applied = stored_manifest(tmp_path / "d")
     assert applied.metadata.generation == 2
     assert applied.spec.mode == "Internet"
     make(tmp_path / "d", manifest("{mode: Internet, replicas: 7}"))
-    applied = open_layout(tmp_path / "d")[2]
-    assert (applied.metadata.generation, applied.spec.replicas) == (3, 7)
+    applied = stored_manifest(tmp_path / "d")
+    assert applied.metadata.generation == 3
+    assert applied.spec.replicas == 7
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("wanted", "sentence"),
+    ("wanted", "message"),
     [
         (manifest("{trust: Crash, replicas: 3}"), "part of the cluster's genesis"),
         (manifest("{clients: [{name: a}]}"), "the first name in spec.clients cannot be changed"),
@@ -82,13 +95,13 @@ def test_an_allowed_change_increments_the_generation(tmp_path: Path) -> None:
     ],
 )
 def test_a_refused_change_changes_nothing(
-    tmp_path: Path, wanted: DWCPCluster, sentence: str
+    tmp_path: Path, wanted: DWCPCluster, message: str
 ) -> None:
     make(tmp_path / "d", manifest())
     layout, *before = open_layout(tmp_path / "d")
     layout.volume("demo-2").mkdir(parents=True)
     (layout.volume("demo-2") / layout.genesis.name).touch()  # the only copy that is left
-    with pytest.raises(RefusedChangeError, match=sentence):
+    with pytest.raises(RefusedChangeError, match=message):
         prepare(tmp_path / "d", wanted)
     assert [*open_layout(tmp_path / "d")[1:]] == before
     SupervisorLock.take(layout).release()
@@ -107,13 +120,14 @@ def test_fixed_fields_can_be_corrected_before_the_founding(tmp_path: Path) -> No
 
 def test_a_site_can_be_renamed_until_the_founding_and_keeps_its_key(tmp_path: Path) -> None:
     typo, right = (
-        manifest(f"{{site: {{name: {n}, address: 'a:7400'}}}}") for n in ("prs", "paris")
+        manifest(f"{{site: {{name: {name}, address: 'a:7400'}}}}") for name in ("prs", "paris")
     )
     make(tmp_path, typo)
     key = Layout(tmp_path).site_key.read_bytes()
     make(tmp_path, right)
     layout, _, stored = open_layout(tmp_path)
-    assert (stored.spec, layout.site_key.read_bytes()) == (right.spec, key)
+    assert stored.spec == right.spec
+    assert layout.site_key.read_bytes() == key
     layout.record.touch()
     with pytest.raises(RefusedChangeError, match="name cannot be changed"):
         make(tmp_path, typo)
@@ -135,7 +149,7 @@ def test_a_missing_or_foreign_directory_is_refused_and_unchanged(tmp_path: Path)
     (tmp_path / "holiday.jpg").write_bytes(b"")
     with pytest.raises(NotADataDirectoryError, match="holds something else"):
         prepare(tmp_path, manifest())
-    assert [p.name for p in tmp_path.iterdir()] == ["holiday.jpg"]
+    assert [path.name for path in tmp_path.iterdir()] == ["holiday.jpg"]
     with pytest.raises(NotADataDirectoryError, match="holds something else"):
         prepare(tmp_path / "holiday.jpg", manifest())
 
@@ -159,7 +173,8 @@ def test_an_interrupted_first_start_can_be_repeated(tmp_path: Path) -> None:
     make(tmp_path / "d", manifest())
     (tmp_path / "d" / "cluster.json").unlink()
     make(tmp_path / "d", manifest())
-    assert open_layout(tmp_path / "d")[1].name == "demo"
+    _, cluster, _ = open_layout(tmp_path / "d")
+    assert cluster.name == "demo"
 
 
 DEFAULT = "{name: default, read: [''], write: [''], admin: true, audit: true}"
@@ -176,18 +191,19 @@ def changed_by_commands(root: Path, applied: str, now: str) -> Layout:
 @pytest.mark.thorough
 def test_an_unchanged_manifest_keeps_what_commands_have_changed(tmp_path: Path) -> None:
     layout = changed_by_commands(tmp_path, "{replicas: 4}", f"{{replicas: 7, {WEB}}}")
-    before = open_layout(tmp_path)[2]
+    before = stored_manifest(tmp_path)
     make(tmp_path, before)  # `dwcp up` without a file
     update = preview(layout, manifest("{replicas: 4}"))
-    assert (update.changes, update.kept) == ([], ["spec.replicas", "spec.clients"])
+    assert update.changes == []
+    assert update.kept == ["spec.replicas", "spec.clients"]
     assert apply(layout, manifest("{replicas: 4}")) == before.metadata.generation
-    assert open_layout(tmp_path)[2] == before
+    assert stored_manifest(tmp_path) == before
 
 
 def test_a_client_that_a_command_revoked_does_not_come_back(tmp_path: Path) -> None:
     layout = changed_by_commands(tmp_path, f"{{{WEB}}}", "{}")
     apply(layout, manifest(f"{{mode: Internet, {WEB}}}"))
-    assert open_layout(tmp_path)[2].spec == manifest("{mode: Internet}").spec
+    assert stored_manifest(tmp_path).spec == manifest("{mode: Internet}").spec
 
 
 @pytest.mark.thorough
@@ -258,7 +274,7 @@ def test_a_pause_is_reported_and_ends_when_the_manifest_drops_it(tmp_path: Path)
         wait_until(lambda now: now.is_applied, lambda: read(layout), 1.0, print, "")
     assert preview(layout, manifest()).changes == [f"annotation {PAUSED_ANNOTATION}: absent"]
     apply(layout, manifest())
-    assert not open_layout(tmp_path)[2].paused
+    assert not stored_manifest(tmp_path).paused
 
 
 def test_a_new_cluster_ignores_the_backup_of_an_interrupted_start(tmp_path: Path) -> None:
@@ -278,7 +294,7 @@ def test_a_recovered_cluster_keeps_the_clients_that_commands_added(tmp_path: Pat
 def test_a_size_that_was_too_large_can_be_taken_back(tmp_path: Path) -> None:
     make(tmp_path, manifest("{storage: {size: 2Ti}}"))
     apply(Layout(tmp_path), manifest("{storage: {size: 2Gi}}"))
-    assert open_layout(tmp_path)[2].spec.quota_bytes == 512 * 2**20
+    assert stored_manifest(tmp_path).spec.quota_bytes == 512 * 2**20
 
 
 def test_an_edit_does_not_bring_back_a_client_that_a_command_has_revoked(tmp_path: Path) -> None:

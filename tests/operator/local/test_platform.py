@@ -79,11 +79,11 @@ async def test_keys_are_created_once_and_only_their_owner_can_read_them(layout: 
     assert not Keyring(platform).missing(tokens=True)
     paths = [layout.admin_key, layout.client_key(0, "app"), layout.client_key(1, "batch")]
     paths += [layout.token(name) for name in SIGNERS]
-    before = [p.read_bytes() for p in paths]
+    before = [path.read_bytes() for path in paths]
     assert len(set(before)) == len(before)
-    assert all(p.stat().st_mode & 0o777 == 0o600 for p in paths)
+    assert all(path.stat().st_mode & 0o777 == 0o600 for path in paths)
     await Keyring(platform).create_missing()
-    assert [p.read_bytes() for p in paths] == before
+    assert [path.read_bytes() for path in paths] == before
     assert layout.client_key(0, "app").name == "client.key"
 
 
@@ -112,7 +112,7 @@ async def test_the_genesis_has_the_settings_of_the_manifest(layout: Layout) -> N
     assert signed is not None
     record = signed.record
     assert check_genesis(signed, Ed25519Verifier()) is None
-    assert [c.name for c in record.clients] == ["app", "batch"]
+    assert [client.name for client in record.clients] == ["app", "batch"]
     assert record.clients[0].key == Ed25519Signer.load(layout.root / "client.key").public_key
     assert record.settings.request_timeout_ms == 700
     assert record.members[2].client.startswith("https://127.0.0.1:")
@@ -158,6 +158,7 @@ async def test_a_lost_genesis_is_adopted_only_with_the_same_admin_key(layout: La
     with pytest.raises(StoreError, match="another admin"):
         await fresh.adopt(shown, chain)
     assert not layout.record.exists()
+
     layout.admin_key.write_bytes(admin)
     await fresh.adopt(shown, chain)
     assert (await genesis_of(layout)).held() == fresh.held() is not None
@@ -188,8 +189,10 @@ async def test_a_joining_replica_gets_ports_and_a_removed_one_loses_ports_and_ke
     assert platform.member("demo-4").volume is Volume.ABSENT
     await platform.ensure_volume("demo-4")
     assert platform.member("demo-4").volume is Volume.PRESENT
-    ports = {port for m in open_layout(layout.root)[1].members for port in m.own_ports}
+    _, cluster, _ = open_layout(layout.root)
+    ports = {port for member in cluster.members for port in member.own_ports}
     assert len(ports) == 10
+
     key = layout.volume("demo-4") / "identity.key"
     key.touch()
     platform.set_members(tuple(SIGNERS), ())
@@ -198,7 +201,9 @@ async def test_a_joining_replica_gets_ports_and_a_removed_one_loses_ports_and_ke
     await upkeep(platform, *SIGNERS)
     assert platform.state.orphans == ()
     assert not key.exists()
-    assert len(open_layout(layout.root)[1].members) == 4
+    _, cluster, _ = open_layout(layout.root)
+    assert len(cluster.members) == 4
+
     platform.set_members(tuple(SIGNERS), ("demo-4",))
     await platform.ensure_volume("demo-4")
     assert not any(key.parent.iterdir()), "the next learner with this name starts empty"
@@ -219,10 +224,12 @@ async def test_an_abandoned_learner_keeps_its_key_while_an_order_may_name_it(
     platform = await platform_of(layout)
     await upkeep(platform, *SIGNERS)
     assert [*platform.state.retained] == ["demo-4"], "no other learner gets its name"
+
     await upkeep(platform, *SIGNERS, "demo-4")
     assert key.exists()
     assert platform.member("demo-4").volume is Volume.PRESENT
     assert platform.contact("demo-4") == contact
+
     await upkeep(platform, *SIGNERS, "demo-5")
     assert not key.exists()
     assert not platform.state.retained
@@ -270,7 +277,8 @@ async def test_a_promotion_that_cannot_be_written_keeps_both_admin_keys(
     def full_disk(_source: object, _target: object) -> None:
         raise OSError(errno.ENOSPC, "no space")
 
-    keyring = Keyring(platform := await platform_of(layout))
+    platform = await platform_of(layout)
+    keyring = Keyring(platform)
     await keyring.create_missing()
     await keyring.create_next_admin()
     both = platform.secret(ADMIN).files

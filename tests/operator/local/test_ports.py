@@ -1,3 +1,5 @@
+"""Choosing free ports for the members of a local cluster."""
+
 from __future__ import annotations
 
 import random
@@ -12,8 +14,8 @@ from support.replica.ports import free_port
 def test_chosen_ports_are_different_free_and_below_the_ephemeral_range() -> None:
     chosen = ports.choose(8)
     assert len(set(chosen)) == 8
-    assert all(ports.PORT_MIN <= p < ports.ephemeral_start() for p in chosen)
-    assert all(ports.is_free(p) for p in chosen)
+    assert all(ports.PORT_MIN <= port < ports.ephemeral_start() for port in chosen)
+    assert all(ports.is_free(port) for port in chosen)
 
 
 @pytest.fixture

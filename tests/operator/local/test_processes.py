@@ -1,3 +1,5 @@
+"""Finding, starting and stopping the processes of a local cluster."""
+
 from __future__ import annotations
 
 import subprocess
@@ -67,16 +69,16 @@ def test_a_process_reports_its_exit_code_and_logs_its_output(tmp_path: Path) -> 
 
 
 def test_signals_reach_the_process_and_only_it(tmp_path: Path) -> None:
-    one = start(tmp_path, "import time; time.sleep(60)")
-    two = start(tmp_path, "import time; time.sleep(60)")
+    first = start(tmp_path, "import time; time.sleep(60)")
+    second = start(tmp_path, "import time; time.sleep(60)")
     try:
-        terminate(one.process)
-        assert ended(one) == -15
-        assert two.running()
+        terminate(first.process)
+        assert ended(first) == -15
+        assert second.running()
     finally:
-        kill(two.process)
-        assert ended(two) == -9
-    terminate(one.process)  # already gone: no signal and no error
+        kill(second.process)
+        assert ended(second) == -9
+    terminate(first.process)  # already gone: no signal and no error
 
 
 def test_a_process_id_with_another_start_time_is_not_the_supervisor() -> None:

@@ -26,7 +26,9 @@ def site(**fields: Any) -> ClusterSpec:
 
 
 def test_sites_see_each_prefix_that_a_policy_adds_or_lifts() -> None:
-    old, same, new = (site(appendOnly=[*one]).policy.encoded() for one in ("xy", "yxx", "yz"))
+    old = site(appendOnly=["x", "y"]).policy.encoded()
+    same = site(appendOnly=["y", "x", "x"]).policy.encoded()
+    new = site(appendOnly=["y", "z"]).policy.encoded()
     assert old == same
     assert [*differences(old, new)] == ["without append-only 'x'", "with append-only 'z'"]
 

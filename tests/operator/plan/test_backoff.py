@@ -1,3 +1,5 @@
+"""How long the operator waits before it restarts a member."""
+
 from __future__ import annotations
 
 import pytest

@@ -41,7 +41,14 @@ from dwcp_operator.plan.steps import (
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
+SEVEN_NAMES = tuple(f"demo-{i}" for i in range(7))
 HOUR_MS = 3_600_000
+
+
+def with_member(observed: Observed, changed: MemberObserved) -> Observed:
+    """Replace the member that has the same name."""
+    members = (changed if member.name == changed.name else member for member in observed.members)
+    return replace(observed, members=tuple(members))
 
 
 def report(epoch: int, applied: int, **changes: object) -> Report:
@@ -150,13 +157,13 @@ class World:
         return self
 
     def _ordered(self, names: tuple[str, ...]) -> World:
-        able = self.running & self.volumes - self.lies - self.gone
-        votes = [n for n in self.members if n in able]
-        assert len(votes) >= quorum(len(self.members)), "a quorum votes on every change"
-        new = [n for n in names if n not in self.members]
-        assert set(new) <= self.caught_up, "who is to join has learnt before"
-        sound = [n for n in names if n in votes or n in new]
-        assert len(sound) >= quorum(len(names)), "the members to be have a quorum"
+        able = (self.running & self.volumes) - self.lies - self.gone
+        voters = [name for name in self.members if name in able]
+        assert len(voters) >= quorum(len(self.members)), "a quorum votes on every change"
+        new = [name for name in names if name not in self.members]
+        assert set(new) <= self.caught_up, "new members catch up before they join"
+        sound = [name for name in names if name in voters or name in new]
+        assert len(sound) >= quorum(len(names)), "the next epoch has a quorum"
         return replace(
             self, members=names, epoch=self.epoch + 1, used=self.used | set(names), joining=()
         )
@@ -164,45 +171,30 @@ class World:
     @property
     def is_done(self) -> bool:
         broken = self.lies | self.gone | self.lagging | self.old_disks
-        sound = set(self.members) <= self.running & self.volumes - broken
+        sound = set(self.members) <= (self.running & self.volumes) - broken
         return len(self.members) == self.count and sound and self.running <= set(self.members)
 
 
+SEVEN_MEMBERS = World(
+    7,
+    members=SEVEN_NAMES,
+    epoch=1,
+    used=frozenset(SEVEN_NAMES),
+    volumes=frozenset(SEVEN_NAMES),
+    running=frozenset(SEVEN_NAMES),
+)
 STARTS = {
     "grows to seven": World(7),
     "grows to ten": World(10),
-    "shrinks": World(
-        4,
-        members=(seven := tuple(f"demo-{i}" for i in range(7))),
-        epoch=1,
-        used=frozenset(seven),
-        volumes=frozenset(seven),
-        running=frozenset(seven),
-    ),
+    "shrinks": replace(SEVEN_MEMBERS, count=4),
     "lost a volume": World(4, volumes=frozenset(NAMES[1:])),
     "a liar": World(4, lies=frozenset({"demo-0"})),
     "grows with a member lost": World(7, volumes=frozenset(NAMES[1:])),
     "a node is gone": World(4, gone=frozenset({"demo-1"})),
-    "two of seven nodes are gone": World(
-        7,
-        members=seven,
-        epoch=1,
-        used=frozenset(seven),
-        volumes=frozenset(seven),
-        running=frozenset(seven),
-        gone=frozenset({"demo-1", "demo-5"}),
-    ),
+    "two of seven nodes are gone": replace(SEVEN_MEMBERS, gone=frozenset({"demo-1", "demo-5"})),
     "lags for good": World(4, lagging=frozenset({"demo-3"})),
     "grows with a node gone": World(7, gone=frozenset({"demo-1"})),
-    "shrinks with a node gone": World(
-        4,
-        members=seven,
-        epoch=1,
-        used=frozenset(seven),
-        volumes=frozenset(seven),
-        running=frozenset(seven),
-        gone=frozenset({"demo-1"}),
-    ),
+    "shrinks with a node gone": replace(SEVEN_MEMBERS, count=4, gone=frozenset({"demo-1"})),
     "the node of a learner is gone too": World(
         4,
         volumes=frozenset((*NAMES[1:], "demo-4")),
@@ -226,20 +218,24 @@ STARTS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
 def test_every_prefix_of_every_change_reaches_the_goal(start: World) -> None:
-    seen = {start}
-    left = [start]
-    while left:
-        world = left.pop()
+    visited = {start}
+    todo = [start]
+    while todo:
+        world = todo.pop()
         if not world.is_done:
             assert plan(world.desired(), world.observed()), f"nothing to do: {world}"
         reached = [world.noted()]
-        now = world
+        after_step = world
         for step in plan(world.desired(), world.observed()):
-            now = now.acted(step)
-            reached += [now, now.noted()]
-        assert len(seen) < 5000
-        left += [one for one in reached if one not in seen and not seen.add(one)]
-    for world in seen:
+            after_step = after_step.acted(step)
+            reached += [after_step, after_step.noted()]
+        assert len(visited) < 5000
+        for successor in reached:
+            if successor not in visited:
+                visited.add(successor)
+                todo.append(successor)
+
+    for world in visited:
         assert goal(world).is_done, world
 
 
@@ -274,9 +270,9 @@ def test_a_member_whose_node_is_gone_is_replaced_only_after_the_timeout() -> Non
     world = World(4, gone=frozenset({"demo-1"}))
     observed = world.observed()
     late = replace(observed.member("demo-1"), failing_for_ms=HOUR_MS - 1)
-    members = tuple(late if m.name == "demo-1" else m for m in observed.members)
-    assert wanted_change(world.desired(), replace(observed, members=members)) is None
+    assert wanted_change(world.desired(), with_member(observed, late)) is None
     assert wanted_change(replace(world.desired(), replace_after_ms=0), observed) is None
+
     change = wanted_change(world.desired(), observed)
     assert change is not None
     assert change.leaving == {"demo-1": DepartureReason.FAILING}
@@ -304,8 +300,7 @@ def test_a_member_that_has_recovered_is_not_replaced() -> None:
     world = World(4)
     observed = world.observed()
     back = replace(observed.member("demo-1"), failing_for_ms=HOUR_MS)
-    members = tuple(back if m.name == "demo-1" else m for m in observed.members)
-    assert wanted_change(world.desired(), replace(observed, members=members)) is None
+    assert wanted_change(world.desired(), with_member(observed, back)) is None
 
 
 def test_without_a_quorum_no_member_is_replaced_by_timeout() -> None:
@@ -329,10 +324,10 @@ def test_a_member_that_fails_on_a_new_revision_is_not_replaced() -> None:
     world = World(4, gone=frozenset({"demo-1"}))
     rolling = replace(world.desired(), rolling=Rolling(settled=False))
     assert wanted_change(rolling, world.observed()) is None
+
     observed = world.observed()
     stuck = replace(observed.member("demo-1"), running=False)  # Terminating, on a node that is gone
-    members = tuple(stuck if m.name == "demo-1" else m for m in observed.members)
-    change = wanted_change(rolling, replace(observed, members=members))
+    change = wanted_change(rolling, with_member(observed, stuck))
     assert change is not None
     assert set(change.leaving) == {"demo-1"}
 
@@ -346,10 +341,16 @@ def test_learners_without_any_state_do_not_join_a_young_cluster(
     observed = replace(world, volumes=everyone, running=everyone).observed()
     young = replace(
         observed,
-        members=tuple(replace(m, report=report(0, 40, final_index=40)) for m in observed.members),
-        joining=tuple(replace(m, report=report(0, applied, ready=False)) for m in observed.joining),
+        members=tuple(
+            replace(member, report=report(0, 40, final_index=40)) for member in observed.members
+        ),
+        joining=tuple(
+            replace(member, report=report(0, applied, ready=False)) for member in observed.joining
+        ),
     )
-    assert any(isinstance(s, OrderMembers) for s in plan(world.desired(), young)) is is_ordered
+    assert (
+        any(isinstance(step, OrderMembers) for step in plan(world.desired(), young)) is is_ordered
+    )
 
 
 def test_a_stuck_learner_with_an_old_revision_is_recreated() -> None:
@@ -364,23 +365,29 @@ def test_a_stuck_learner_with_an_old_revision_is_recreated() -> None:
 def test_another_storage_class_takes_one_member_at_a_time_and_the_primary_last() -> None:
     world = World(4, old_disks=frozenset(NAMES))
     observed = world.observed()
-    leads = replace(
+    with_primary = replace(
         observed,
         members=tuple(
-            replace(m, report=replace(m.report, primary="demo-0")) if m.report else m
-            for m in observed.members
+            replace(member, report=replace(member.report, primary="demo-0"))
+            if member.report
+            else member
+            for member in observed.members
         ),
     )
-    change = wanted_change(world.desired(), leads)
+    change = wanted_change(world.desired(), with_primary)
     assert change is not None
     assert change.leaving == {"demo-1": DepartureReason.STORAGE_CLASS}
-    ill = replace(world, gone=frozenset({"demo-3"}))
-    short = replace(ill.desired(), replace_after_ms=0)
-    assert wanted_change(short, ill.observed()) is None
+
+    one_down = replace(world, gone=frozenset({"demo-3"}))
+    never_replace = replace(one_down.desired(), replace_after_ms=0)
+    assert wanted_change(never_replace, one_down.observed()) is None
+
     pause = replace(world.desired(), rolling=Rolling(steady_ms=10_000))
-    assert wanted_change(pause, world.observed()) is None, "the one before has only just come"
+    assert wanted_change(pause, world.observed()) is None, "the settle time has not passed"
+
     done = goal(world)
-    assert (done.epoch, done.members) == (4, ("demo-4", "demo-5", "demo-6", "demo-7"))
+    assert done.epoch == 4
+    assert done.members == ("demo-4", "demo-5", "demo-6", "demo-7")
 
 
 def test_without_a_quorum_nothing_is_ordered() -> None:
@@ -411,11 +418,11 @@ def test_the_forecast_names_the_steps_that_follow(start: str) -> None:
         for step in plan(world.desired(), world.observed()):
             world = world.acted(step)
             taken.append(step)
+
     kinds = (CreateVolume, InviteMember, OrderMembers)
-    assert [s for s in expected.steps if isinstance(s, kinds)] == [
-        s for s in taken if isinstance(s, kinds)
-    ]
-    assert {s for s in taken if isinstance(s, RemoveMember)} <= {*expected.steps}
+    forecast_steps = [step for step in expected.steps if isinstance(step, kinds)]
+    assert forecast_steps == [step for step in taken if isinstance(step, kinds)]
+    assert {step for step in taken if isinstance(step, RemoveMember)} <= {*expected.steps}
     assert not expected.remaining
 
 
@@ -439,7 +446,8 @@ def test_members_leave_only_when_enough_others_have_the_documents(
     )
     observed = world.observed()
     behind = tuple(
-        replace(m, report=replace(m.report, documents_behind=True)) for m in observed.joining
+        replace(member, report=replace(member.report, documents_behind=True))
+        for member in observed.joining
     )
     for joining, is_ordered in ((behind, not waits), (observed.joining, True)):
         steps = plan(desired, replace(observed, joining=joining))
@@ -450,9 +458,11 @@ def test_scaling_down_thins_out_shared_nodes_without_a_list_of_nodes() -> None:
     names = tuple(f"demo-{i}" for i in range(7))
     everyone = frozenset(names)
     world = World(4, names, used=everyone, volumes=everyone, running=everyone)
-    seen = world.observed()
-    members = tuple(replace(m, node=node) for m, node in zip(seen.members, "aabbccd", strict=True))
+    observed = world.observed()
+    members = tuple(
+        replace(member, node=node) for member, node in zip(observed.members, "aabbccd", strict=True)
+    )
     desired = world.desired()
-    change = wanted_change(desired, replace(seen, members=members))
+    change = wanted_change(desired, replace(observed, members=members))
     assert change is not None
     assert change.members == tuple(f"demo-{number}" for number in "0246")

@@ -18,11 +18,11 @@ from support.kube.reports import healthy_report
 from support.kube.subjects import resource
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
-HELD = GenesisHeld(b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True)
+GENESIS = GenesisHeld(b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True)
 REPORT = healthy_report(view=0, final_index=9, applied_index=9)
 GOOD = {"image": "dwcp:good"}
 BAD = {"image": "dwcp:bad"}
-BACK = {"rollback": True}
+ROLLBACK = {"rollback": True}
 
 
 def cluster(annotations: dict[str, str] | None = None, **spec: Any) -> DWCPCluster:
@@ -31,7 +31,7 @@ def cluster(annotations: dict[str, str] | None = None, **spec: Any) -> DWCPClust
     return DWCPCluster.model_validate(raw)
 
 
-def seen(*revisions: str, down: int | None = None) -> Observed:
+def members_on(*revisions: str, down: int | None = None) -> Observed:
     members = [
         MemberObserved(
             name=name,
@@ -49,10 +49,10 @@ def seen(*revisions: str, down: int | None = None) -> Observed:
         members[down] = replace(
             members[down], report=None, serving=False, unready_for_ms=10**9, steady_for_ms=0
         )
-    return Observed(keys=True, genesis=HELD, members=tuple(members))
+    return Observed(keys=True, genesis=GENESIS, members=tuple(members))
 
 
-class Story:
+class Operator:
     """Runs rounds as the reconciler does: only the status is kept between rounds."""
 
     def __init__(self) -> None:
@@ -73,95 +73,97 @@ def revision_of(**spec: Any) -> str:
 
 
 def test_what_all_members_run_together_is_remembered_as_stable() -> None:
-    story = Story()
+    operator = Operator()
     good = revision_of(**GOOD)
-    story.round(cluster(**GOOD), seen(*[good] * 4, down=2))
-    assert story.upgrade is not None
-    assert story.upgrade.stable is None
-    story.round(cluster(**GOOD), seen(*[good] * 4))
-    assert story.upgrade.stable == cluster(**GOOD).template
-    assert story.upgrade.updated == 4
+    operator.round(cluster(**GOOD), members_on(*[good] * 4, down=2))
+    assert operator.upgrade is not None
+    assert operator.upgrade.stable is None
+    operator.round(cluster(**GOOD), members_on(*[good] * 4))
+    assert operator.upgrade.stable == cluster(**GOOD).template
+    assert operator.upgrade.updated == 4
 
 
-def failed_story(**upgrade: Any) -> tuple[Story, tuple[PlanStep, ...]]:
-    story = Story()
+def failed_update(**upgrade: Any) -> tuple[Operator, tuple[PlanStep, ...]]:
+    operator = Operator()
     good = revision_of(**GOOD)
     bad = revision_of(**BAD)
-    story.round(cluster(**GOOD), seen(*[good] * 4))
+    operator.round(cluster(**GOOD), members_on(*[good] * 4))
     wanted = cluster(**BAD, upgrade=upgrade)
-    return story, story.round(wanted, seen(good, good, bad, good, down=2))
+    return operator, operator.round(wanted, members_on(good, good, bad, good, down=2))
 
 
 def test_a_failed_update_without_rollback_keeps_the_new_revision() -> None:
-    story, steps = failed_story()
+    operator, steps = failed_update()
     assert steps[-1] == ReportRollFailed("demo-2", revision_of(**BAD))
-    assert story.upgrade is not None
-    assert story.upgrade.failed is None
-    assert rollout(cluster(**BAD), story.status).template == cluster(**BAD).template
+    assert operator.upgrade is not None
+    assert operator.upgrade.failed is None
+    assert rollout(cluster(**BAD), operator.status).template == cluster(**BAD).template
 
 
 def test_a_rollback_returns_to_the_stable_revision_and_stays_there() -> None:
     good = revision_of(**GOOD)
     bad = revision_of(**BAD)
-    story, steps = failed_story(**BACK)
-    assert not [s for s in steps if type(s).__name__ == "RollMember"], "first it is written down"
-    assert story.upgrade is not None
-    assert story.upgrade.failed == bad
-    wanted = cluster(**BAD, upgrade=BACK)
+    operator, steps = failed_update(**ROLLBACK)
+    assert not [step for step in steps if type(step).__name__ == "RollMember"], (
+        "first it is written down"
+    )
+    assert operator.upgrade is not None
+    assert operator.upgrade.failed == bad
+    wanted = cluster(**BAD, upgrade=ROLLBACK)
     (undo,) = [
-        s
-        for s in story.round(wanted, seen(good, good, bad, good, down=2))
-        if type(s).__name__ == "RollMember"
+        step
+        for step in operator.round(wanted, members_on(good, good, bad, good, down=2))
+        if type(step).__name__ == "RollMember"
     ]
     assert getattr(undo, "member", None) == "demo-2"
     for _ in range(3):
-        assert story.round(wanted, seen(*[good] * 4)) == (), "neither forward nor back"
-    assert story.upgrade.failed == bad
-    assert story.upgrade.revision == good
+        assert operator.round(wanted, members_on(*[good] * 4)) == (), "neither forward nor back"
+    assert operator.upgrade.failed == bad
+    assert operator.upgrade.revision == good
 
 
 def test_a_failure_of_the_last_member_rolls_back_all_members() -> None:
     """No Pod of the old revision is left, so only the status still records that revision."""
     good = revision_of(**GOOD)
     bad = revision_of(**BAD)
-    story = Story()
-    story.round(cluster(**GOOD), seen(*[good] * 4))
-    wanted = cluster(**BAD, upgrade=BACK)
-    story.round(wanted, seen(*[bad] * 4, down=0))
-    assert story.upgrade is not None
-    assert story.upgrade.failed == bad
-    assert rollout(wanted, story.status).template == cluster(**GOOD).template
+    operator = Operator()
+    operator.round(cluster(**GOOD), members_on(*[good] * 4))
+    wanted = cluster(**BAD, upgrade=ROLLBACK)
+    operator.round(wanted, members_on(*[bad] * 4, down=0))
+    assert operator.upgrade is not None
+    assert operator.upgrade.failed == bad
+    assert rollout(wanted, operator.status).template == cluster(**GOOD).template
 
 
 def test_a_new_change_or_a_restart_ends_a_rollback() -> None:
-    story, _ = failed_story(**BACK)
+    operator, _ = failed_update(**ROLLBACK)
     for again in (
-        cluster(image="dwcp:better", upgrade=BACK),
-        cluster({"dwcp.dev/restart": "1"}, **BAD, upgrade=BACK),
+        cluster(image="dwcp:better", upgrade=ROLLBACK),
+        cluster({"dwcp.dev/restart": "1"}, **BAD, upgrade=ROLLBACK),
     ):
-        target = rollout(again, story.status)
+        target = rollout(again, operator.status)
         assert target.template == again.template
         assert target.failed is None
 
 
 def test_there_is_no_rollback_without_a_stable_revision() -> None:
-    story = Story()
+    operator = Operator()
     bad = revision_of(**BAD)
-    wanted = cluster(**BAD, upgrade=BACK)
-    story.round(wanted, seen(*[bad] * 4, down=1))
-    assert story.upgrade is not None
-    assert story.upgrade.failed is None
+    wanted = cluster(**BAD, upgrade=ROLLBACK)
+    operator.round(wanted, members_on(*[bad] * 4, down=1))
+    assert operator.upgrade is not None
+    assert operator.upgrade.failed is None
 
 
 def test_a_crash_after_a_finished_update_causes_no_rollback() -> None:
-    story = Story()
+    operator = Operator()
     good = revision_of(**GOOD)
-    wanted = cluster(**GOOD, upgrade=BACK)
-    story.round(wanted, seen(*[good] * 4))
-    steps = story.round(wanted, seen(*[good] * 4, down=3))
-    assert not [s for s in steps if isinstance(s, ReportRollFailed)]
-    assert story.upgrade is not None
-    assert story.upgrade.failed is None
+    wanted = cluster(**GOOD, upgrade=ROLLBACK)
+    operator.round(wanted, members_on(*[good] * 4))
+    steps = operator.round(wanted, members_on(*[good] * 4, down=3))
+    assert not [step for step in steps if isinstance(step, ReportRollFailed)]
+    assert operator.upgrade is not None
+    assert operator.upgrade.failed is None
 
 
 @pytest.mark.parametrize(
@@ -177,9 +179,9 @@ def test_a_restart_names_the_change_that_caused_it(
     change: dict[str, Any], annotations: dict[str, str], reason: RollReason
 ) -> None:
     good = revision_of(**GOOD)
-    story = Story()
-    story.round(cluster(**GOOD), seen(*[good] * 4))
-    target = rollout(cluster(annotations, **change), story.status)
+    operator = Operator()
+    operator.round(cluster(**GOOD), members_on(*[good] * 4))
+    target = rollout(cluster(annotations, **change), operator.status)
     old = MemberObserved(name="demo-0", revision=good)
     assert roll_reason(target, old) is reason
     current = replace(old, revision=target.template.revision)

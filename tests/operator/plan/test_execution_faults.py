@@ -33,15 +33,15 @@ def diverged(first_index: int, last_index: int, *, is_machine: bool) -> MemberOb
 
 
 def test_one_member_that_has_diverged_is_replaced() -> None:
-    seen = observed(diverged(5, 7, is_machine=True))
-    assert differing_states(DESIRED, seen) is None
-    assert list(leaving(DESIRED, seen, NAMES)) == ["demo-0"]
+    observation = observed(diverged(5, 7, is_machine=True))
+    assert differing_states(DESIRED, observation) is None
+    assert list(leaving(DESIRED, observation, NAMES)) == ["demo-0"]
 
 
 def test_a_liar_chooses_neither_the_entries_nor_the_cause() -> None:
     honest = diverged(5, 7, is_machine=False)
-    seen = observed(diverged(0, 10**9, is_machine=True), honest, honest, honest)
-    assert "entries 5 to 7 had different effects" in str(differing_states(DESIRED, seen))
+    observation = observed(diverged(0, 10**9, is_machine=True), honest, honest, honest)
+    assert "entries 5 to 7 had different effects" in str(differing_states(DESIRED, observation))
 
 
 def test_a_stuck_entry_is_named_once_it_costs_the_quorum() -> None:

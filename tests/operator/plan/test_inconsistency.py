@@ -31,7 +31,7 @@ DESIRED = Desired(cluster="demo", members=NAMES, count=4, revision="old")
 MEMBER = MemberObserved(
     name="", volume=Volume.PRESENT, running=True, revision="old", report=healthy_report()
 )
-SOUND = Observed(
+CONSISTENT = Observed(
     keys=True,
     genesis=GenesisHeld(b"g", dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True),
     members=tuple(replace(MEMBER, name=name) for name in NAMES),
@@ -39,19 +39,23 @@ SOUND = Observed(
     former=("demo-9",),
     request=RequestResult(),
 )
-BROKEN = replace(SOUND, lost_history="entry 7 is gone")
+INCONSISTENT = replace(CONSISTENT, lost_history="entry 7 is gone")
 
 
 def test_no_member_and_no_key_changes() -> None:
     desired = replace(DESIRED, removals=frozenset({"demo-1"}))
-    assert wanted_change(desired, SOUND) is not None
-    assert wanted_change(desired, BROKEN) is None
-    assert plan(desired, BROKEN) == ()
+    assert wanted_change(desired, CONSISTENT) is not None
+    assert wanted_change(desired, INCONSISTENT) is None
+    assert plan(desired, INCONSISTENT) == ()
 
 
 def test_members_hibernate_and_get_a_new_image_without_a_quorum() -> None:
-    assert plan(replace(DESIRED, hibernate=True), BROKEN) == tuple(map(steps.StopMember, NAMES))
-    silent = replace(BROKEN, members=tuple(replace(m, report=None) for m in BROKEN.members))
+    assert plan(replace(DESIRED, hibernate=True), INCONSISTENT) == tuple(
+        map(steps.StopMember, NAMES)
+    )
+    silent = replace(
+        INCONSISTENT, members=tuple(replace(member, report=None) for member in INCONSISTENT.members)
+    )
     assert set(plan(replace(DESIRED, revision="new"), silent)) >= set(map(steps.RollMember, NAMES))
 
 
@@ -59,11 +63,15 @@ def test_members_hibernate_and_get_a_new_image_without_a_quorum() -> None:
     "desired", [DESIRED, replace(DESIRED, hibernate=True), replace(DESIRED, paused=True)]
 )
 def test_the_status_names_the_cause(desired: Desired) -> None:
-    seen = situation(desired, BROKEN, plan(desired, BROKEN))
-    status = cluster_status(seen, generation=1, cluster_id=None, before=None, now=NOW)
+    state = situation(desired, INCONSISTENT, plan(desired, INCONSISTENT))
+    status = cluster_status(state, generation=1, cluster_id=None, before=None, now=NOW)
     status = Readiness().added(None, status, now=NOW, monotonic_s=0, deadline_s=300)
     stored = status.brief()["conditions"]
-    assert {c["type"]: c["status"] for c in stored if c["reason"] == "HistoryWentBack"} == {
+    assert {
+        condition["type"]: condition["status"]
+        for condition in stored
+        if condition["reason"] == "HistoryWentBack"
+    } == {
         "Consistent": "False",
         "Available": "False",
         "Ready": "False",
@@ -71,13 +79,18 @@ def test_the_status_names_the_cause(desired: Desired) -> None:
         "Stalled": "True",
     }
     assert status.summary == "History went back"
-    assert ("Inconsistent", "Warning") in [(t.reason, t.kind) for t in transitions(None, status)]
+    assert ("Inconsistent", "Warning") in [
+        (event.reason, event.kind) for event in transitions(None, status)
+    ]
 
 
 def test_diverged_members_are_not_shown_as_ready_or_spare() -> None:
     report = healthy_report(divergence=Divergence(5, 7, is_machine=True))
-    observed = replace(SOUND, members=tuple(replace(m, report=report) for m in SOUND.members))
-    seen = situation(DESIRED, observed, ())
-    status = cluster_status(seen, generation=1, cluster_id=None, before=None, now=NOW)
-    assert (status.summary, status.ready) == ("States differ", "0/4")
+    observed = replace(
+        CONSISTENT, members=tuple(replace(member, report=report) for member in CONSISTENT.members)
+    )
+    state = situation(DESIRED, observed, ())
+    status = cluster_status(state, generation=1, cluster_id=None, before=None, now=NOW)
+    assert status.summary == "States differ"
+    assert status.ready == "0/4"
     assert "SpareMembers" not in {condition.reason for condition in status.conditions}

@@ -31,7 +31,11 @@ def cluster(version: int, name: str = AGREED.name) -> DWCPCluster:
 
 
 def ordered(wanted: DWCPCluster, stable: DWCPCluster, *running: DWCPCluster) -> Any:
-    members = [MemberObserved(name="m", revision=one.template.revision) for one in running]
+    """The machine setting that the operator orders while the members run these specs."""
+    members = [
+        MemberObserved(name="m", revision=member_cluster.template.revision)
+        for member_cluster in running
+    ]
     return settings_of(wanted.spec, RECORD, members, stable.template).machine
 
 
@@ -71,8 +75,8 @@ def test_a_member_with_the_wrong_code_is_restarted_and_never_replaced() -> None:
 def test_pods_that_replay_commands_have_the_machines_image() -> None:
     settings = PodSettings("dwcp:1")
     machine = msgspec.structs.asdict(AGREED)
-    own = subject(image="own:1", machine=machine)
-    for one, image in ((own, "own:1"), (subject(image="own:1"), "dwcp:1")):
-        for pod in (restore_pod(one, settings), reader_pod(one, "claim", settings)):
+    with_machine = subject(image="own:1", machine=machine)
+    for owner, image in ((with_machine, "own:1"), (subject(image="own:1"), "dwcp:1")):
+        for pod in (restore_pod(owner, settings), reader_pod(owner, "claim", settings)):
             assert pod["spec"]["containers"][0]["image"] == image
-    assert restore_hash(own) != restore_hash(subject(image="own:2", machine=machine))
+    assert restore_hash(with_machine) != restore_hash(subject(image="own:2", machine=machine))

@@ -33,7 +33,7 @@ from support.kube.reports import healthy_report
 PENDING = Cause(CauseReason.UNSCHEDULABLE, "no node can run the Pod")
 
 
-def member(name: str, node: str) -> MemberObserved:
+def member_on(name: str, node: str) -> MemberObserved:
     return MemberObserved(
         name=name,
         volume=Volume.PRESENT,
@@ -51,38 +51,50 @@ class World:
 
     def __init__(self, nodes: str, taken: str, **wanted: Any) -> None:
         self.nodes = nodes.split()
-        self.members = [member(f"demo-{i}", node) for i, node in enumerate(taken.split())]
+        self.members = [
+            member_on(f"demo-{index}", node) for index, node in enumerate(taken.split())
+        ]
         self.joining: list[MemberObserved] = []
-        self.used = {m.name for m in self.members}
+        self.used = {member.name for member in self.members}
         self.wanted = {"count": len(self.members), "replace_after_ms": 1_800_000, **wanted}
 
     def state(self) -> tuple[Desired, Observed]:
-        names = tuple(m.name for m in self.members)
-        return Desired(cluster="demo", members=names, **self.wanted), Observed(
+        names = tuple(member.name for member in self.members)
+        desired = Desired(cluster="demo", members=names, **self.wanted)
+        observed = Observed(
             genesis=GenesisHeld(b"g", {}, frozenset(), published=True),
             members=tuple(self.members),
             membership=ObservedMembership(0, names, frozenset(self.used)),
             joining=tuple(self.joining),
             nodes=tuple(Node(name, name[0]) for name in self.nodes),
         )
+        return desired, observed
 
     def change(self) -> MembershipChange | None:
         return wanted_change(*self.state())
 
     def settle(self, rng: Random) -> int:
         """Carry out all changes, and count them."""
-        for done in range(2 * len(self.members) + 2):
-            if (change := self.change()) is None:
-                return done
+        for change_count in range(2 * len(self.members) + 2):
+            change = self.change()
+            if change is None:
+                return change_count
             self.joining = [MemberObserved(name=name) for name in change.joining]
-            for i, name in enumerate(change.joining):
+            for index, name in enumerate(change.joining):
                 chosen = place(*self.state(), change.members, name)
                 assert chosen is not None
-                allowed = [n for n in self.nodes if n[0] == chosen.zone and n not in chosen.avoided]
-                self.joining[i] = member(name, rng.choice(allowed))
+                allowed = [
+                    node
+                    for node in self.nodes
+                    if node[0] == chosen.zone and node not in chosen.avoided
+                ]
+                self.joining[index] = member_on(name, rng.choice(allowed))
             assert self.change() == change
-            self.members = [m for m in self.members + self.joining if m.name in change.members]
-            self.joining, self.used = [], self.used | {*change.members}
+            self.members = [
+                member for member in self.members + self.joining if member.name in change.members
+            ]
+            self.joining = []
+            self.used = self.used | {*change.members}
         raise AssertionError("the replacements do not end")
 
 
@@ -97,13 +109,13 @@ def survives(nodes: Any) -> tuple[bool, bool]:
 @pytest.mark.parametrize("seed", range(25))
 def test_members_end_up_as_safe_as_any_placement_and_stay_so(seed: int) -> None:
     rng = Random(seed)
-    nodes = [f"{rng.choice('abcd')}{i}" for i in range(rng.randint(2, 6))]
+    nodes = [f"{rng.choice('abcd')}{index}" for index in range(rng.randint(2, 6))]
     world = World(" ".join(nodes), " ".join(rng.choices(nodes, k=6)))
     for count in (6, rng.randint(7, 9), 4):
         world.wanted["count"] = count
         world.settle(rng)
         best = max(map(survives, combinations_with_replacement(nodes, count)))
-        assert survives([m.node for m in world.members]) == best
+        assert survives([member.node for member in world.members]) == best
         world.wanted["removals"] = frozenset({rng.choice(world.members).name})
         assert world.settle(rng) == 1, "the successor needs no move"
 
@@ -113,7 +125,7 @@ def test_scaling_in_three_zones_needs_no_move() -> None:
     for count in (6, 9):
         world.wanted["count"] = count
         assert world.settle(Random(0)) == 1
-        assert Counter(m.zone for m in world.members) == dict.fromkeys("abc", count // 3)
+        assert Counter(member.zone for member in world.members) == dict.fromkeys("abc", count // 3)
 
 
 def test_a_repair_goes_anywhere_once_its_place_is_refused() -> None:
@@ -130,8 +142,8 @@ def test_a_repair_goes_anywhere_once_its_place_is_refused() -> None:
     [
         MemberObserved(name="demo-4", was_refused=True),
         MemberObserved(name="demo-4", cause=PENDING),
-        member("demo-4", "b1"),
-        replace(member("demo-4", "d1"), node_state=NodeState.NOT_READY),
+        member_on("demo-4", "b1"),
+        replace(member_on("demo-4", "d1"), node_state=NodeState.NOT_READY),
     ],
 )
 def test_a_move_that_does_not_help_is_given_up(learner: MemberObserved) -> None:
@@ -152,7 +164,7 @@ def test_a_member_outside_the_named_zones_moves_into_one() -> None:
     world = World("a1 b1 c1", "a1 b1 c1 x1", has_zones=True)
     world.members[3] = replace(world.members[3], zone=None)
     assert world.settle(Random(0)) == 1
-    assert {m.zone for m in world.members} == {*"abc"}
+    assert {member.zone for member in world.members} == {*"abc"}
 
 
 @pytest.mark.parametrize(
@@ -175,7 +187,12 @@ def test_only_a_drained_or_removed_node_loses_its_member_early(changes: Any, lea
     drained = {"node_state": NodeState.CORDONED, "cause": PENDING, "failing_for_ms": STRANDED_MS}
     world.members[1] = replace(world.members[1], report=None, **(drained | changes))
     change = world.change()
-    assert (change and change.leaving) == ({"demo-1": DepartureReason.STRANDED} if leaves else None)
+    if leaves:
+        assert change is not None
+        assert change.leaving == {"demo-1": DepartureReason.STRANDED}
+    else:
+        assert change is None
+
     world.wanted["replace_after_ms"] = 0
     assert world.change() is None
 
@@ -183,11 +200,13 @@ def test_only_a_drained_or_removed_node_loses_its_member_early(changes: Any, lea
 @pytest.mark.parametrize("settled", [True, False])
 def test_a_member_leaves_a_node_that_a_new_template_excludes(settled: bool) -> None:
     world = World("e1", "a1 b1 c1 d1", rolling=Rolling(settled=settled))
-    world.members = [replace(m, node_state=NodeState.EXCLUDED) for m in world.members]
+    world.members = [replace(member, node_state=NodeState.EXCLUDED) for member in world.members]
     world.members[1] = replace(
         world.members[1], report=None, cause=PENDING, failing_for_ms=STRANDED_MS
     )
     change = world.change()
-    assert (change and change.leaving) == (
-        None if settled else {"demo-1": DepartureReason.STRANDED}
-    )
+    if settled:
+        assert change is None
+    else:
+        assert change is not None
+        assert change.leaving == {"demo-1": DepartureReason.STRANDED}

@@ -44,8 +44,8 @@ from dwcp_operator.plan.steps import (
 from support.kube.reports import healthy_report
 
 GENESIS = b"g" * 32
-OTHER = b"o" * 32
-NAMES = tuple(f"demo-{i}" for i in range(4))
+OTHER_GENESIS = b"o" * 32
+NAMES = tuple(f"demo-{index}" for index in range(4))
 DESIRED = Desired(cluster="demo", members=NAMES)
 
 
@@ -72,7 +72,7 @@ class Member:
     state: bool = False  # holds the backup's state, if there is a backup
 
 
-SHOWN = Member(volume=True, key=True, running=True, shown=True)
+ANSWERING = Member(volume=True, key=True, running=True, shown=True)
 
 
 @dataclass(frozen=True)
@@ -90,39 +90,44 @@ class World:
     def desired(self) -> Desired:
         return replace(DESIRED, restore=self.restores)
 
-    def with_member(self, i: int, **changes: object) -> World:
+    def with_member(self, index: int, **changes: object) -> World:
         members = list(self.members)
-        members[i] = replace(members[i], **changes)  # type: ignore[arg-type]
+        members[index] = replace(members[index], **changes)  # type: ignore[arg-type]
         return replace(self, members=tuple(members))
 
     def observe(self) -> Observed:
-        held = None
+        genesis = None
         if self.stored:
-            held = GenesisHeld(
+            genesis = GenesisHeld(
                 hash=GENESIS,
-                identities={n: key_of(n) for n in NAMES},
-                signed=frozenset(NAMES[i] for i in self.signed),
+                identities={name: key_of(name) for name in NAMES},
+                signed=frozenset(NAMES[index] for index in self.signed),
                 published=self.published,
             )
         return Observed(
             keys=self.keys,
             source=self.source,
-            genesis=held,
-            members=tuple(self._member(i) for i in range(len(self.members))),
+            genesis=genesis,
+            members=tuple(self._member(index) for index in range(len(self.members))),
         )
 
-    def _member(self, i: int) -> MemberObserved:
-        m = self.members[i]
-        name = NAMES[i]
-        seen = m.running and m.shown
-        ready = seen and m.genesis == "complete" and (m.state or not self.restores)
+    def _member(self, index: int) -> MemberObserved:
+        member = self.members[index]
+        name = NAMES[index]
+        is_answering = member.running and member.shown
+        ready = (
+            is_answering and member.genesis == "complete" and (member.state or not self.restores)
+        )
+        genesis = None
+        if is_answering and member.genesis:
+            genesis = GenesisSeen(GENESIS, member.genesis == "complete")
         return MemberObserved(
             name=name,
-            volume=Volume.PRESENT if m.volume else Volume.ABSENT,
-            running=m.running,
+            volume=Volume.PRESENT if member.volume else Volume.ABSENT,
+            running=member.running,
             unready_for_ms=0 if ready else SERVE_AGAIN_MS,
-            identity=key_of(name) if seen else None,
-            genesis=GenesisSeen(GENESIS, m.genesis == "complete") if seen and m.genesis else None,
+            identity=key_of(name) if is_answering else None,
+            genesis=genesis,
             report=report_of(name) if ready else None,
         )
 
@@ -131,19 +136,19 @@ class World:
             case EnsureKeys():
                 return replace(self, keys=True)
             case CreateVolume(name):
-                i = NAMES.index(name)
+                index = NAMES.index(name)
                 assert not self.stored, "a member's volume was recreated"
-                assert not self.members[i].volume
-                return self.with_member(i, volume=True)
+                assert not self.members[index].volume
+                return self.with_member(index, volume=True)
             case StartMember(name):
-                i = NAMES.index(name)
-                assert self.members[i].volume
-                assert not self.members[i].running, "two processes of one name"
-                return self.with_member(i, running=True, shown=False, key=True)
+                index = NAMES.index(name)
+                assert self.members[index].volume
+                assert not self.members[index].running, "two processes of one name"
+                return self.with_member(index, running=True, shown=False, key=True)
             case CreateGenesis():
                 assert not self.stored, "a second genesis"
-                assert not any(m.genesis for m in self.members), "a second genesis"
-                assert all(m.key for m in self.members)
+                assert not any(member.genesis for member in self.members), "a second genesis"
+                assert all(member.key for member in self.members)
                 assert not self.restores or self.source is Source.SERVING, "nothing to begin from"
                 return replace(self, stored=True)
             case DeliverGenesis(name):
@@ -153,62 +158,67 @@ class World:
                 return replace(self, published=True)
             case AdoptGenesis(_, genesis):
                 assert genesis == GENESIS
-                signed = frozenset(i for i, m in enumerate(self.members) if m.genesis)
+                signed = frozenset(
+                    index for index, member in enumerate(self.members) if member.genesis
+                )
                 return replace(self, stored=True, signed=signed)
             case ServeBackup():
                 assert self.source is Source.ABSENT
                 return replace(self, source=Source.STARTING)
             case DropBackup():
-                assert all(m.state for m in self.members), "a member has not taken its state"
+                assert all(member.state for member in self.members), (
+                    "a member has not taken its state"
+                )
                 return replace(self, source=Source.ABSENT)
             case WaitFor():
                 return self
         raise AssertionError(f"unexpected {step}")
 
-    def _deliver(self, i: int) -> World:
+    def _deliver(self, index: int) -> World:
         assert self.stored
-        assert self.members[i].running
-        world = replace(self, signed=self.signed | {i})
+        assert self.members[index].running
+        world = replace(self, signed=self.signed | {index})
         complete = len(world.signed) == len(NAMES)
-        return world.with_member(i, genesis="complete" if complete else "partial")
+        return world.with_member(index, genesis="complete" if complete else "partial")
 
-    def answers(self) -> World:
+    def after_all_answer(self) -> World:
         """Advance time: every started process responds and restores any available state."""
         source = Source.ABSENT if self.source is Source.ABSENT else Source.SERVING
-        held = source is Source.SERVING or any(m.state for m in self.members)
-        members = tuple(
-            replace(m, shown=m.running, state=m.state or (held and m.genesis == "complete"))
-            if m.running
-            else m
-            for m in self.members
-        )
-        return replace(self, members=members, source=source)
+        can_restore = source is Source.SERVING or any(member.state for member in self.members)
+        members = list(self.members)
+        for index, member in enumerate(self.members):
+            if member.running:
+                has_state = member.state or (can_restore and member.genesis == "complete")
+                members[index] = replace(member, shown=True, state=has_state)
+        return replace(self, members=tuple(members), source=source)
 
-    def slow_answers(self) -> Iterator[World]:
+    def after_one_answers(self) -> Iterator[World]:
         """One process responds or restores its state, while the others are slow."""
         if self.source is Source.STARTING:
             yield replace(self, source=Source.SERVING)
-        held = self.source is Source.SERVING or any(m.state for m in self.members)
-        for i, m in enumerate(self.members):
-            if m.running and not m.shown:
-                yield self.with_member(i, shown=True)
-            elif m.running and held and m.genesis == "complete" and not m.state:
-                yield self.with_member(i, state=True)
+        can_restore = self.source is Source.SERVING or any(member.state for member in self.members)
+        for index, member in enumerate(self.members):
+            if member.running and not member.shown:
+                yield self.with_member(index, shown=True)
+            elif (
+                member.running and can_restore and member.genesis == "complete" and not member.state
+            ):
+                yield self.with_member(index, state=True)
 
-    def disturbed(self) -> Iterator[World]:
+    def after_one_fault(self) -> Iterator[World]:
         """Every fault that is possible now: a crash, or the loss of the operator's stored state."""
         if self.faults:
-            once = replace(self, faults=self.faults - 1)
-            for i, m in enumerate(self.members):
-                if m.running:
-                    yield once.with_member(i, running=False, shown=False)
-            if self.stored and any(m.genesis for m in self.members):
-                yield replace(once, stored=False, signed=frozenset(), published=False)
+            world = replace(self, faults=self.faults - 1)
+            for index, member in enumerate(self.members):
+                if member.running:
+                    yield world.with_member(index, running=False, shown=False)
+            if self.stored and any(member.genesis for member in self.members):
+                yield replace(world, stored=False, signed=frozenset(), published=False)
             if self.source is not Source.ABSENT:
-                yield replace(once, source=Source.ABSENT)
+                yield replace(world, source=Source.ABSENT)
 
 
-def cuts(world: World) -> Iterator[World]:
+def after_each_step(world: World) -> Iterator[World]:
     """The world after each prefix of the plan."""
     for step in plan(world.desired, world.observe()):
         world = world.act(step)
@@ -222,55 +232,56 @@ def settle(world: World) -> World:
             return world
         for step in steps:
             world = world.act(step)
-        world = world.answers()
+        world = world.after_all_answer()
     raise AssertionError(f"not settled: {plan(world.desired, world.observe())}")
 
 
 def reachable(start: World) -> set[World]:
-    seen = {start}
+    visited = {start}
     todo = [start]
     while todo:
         world = todo.pop()
-        for after in (*cuts(world), *world.slow_answers(), *world.disturbed()):
-            if after not in seen:
-                seen.add(after)
-                todo.append(after)
-    return seen
+        successors = (*after_each_step(world), *world.after_one_answers(), *world.after_one_fault())
+        for successor in successors:
+            if successor not in visited:
+                visited.add(successor)
+                todo.append(successor)
+    return visited
 
 
 @pytest.mark.slow
 def test_every_prefix_of_every_plan_reaches_the_goal() -> None:
     states = reachable(World())
-    assert len(states) > 500, "the walk saw too little"
+    assert len(states) > 500, "too few states were explored"
     for world in states:
         end = settle(world)
         assert end.published
-        assert all(m.running and m.genesis == "complete" for m in end.members)
+        assert all(member.running and member.genesis == "complete" for member in end.members)
 
 
 @pytest.mark.thorough
 def test_every_prefix_of_every_restore_reaches_the_goal() -> None:
     """The backup's server may fail too. The backup is served until all have restored it."""
-    begun = World(keys=True, members=(SHOWN,) * 4, faults=1, restores=True)
+    begun = World(keys=True, members=(ANSWERING,) * 4, faults=1, restores=True)
     states = reachable(begun)
-    assert len(states) > 100, "the walk saw too little"
+    assert len(states) > 100, "too few states were explored"
     for world in states:
         end = settle(world)
         assert end.published
         assert end.source is Source.ABSENT
-        assert all(m.running and m.state for m in end.members)
+        assert all(member.running and member.state for member in end.members)
 
 
 def test_a_new_cluster_gets_keys_then_members_then_a_genesis() -> None:
     world = World()
-    story = []
+    plans = []
     for _ in range(8):
         steps = plan(DESIRED, world.observe())
-        story.append([type(s).__name__ for s in steps])
+        plans.append([type(step).__name__ for step in steps])
         for step in steps:
             world = world.act(step)
-        world = world.answers()
-    assert story == [
+        world = world.after_all_answer()
+    assert plans == [
         ["EnsureKeys"],
         ["CreateVolume", "StartMember"] * 4 + ["WaitFor"],
         ["CreateGenesis"],
@@ -308,7 +319,7 @@ def test_a_foreign_key_is_reported() -> None:
 def test_a_foreign_genesis_is_reported() -> None:
     observed = running_world().observe()
     members = list(observed.members)
-    members[1] = replace(members[1], genesis=GenesisSeen(OTHER, complete=True), report=None)
+    members[1] = replace(members[1], genesis=GenesisSeen(OTHER_GENESIS, complete=True), report=None)
     assert plan(DESIRED, replace(observed, members=tuple(members))) == (
         ReportForeignVolume(NAMES[1]),
     )
@@ -317,7 +328,7 @@ def test_a_foreign_genesis_is_reported() -> None:
 def test_conflicting_genesis_records_are_reported_and_none_is_adopted() -> None:
     observed = replace(running_world().observe(), genesis=None)
     members = list(observed.members)
-    members[1] = replace(members[1], genesis=GenesisSeen(OTHER, complete=True))
+    members[1] = replace(members[1], genesis=GenesisSeen(OTHER_GENESIS, complete=True))
     assert plan(DESIRED, replace(observed, members=tuple(members))) == (
         ReportForeignGenesis(NAMES),
     )
@@ -326,7 +337,7 @@ def test_conflicting_genesis_records_are_reported_and_none_is_adopted() -> None:
 @pytest.mark.parametrize("stopped", range(4))
 def test_no_genesis_is_created_while_a_member_is_unreachable(stopped: int) -> None:
     """The unreachable member may hold an earlier genesis."""
-    world = World(keys=True, members=(SHOWN,) * 4)
+    world = World(keys=True, members=(ANSWERING,) * 4)
     assert plan(DESIRED, world.observe()) == (CreateGenesis(),)
     steps = plan(DESIRED, world.with_member(stopped, running=False, shown=False).observe())
     assert CreateGenesis() not in steps
@@ -362,10 +373,10 @@ def test_exit_78_is_reported_and_not_restarted() -> None:
 def test_adoption_makes_neither_volumes_nor_a_genesis() -> None:
     adopt = replace(DESIRED, adopt=True)
     steps = plan(adopt, World(keys=True).observe())
-    assert {type(s) for s in steps} == {WaitFor}
-    waiting = World(keys=True, members=(SHOWN,) * 4)
+    assert {type(step) for step in steps} == {WaitFor}
+    waiting = World(keys=True, members=(ANSWERING,) * 4)
     assert plan(adopt, waiting.observe()) == (WaitFor(WaitReason.ADOPTED_VOLUME, NAMES),)
-    holding = World(keys=True, members=(replace(SHOWN, genesis="complete"),) * 4)
+    holding = World(keys=True, members=(replace(ANSWERING, genesis="complete"),) * 4)
     assert plan(adopt, holding.observe()) == (AdoptGenesis(NAMES[0], GENESIS),)
 
 

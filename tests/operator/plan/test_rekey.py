@@ -21,7 +21,7 @@ from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
 DESIRED = Desired(cluster="demo", members=NAMES, count=4)
-HELD = GenesisHeld(b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True)
+GENESIS = GenesisHeld(b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True)
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class World:
     def observed(self) -> Observed:
         return Observed(
             keys=True,
-            genesis=HELD,
+            genesis=GENESIS,
             members=tuple(self._member(name) for name in NAMES),
             membership=ObservedMembership(self.epoch, NAMES, frozenset(NAMES), old_keys=self.old),
         )
@@ -58,9 +58,9 @@ class World:
 
 def test_clients_get_time_between_two_keys() -> None:
     desired = replace(DESIRED, rolling=Rolling(steady_ms=600_000))
-    seen = World(epoch=1).observed()
-    assert plan(desired, seen) == (WaitFor(WaitReason.SETTLED, NAMES),)
-    later = replace(seen, membership=replace(seen.membership, known_for_ms=10_000))
+    observed = World(epoch=1).observed()
+    assert plan(desired, observed) == (WaitFor(WaitReason.SETTLED, NAMES),)
+    later = replace(observed, membership=replace(observed.membership, known_for_ms=10_000))
     assert plan(desired, later) == (ChangeKey("demo-0"),)
 
 
@@ -71,9 +71,12 @@ def test_every_key_is_changed_once_and_the_primary_comes_last() -> None:
         (step,) = steps
         assert isinstance(step, ChangeKey)
         order.append(step.member)
-        left = tuple(name for name in world.old if name != step.member)
-        world = replace(world, old=left, epoch=world.epoch + 1, settled=frozenset())
-        assert world.steps() == ((WaitFor(WaitReason.SETTLED, left),) if left else ())
+        remaining = tuple(name for name in world.old if name != step.member)
+        world = replace(world, old=remaining, epoch=world.epoch + 1, settled=frozenset())
+        if remaining:
+            assert world.steps() == (WaitFor(WaitReason.SETTLED, remaining),)
+        else:
+            assert world.steps() == ()
         world = replace(world, settled=frozenset(NAMES))  # another epoch began and has settled
     assert order == ["demo-0", "demo-2", "demo-3", "demo-1"]
 
@@ -102,7 +105,7 @@ def test_no_key_is_rotated_during_hibernation_or_without_a_verified_record() -> 
 
 def test_a_rolling_update_precedes_key_rotation_unless_it_awaits_its_window() -> None:
     observed = World().observed()
-    members = tuple(replace(m, revision="old", serving=True) for m in observed.members)
+    members = tuple(replace(member, revision="old", serving=True) for member in observed.members)
     outdated = replace(observed, members=members)
     now = replace(DESIRED, revision="new")
     later = replace(now, rolling=Rolling(opens_in_ms=1000))

@@ -82,5 +82,7 @@ def test_the_operator_orders_a_setting_only_from_its_cluster_version_on(
 ) -> None:
     monkeypatch.setitem(ADDED_IN, "keep_revisions", 2)
     wanted = spec(compaction={"revisions": 1000})
-    before, after = (settings_of(wanted, replace(GENESIS, version=v), ()) for v in (1, 2))
+    before, after = (
+        settings_of(wanted, replace(GENESIS, version=version), ()) for version in (1, 2)
+    )
     assert list(setting_changes(before, after)) == ["history 1000 revisions"]

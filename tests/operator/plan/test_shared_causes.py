@@ -61,8 +61,8 @@ def test_silent_dns_excuses_a_sound_member_and_postpones_a_repair() -> None:
 def test_the_status_names_dns_wherever_it_shows_the_effects() -> None:
     observed = replace(overdue(report=BLAMES_DNS, failing_for_ms=0), dns_problem=NO_DNS)
     assert summary(situation(DESIRED, observed, ())) == "DNS fails"
-    seen = situation(DESIRED, replace(observed, request=RequestResult("no answer")), ())
-    naming = {shown.type for shown in conditions(seen, 1, (), NOW) if NO_DNS in shown.message}
+    state = situation(DESIRED, replace(observed, request=RequestResult("no answer")), ())
+    naming = {shown.type for shown in conditions(state, 1, (), NOW) if NO_DNS in shown.message}
     assert naming == {"Available", "Degraded", "Impaired"}
 
 

@@ -38,7 +38,7 @@ from support.kube.genesis_setup import reconciler
 from support.kube.reports import healthy_report
 from support.seeds import seeds
 
-BRIEF = Settings(request_timeout_ms=400, keep_ms=1000).encoded()
+OTHER_SETTINGS = Settings(request_timeout_ms=400, keep_ms=1000).encoded()
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +57,10 @@ def seen_by(
             standing, genesis=talk.genesis.hash(), record=talk.record, is_founded=True
         )
     notice = Notice(cluster="talk", wall_ms=0, policy=policy)
-    heard = {talk.key(s).public_key: Heard(replace(notice, **f), s) for s, f in shown.items()}
+    heard = {
+        talk.key(site).public_key: Heard(replace(notice, **fields), site)
+        for site, fields in shown.items()
+    }
     return Notices(standing, heard, 0, talk.replicas[0].clock_ms, talk.verifier)
 
 
@@ -70,7 +73,9 @@ def test_a_bad_approval_does_not_spoil_an_eviction(
         *talk.approved(policy).approvals,
         *talk.approved(policy, sites=["perth"], **lie).approvals,
     )
-    shown: dict[str, dict[str, Any]] = {one.site: {"approval": one} for one in signed}
+    shown: dict[str, dict[str, Any]] = {
+        approval.site: {"approval": approval} for approval in signed
+    }
     shown["perth"] |= {"obstacle": "\x1b[2J\n" * 5000, "wall_ms": 2**62}
     notices = seen_by(talk, "paris", policy, shown)
     assert notices.lists() == ()
@@ -85,10 +90,11 @@ def test_a_new_site_needs_more_than_f_sites_or_the_founder(
     talk: SitesConversation, version: int, is_enough: bool
 ) -> None:
     policy = talk.policy(version, (*HONEST, "lima"), founder="paris")
-    true, forked = ({"genesis": b"g" * 32, "configuration": c * 32} for c in (b"t", b"f"))
-    assert seen_by(talk, "lima", policy, {"ohio": true, "tokyo": forked}).anchor() is None
-    assert seen_by(talk, "lima", policy, {"ohio": true, "tokyo": true}).anchor() is not None
-    listing = true | {"listed": talk.listed(policy, "paris", 0)}
+    genuine = {"genesis": b"g" * 32, "configuration": b"t" * 32}
+    forked = {"genesis": b"g" * 32, "configuration": b"f" * 32}
+    assert seen_by(talk, "lima", policy, {"ohio": genuine, "tokyo": forked}).anchor() is None
+    assert seen_by(talk, "lima", policy, {"ohio": genuine, "tokyo": genuine}).anchor() is not None
+    listing = genuine | {"listed": talk.listed(policy, "paris", 0)}
     assert bool(seen_by(talk, "lima", policy, {"paris": listing}).anchor()) == is_enough
 
 
@@ -96,16 +102,19 @@ def test_a_new_site_with_a_mistake_is_not_approved(talk: SitesConversation) -> N
     policy = talk.policy(2, (*HONEST, "lima"))
     good = {"listed": talk.listed(policy, "lima", 3)}
     assert seen_by(talk, "paris", policy, {"lima": good}).lists()
-    for fields, words in (
+    for fields, expected_text in (
         ({"wall_ms": 300_000}, "lima has a clock that is 5 min ahead"),
-        ({"policy": replace(policy, encoded_settings=BRIEF)}, "another policy (history 1000 ms)"),
+        (
+            {"policy": replace(policy, encoded_settings=OTHER_SETTINGS)},
+            "another policy (history 1000 ms)",
+        ),
         ({"policy": replace(policy, encoded_settings=b"?")}, "another policy (settings that"),
         ({"cluster": "other"}, "metadata.name"),
         ({"listed": talk.listed(policy, "lima", 3, by="perth")}, "not signed with its key"),
     ):
         notices = seen_by(talk, "paris", policy, {"lima": good | fields})
         assert notices.lists() is None
-        assert words in (pending_text(notices) or "")
+        assert expected_text in (pending_text(notices) or "")
 
 
 @pytest.mark.parametrize(
@@ -134,7 +143,7 @@ async def test_commands_stop_waiting_for_another_sites_copy_before_they_would_fa
 
 def test_the_status_says_who_has_applied_a_policy(talk: SitesConversation) -> None:
     policy = talk.policy(2, (*HONEST, "lima"))
-    rival = {"policy": replace(policy, encoded_settings=BRIEF)}
+    rival = {"policy": replace(policy, encoded_settings=OTHER_SETTINGS)}
     text = pending_text(seen_by(talk, "paris", policy, {"paris": {}, "ohio": rival})) or ""
     assert "applied by paris, 2 more needed" in text
     assert "ohio has another policy with this version" in text
@@ -159,14 +168,14 @@ def test_reports_of_the_epoch_before_do_not_stop_a_former_member() -> None:
 @pytest.mark.parametrize("seed", seeds(20))
 def test_four_planners_restart_one_member_at_a_time(seed: int) -> None:
     """Reports are up to 5 s old, a stop takes up to 1 s, and one member lies about the clock."""
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     names = tuple(f"demo-{site}-0" for site in SITES)
     genesis = GenesisHeld(b"g", dict.fromkeys(names, b"k"), frozenset(names), published=True)
     outages: dict[str, range] = {}
 
     def member(name: str, own: str, now_ms: int) -> MemberObserved:
-        age_ms = 0 if name == own else draw.randrange(draw.choice((500, 5000)))
-        clock_ms = draw.randrange(2 * now_ms) if name == names[0] else now_ms - age_ms
+        age_ms = 0 if name == own else rng.randrange(rng.choice((500, 5000)))
+        clock_ms = rng.randrange(2 * now_ms) if name == names[0] else now_ms - age_ms
         report = healthy_report(primary=names[0], clock_ms=clock_ms, age_ms=age_ms)
         return MemberObserved(
             name=name,
@@ -178,24 +187,26 @@ def test_four_planners_restart_one_member_at_a_time(seed: int) -> None:
             report=None if now_ms - age_ms in outages.get(name, ()) else report,
         )
 
-    now_ms = draw.randrange(10_000, 100_000)
+    now_ms = rng.randrange(10_000, 100_000)
     while len(outages) < len(names):
-        now_ms += draw.randrange(400)
+        now_ms += rng.randrange(400)
         assert now_ms < 600_000, "every site gets its turn"
-        own = draw.choice([name for name in names if name not in outages])
+        own = rng.choice([name for name in names if name not in outages])
         rule = SiteRule(own.split("-")[1], (), turn=(names.index(own), len(names)))
-        observed = Observed(genesis=genesis, members=tuple(member(n, own, now_ms) for n in names))
+        observed = Observed(
+            genesis=genesis, members=tuple(member(name, own, now_ms) for name in names)
+        )
         desired = Desired("demo", names, revision="new", site=rule)
-        is_drained = seed >> names.index(own) & 1
-        if (
-            may_drain(desired, observed)
-            if is_drained
-            else RollMember(own) in plan(desired, observed)
-        ):
+        is_drained = (seed >> names.index(own)) & 1  # the seed has one bit for each site
+        if is_drained:
+            may_stop = may_drain(desired, observed)
+        else:
+            may_stop = RollMember(own) in plan(desired, observed)
+        if may_stop:
             assert all(outage.stop <= now_ms for outage in outages.values())
-            outages[own] = range(
-                now_ms + draw.randrange(1000), now_ms + draw.randrange(1000, 15_000)
-            )
+            stops_ms = now_ms + rng.randrange(1000)
+            returns_ms = now_ms + rng.randrange(1000, 15_000)
+            outages[own] = range(stops_ms, returns_ms)
 
 
 @pytest.mark.parametrize(("count", "places"), [(4, 4), (5, 7), (7, 7), (10, 10)])
@@ -206,8 +217,8 @@ def test_the_retries_of_a_drain_meet_the_sites_turn(count: int, places: int) -> 
     def is_open(clock_ms: int) -> bool:
         report = healthy_report(primary=names[0], clock_ms=clock_ms)
         members = (
-            MemberObserved(name=n, is_remote=n != names[0], running=True, report=report)
-            for n in names
+            MemberObserved(name=name, is_remote=name != names[0], running=True, report=report)
+            for name in names
         )
         return may_drain(desired, Observed(members=tuple(members)))
 
@@ -235,10 +246,14 @@ def test_a_client_that_waits_delays_neither_a_revocation_nor_a_repair() -> None:
 
 @pytest.mark.parametrize(("url", "has_moved"), [("https://old:1", False), ("https://new:1", True)])
 def test_a_site_moves_although_its_old_address_is_gone(url: str, has_moved: bool) -> None:
-    *others, own = names = tuple(f"demo-{site}-0" for site in SITES)
+    names = tuple(f"demo-{site}-0" for site in SITES)
+    *others, own = names
     report = healthy_report(primary=names[0])
     members = (
-        *(MemberObserved(name=n, is_remote=True, running=True, report=report) for n in others),
+        *(
+            MemberObserved(name=name, is_remote=True, running=True, report=report)
+            for name in others
+        ),
         MemberObserved(name=own, volume=Volume.PRESENT, endpoint="https://old:1"),
     )
     genesis = GenesisHeld(b"g", dict.fromkeys(names, b"k"), frozenset(names), published=True)
@@ -252,7 +267,8 @@ def test_a_first_policy_must_keep_the_append_only_prefixes(
     talk: SitesConversation, kept: list[str]
 ) -> None:
     lines = [
-        {"name": n, "key": talk.key(n).public_key.hex(), "address": f"{n}:7000"} for n in SITES
+        {"name": name, "key": talk.key(name).public_key.hex(), "address": f"{name}:7000"}
+        for name in SITES
     ]
     prefixes = [{"prefix": "log/", "quota": "8Mi", "write": ["paris"]}]
     policy = {"version": 1, "founder": "paris", "sites": lines, "prefixes": prefixes}

@@ -1,3 +1,5 @@
+"""When a maintenance window is open, and how long it takes until it opens."""
+
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
@@ -41,12 +43,11 @@ def test_a_window_is_open_exactly_when_the_calendar_says_so() -> None:
     moment = datetime(2026, 2, 27, tzinfo=UTC)
     for _ in range(0, 9 * 24 * 60, 7):
         moment += timedelta(minutes=7)
+        starts = [(moment - timedelta(days=back)).replace(hour=2, minute=0) for back in (0, 1)]
         opened = [
             start
-            for back in (0, 1)
-            if (start := (moment - timedelta(days=back)).replace(hour=2, minute=0)).weekday()
-            in (5, 6)
-            and start <= moment < start + timedelta(hours=2)
+            for start in starts
+            if start.weekday() in (5, 6) and start <= moment < start + timedelta(hours=2)
         ]
         assert (opens_in_ms(NIGHT, int(moment.timestamp() * 1000)) == 0) == bool(opened)
 

@@ -35,9 +35,9 @@ def test_exactly_one_store_is_named() -> None:
         spec = {"cluster": "demo", **store}
         is_valid = len(store) == 1
         assert allows(backups, "claim", spec) == is_valid
-        for what in ({"file": "a"}, {"time": "2026-01-01T00:00:00Z"}, {}):
-            source = {"bootstrap": {"backup": store | what}}
-            assert allows(clusters, "bootstrap.backup", source) == (is_valid and bool(what))
+        for selection in ({"file": "a"}, {"time": "2026-01-01T00:00:00Z"}, {}):
+            source = {"bootstrap": {"backup": store | selection}}
+            assert allows(clusters, "bootstrap.backup", source) == (is_valid and bool(selection))
         if is_valid:
             BackupSpec.model_validate(spec)
         else:

@@ -1,3 +1,5 @@
+"""The generated CRD is up to date, and has the defaults and rules of the models."""
+
 from __future__ import annotations
 
 from collections.abc import Iterator
@@ -57,12 +59,12 @@ def test_the_schema_is_structural() -> None:
 @pytest.mark.thorough
 def test_defaults_are_those_of_the_models() -> None:
     properties = spec_schema()["properties"]
-    assert {k: v["default"] for k, v in properties.items() if "default" in v} == {
+    assert {name: field["default"] for name, field in properties.items() if "default" in field} == {
         **ClusterSpec().manifest(),
         **{key: {} for key in ("modes", "storage", "placement", "upgrade", "monitoring")},
     }
     storage = properties["storage"]["properties"]
-    assert {k: v["default"] for k, v in storage.items() if "default" in v} == {
+    assert {name: field["default"] for name, field in storage.items() if "default" in field} == {
         "size": "1Gi",
         "reclaim": "Retain",
     }
@@ -77,7 +79,7 @@ def test_the_crd_has_its_subresources_and_printer_columns() -> None:
         "labelSelectorPath": ".status.selector",
     }
     assert version["subresources"]["status"] == {}
-    names = [c["name"] for c in version["additionalPrinterColumns"]]
+    names = [column["name"] for column in version["additionalPrinterColumns"]]
     assert names == [
         "Ready",
         "Members",
@@ -107,7 +109,7 @@ def test_each_trust_has_a_rule_for_its_sizes() -> None:
 
 @pytest.mark.thorough
 def test_fixed_fields_are_compared_on_their_parent_with_has() -> None:
-    texts = [r["rule"] for r in crds.schema()["x-kubernetes-validations"]]
+    texts = [rule["rule"] for rule in crds.schema()["x-kubernetes-validations"]]
     for fixed in rules.FIXED:
         path = fixed.name
         assert any(f"has(oldSelf.{path})" in text and f"self.{path} ==" in text for text in texts)
@@ -124,7 +126,7 @@ def test_fixed_fields_are_compared_on_their_parent_with_has() -> None:
 def test_the_crd_allows_undoing_a_refused_expansion() -> None:
     """Otherwise a StorageClass that cannot expand would leave the resource degraded forever."""
     rules_of_root = crds.schema()["x-kubernetes-validations"]
-    (growth,) = [r for r in rules_of_root if "storage.size" in r["rule"]]
+    (growth,) = [rule for rule in rules_of_root if "storage.size" in rule["rule"]]
     assert "oldSelf.status.storageSize" in growth["rule"]
     assert growth["message"] == rules.SHRINKS
 

@@ -26,8 +26,10 @@ def is_address(text: str) -> bool:
 
 @pytest.mark.thorough
 def test_exactly_the_valid_addresses_are_accepted() -> None:
-    shapes = (one for size in range(3, 11) for one in itertools.product(("", "F0"), repeat=size))
-    for text in (*map(":".join, shapes), "192.0.2.7", "192.0.2.256", "192.0.02.7", "192.0.2"):
+    texts = []
+    for group_count in range(3, 11):
+        texts += [":".join(groups) for groups in itertools.product(("", "F0"), repeat=group_count)]
+    for text in (*texts, "192.0.2.7", "192.0.2.256", "192.0.02.7", "192.0.2"):
         assert is_accepted(certificateNames=[text]) == is_address(text), text
         assert is_accepted(loadBalancerSourceRanges=[f"{text}/8"]) == is_address(text), text
 

@@ -81,7 +81,10 @@ async def test_the_api_server_adds_little_to_the_quickstart(tmp_path: Path) -> N
         await until(is_served, what="the resource is served", timeout_s=60, interval_s=0.2)
         for spec, problem in PROBLEMS:
             text = await refusal(api, "POST", CLUSTERS, QUICKSTART | {"spec": spec})
-            assert text is None if problem is None else problem in str(text), text
+            if problem is None:
+                assert text is None, text
+            else:
+                assert problem in str(text), text
 
         await api.call("POST", CLUSTERS, QUICKSTART)
         raw = await api.call("GET", path)

@@ -1,3 +1,5 @@
+"""The conditions and the summary that follow from what the members report."""
+
 from __future__ import annotations
 
 from dataclasses import replace
@@ -47,7 +49,7 @@ from dwcp_operator.status.cluster_status import cluster_status
 from dwcp_operator.status.conditions import conditions, spread_level
 from dwcp_operator.status.impairments import ImpairmentReason
 from dwcp_operator.status.limits import LimitReason
-from dwcp_operator.status.situation import situation
+from dwcp_operator.status.situation import Situation, situation
 from dwcp_operator.status.summary import summary
 from dwcp_operator.status.verdict import Reason
 from support.kube.reports import healthy_report
@@ -77,21 +79,26 @@ def observed(*reports: Report | None, begun: bool = True) -> Observed:
             MemberObserved(
                 name=name,
                 volume=Volume.PRESENT,
-                running=seen is not None,
+                running=member_report is not None,
                 endpoint=f"http://{name}",
-                report=seen,
+                report=member_report,
             )
-            for name, seen in zip(NAMES, reports, strict=True)
+            for name, member_report in zip(NAMES, reports, strict=True)
         ),
     )
 
 
-def verdicts(seen: Observed, *steps: PlanStep) -> dict[str, tuple[str, str]]:
-    computed = conditions(situation(DESIRED, seen, steps), 3, (), NOW)
-    assert tuple(c.type for c in computed) == get_args(ConditionType)[:-3], (
+def conditions_by_type(state: Situation) -> dict[str, StatusCondition]:
+    return {condition.type: condition for condition in conditions(state, 3, (), NOW)}
+
+
+def verdicts(observation: Observed, *steps: PlanStep) -> dict[str, tuple[str, str]]:
+    """The status and the reason of each condition."""
+    computed = conditions(situation(DESIRED, observation, steps), 3, (), NOW)
+    assert tuple(condition.type for condition in computed) == get_args(ConditionType)[:-3], (
         "all but SitesIndependent, Ready and Stalled"
     )
-    return {c.type: (c.status, c.reason) for c in computed}
+    return {condition.type: (condition.status, condition.reason) for condition in computed}
 
 
 def test_a_healthy_cluster_has_healthy_conditions() -> None:
@@ -112,10 +119,12 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
 
 def test_a_lost_node_is_named_and_the_survivors_are_not_blamed() -> None:
     before = observed(None, None, *[report(ready=False, active=False)] * 2)
-    lost = (replace(m, node="a", node_state=NodeState.NOT_READY) for m in before.members[:2])
-    seen = situation(DESIRED, replace(before, members=(*lost, *before.members[2:])), ())
-    assert summary(seen) == "No quorum: 2 of 4 members are reachable"
-    messages = {c.type: c.message for c in conditions(seen, 3, (), NOW)}
+    lost = (
+        replace(member, node="a", node_state=NodeState.NOT_READY) for member in before.members[:2]
+    )
+    state = situation(DESIRED, replace(before, members=(*lost, *before.members[2:])), ())
+    assert summary(state) == "No quorum: 2 of 4 members are reachable"
+    messages = {condition.type: condition.message for condition in conditions(state, 3, (), NOW)}
     assert messages["QuorumAtRisk"] == "2 of 4 members are reachable, and writes need 3"
     assert messages["Degraded"] == (
         "unreachable: demo-0 (node a is not ready), demo-1 (node a is not ready); "
@@ -124,16 +133,22 @@ def test_a_lost_node_is_named_and_the_survivors_are_not_blamed() -> None:
 
 
 def test_a_member_in_another_view_is_not_called_ready_or_healthy() -> None:
-    seen = situation(DESIRED, observed(report(), report(view=7), report(), report()), ())
-    messages = {c.type: c.message for c in conditions(seen, 3, (), NOW)}
+    state = situation(DESIRED, observed(report(), report(view=7), report(), report()), ())
+    messages = {condition.type: condition.message for condition in conditions(state, 3, (), NOW)}
     assert messages["Available"].startswith("3 of 4 members vote")
     assert messages["Degraded"] == "running, but not voting now: demo-1"
-    assert summary(seen) == "3 of 4 members vote"
-    status = cluster_status(seen, generation=3, cluster_id=None, before=None, now=NOW)
-    assert (status.ready, status.members[1].ready) == ("3/4", False)
-    assert verdicts(seen.observed)["Degraded"] == ("False", "MembersRejoining")
-    late = tuple(replace(m, failing_for_ms=10_000) for m in seen.observed.members)
-    assert verdicts(replace(seen.observed, members=late))["Degraded"] == ("True", "MembersNotReady")
+    assert summary(state) == "3 of 4 members vote"
+
+    status = cluster_status(state, generation=3, cluster_id=None, before=None, now=NOW)
+    assert status.ready == "3/4"
+    assert status.members[1].ready is False
+    assert verdicts(state.observed)["Degraded"] == ("False", "MembersRejoining")
+
+    late = tuple(replace(member, failing_for_ms=10_000) for member in state.observed.members)
+    assert verdicts(replace(state.observed, members=late))["Degraded"] == (
+        "True",
+        "MembersNotReady",
+    )
 
 
 def test_the_store_is_full_or_nearly_full_if_more_than_f_members_say_so() -> None:
@@ -162,10 +177,14 @@ def test_one_member_can_neither_raise_nor_end_nor_hide_lasting_refusals() -> Non
     status = None
     shown = []
     for count in (1, 2, 1, 2, 3, 2, 3, 2, 1, 2):
-        seen = situation(DESIRED, observed(*[refusing] * count, *[report()] * (4 - count)), ())
-        status = cluster_status(seen, generation=3, cluster_id=None, before=status, now=NOW)
-        (limit,) = (c for c in status.conditions if c.type == "LimitReached")
+        reports = [refusing] * count + [report()] * (4 - count)
+        state = situation(DESIRED, observed(*reports), ())
+        status = cluster_status(state, generation=3, cluster_id=None, before=status, now=NOW)
+        (limit,) = (
+            condition for condition in status.conditions if condition.type == "LimitReached"
+        )
         shown.append((status.summary, limit.status, "leases (client/web)" in limit.message))
+
     healthy = ("Healthy", "False", False)
     limited = ("At a limit", "True", True)
     assert shown == [healthy] * 4 + [limited] * 4 + [healthy] * 2
@@ -175,9 +194,9 @@ def test_one_member_can_neither_raise_nor_end_nor_hide_lasting_refusals() -> Non
 def test_a_site_shows_only_its_own_refusals(site: str, shown: str) -> None:
     desired = replace(DESIRED, site=SiteRule("paris", (), has_policy=True))
     names = frozenset({f"watches at a gateway (site/{site})", "leases (site/rome)"})
-    seen = situation(desired, observed(*[report(refusing=names)] * 4), ())
-    status = cluster_status(seen, generation=3, cluster_id=None, before=None, now=NOW)
-    (limit,) = (c for c in status.conditions if c.type == "LimitReached")
+    state = situation(desired, observed(*[report(refusing=names)] * 4), ())
+    status = cluster_status(state, generation=3, cluster_id=None, before=None, now=NOW)
+    (limit,) = (condition for condition in status.conditions if condition.type == "LimitReached")
     assert limit.status == shown
     assert "rome" not in limit.message
 
@@ -185,23 +204,22 @@ def test_a_site_shows_only_its_own_refusals(site: str, shown: str) -> None:
 def test_the_alarm_corrupt_counts_if_more_than_f_members_report_it() -> None:
     alarmed = report(store=StoreView(2, 1, 100, full=False, compact_revision=0, corrupt=True))
     assert verdicts(observed(alarmed, report(), report(), report()))["Available"][0] == "True"
-    seen = observed(alarmed, alarmed, report(), report())
-    assert verdicts(seen)["Available"] == ("False", "RequestsFail")
-    assert summary(situation(DESIRED, seen, ())) == "Requests fail"
+    observation = observed(alarmed, alarmed, report(), report())
+    assert verdicts(observation)["Available"] == ("False", "RequestsFail")
+    assert summary(situation(DESIRED, observation, ())) == "Requests fail"
 
 
 def test_under_crash_trust_the_status_says_that_no_lies_are_tolerated() -> None:
     names = NAMES[:3]
-    seen = observed(report(), report(), None, None)
-    seen = replace(seen, members=seen.members[:3])
-    computed = conditions(
-        situation(Desired(cluster="demo", members=names, trust="Crash"), seen, ()), 3, (), NOW
-    )
-    by_type = {c.type: (c.status, c.reason, c.message) for c in computed}
-    assert by_type["Available"][:2] == ("True", "RequestsSucceed")
-    assert by_type["QuorumAtRisk"][:2] == ("True", "NoSpareMember")
-    assert by_type["ByzantineFault"][:2] == ("False", "NoLiesTolerated")
-    assert "no lies are tolerated" in by_type["ByzantineFault"][2]
+    observation = observed(report(), report(), None, None)
+    observation = replace(observation, members=observation.members[:3])
+    desired = Desired(cluster="demo", members=names, trust="Crash")
+    verdict = verdicts_of(desired, observation)
+    assert verdict["Available"] == ("True", "RequestsSucceed")
+    assert verdict["QuorumAtRisk"] == ("True", "NoSpareMember")
+    assert verdict["ByzantineFault"] == ("False", "NoLiesTolerated")
+    by_type = conditions_by_type(situation(desired, observation, ()))
+    assert "no lies are tolerated" in by_type["ByzantineFault"].message
 
 
 def test_with_one_member_down_the_cluster_is_available_and_degraded() -> None:
@@ -237,9 +255,10 @@ def test_a_member_that_never_comes_up_is_named() -> None:
     slow = replace(starting.members[2], running=True, unready_for_ms=300_000)
     late = replace(starting, members=(*starting.members[:2], slow, starting.members[3]))
     computed = conditions(situation(DESIRED, late, ()), 3, (), NOW)
-    (degraded,) = [c for c in computed if c.type == "Degraded"]
+    (degraded,) = [condition for condition in computed if condition.type == "Degraded"]
     assert (degraded.status, degraded.reason) == ("True", "MembersNotReady")
     assert degraded.message.startswith("demo-2 did not come up")
+
     waiting = replace(slow, identity=b"k")
     waits = replace(starting, members=(*starting.members[:2], waiting, starting.members[3]))
     assert verdicts(waits)["Degraded"] == ("False", "Bootstrapping"), "it waits for the others"
@@ -247,9 +266,14 @@ def test_a_member_that_never_comes_up_is_named() -> None:
 
 def test_one_liar_cannot_change_the_reported_view_primary_or_mode() -> None:
     lie = report(view=9, primary="demo-3", epoch=4, final_index=10**9, mode="Datacenter")
-    agreed = agreement({n: report() for n in NAMES[:3]} | {"demo-3": lie}, NAMES, "Byzantine")
-    assert (agreed.epoch, agreed.view, agreed.primary, agreed.mode) == (0, 1, "demo-0", "Internet")
+    honest = {name: report() for name in NAMES[:3]}
+    agreed = agreement(honest | {"demo-3": lie}, NAMES, "Byzantine")
+    assert agreed.epoch == 0
+    assert agreed.view == 1
+    assert agreed.primary == "demo-0"
+    assert agreed.mode == "Internet"
     assert agreed.final_index == 120
+
     verdict = verdicts(observed(report(), report(), report(), lie))
     assert verdict["Available"] == ("True", "RequestsSucceed")
     assert verdict["QuorumAtRisk"] == ("True", "NoSpareMember")
@@ -268,105 +292,107 @@ def test_the_newer_view_counts_when_both_have_enough_reports() -> None:
 
 
 def test_no_view_is_reported_during_a_view_change() -> None:
-    agreed = agreement({n: report(active=False) for n in NAMES}, NAMES, "Byzantine")
+    agreed = agreement({name: report(active=False) for name in NAMES}, NAMES, "Byzantine")
     assert agreed.view is None
     assert agreed.epoch == 0
 
 
-SEEN = EvidenceSeen("demo-1", "equivocation", 3, 12)
+EQUIVOCATION = EvidenceSeen("demo-1", "equivocation", 3, 12)
 
 
 def test_evidence_of_f_plus_one_members_is_believed() -> None:
-    witness = report(evidence=(SEEN,))
-    seen = observed(witness, report(), witness, report())
-    assert verdicts(seen)["ByzantineFault"] == ("True", "EvidenceAgreed")
-    assert verdicts(seen)["QuorumAtRisk"] == ("True", "NoSpareMember"), "a known liar is no spare"
-    by_type = {c.type: c for c in conditions(situation(DESIRED, seen, ()), 3, (), NOW)}
+    witness = report(evidence=(EQUIVOCATION,))
+    observation = observed(witness, report(), witness, report())
+    assert verdicts(observation)["ByzantineFault"] == ("True", "EvidenceAgreed")
+    # A known liar does not count as a spare member.
+    assert verdicts(observation)["QuorumAtRisk"] == ("True", "NoSpareMember")
+    by_type = conditions_by_type(situation(DESIRED, observation, ()))
     assert "demo-1: equivocation (term 3, index 12)" in by_type["ByzantineFault"].message
 
 
 def test_evidence_of_one_member_is_a_claim() -> None:
-    seen = observed(report(evidence=(SEEN,)), report(), report(), report())
-    assert verdicts(seen)["ByzantineFault"] == ("Unknown", "EvidenceClaimed")
+    observation = observed(report(evidence=(EQUIVOCATION,)), report(), report(), report())
+    assert verdicts(observation)["ByzantineFault"] == ("Unknown", "EvidenceClaimed")
 
 
 def test_a_dispute_names_the_member_and_the_client_but_convicts_nobody() -> None:
-    told = report(disputes={"demo-1": ("client/web",)})
-    liar = report(disputes={"demo-1": ("client/innocent",) * 2}, evidence=(SEEN,))
-    seen = situation(DESIRED, observed(told, report(), told, liar), ())
-    by_type = {condition.type: condition for condition in conditions(seen, 3, (), NOW)}
-    fault = by_type["ByzantineFault"]
+    witness = report(disputes={"demo-1": ("client/web",)})
+    liar = report(disputes={"demo-1": ("client/innocent",) * 2}, evidence=(EQUIVOCATION,))
+    state = situation(DESIRED, observed(witness, report(), witness, liar), ())
+    fault = conditions_by_type(state)["ByzantineFault"]
     assert (fault.status, fault.reason) == ("Unknown", "AnswersDisputed")
     assert "demo-1 gave false answers, according to client/web. This is not proven" in fault.message
-    assert summary(seen) == "Answers disputed"
-    assert seen.agreed.good == set(NAMES)
+    assert summary(state) == "Answers disputed"
+    assert state.agreed.good == set(NAMES)
 
 
 def test_one_member_cannot_invent_a_dispute() -> None:
-    seen = observed(report(disputes={"demo-1": ("client/web",)}), report(), report(), report())
-    assert verdicts(seen)["ByzantineFault"] == ("False", "NoEvidence")
+    observation = observed(
+        report(disputes={"demo-1": ("client/web",)}), report(), report(), report()
+    )
+    assert verdicts(observation)["ByzantineFault"] == ("False", "NoEvidence")
 
 
 def test_a_hostile_site_cannot_raise_a_dispute_without_being_named() -> None:
     """Its client tells only one honest member, and its own member blames other sites."""
-    told = report(disputes={"demo-1": ("site/hostile",)})
+    witness = report(disputes={"demo-1": ("site/hostile",)})
     liar = report(disputes={"demo-1": ("site/a", "site/b", "site/c")})
-    seen = observed(told, report(), report(), liar)
-    assert verdicts(seen)["ByzantineFault"] == ("False", "NoEvidence")
+    observation = observed(witness, report(), report(), liar)
+    assert verdicts(observation)["ByzantineFault"] == ("False", "NoEvidence")
 
 
 def test_a_dispute_stays_if_other_accusers_crowd_the_true_one_out() -> None:
     first = report(disputes={"demo-1": ("client/a", "client/b", "client/c")})
     second = report(disputes={"demo-1": ("client/d", "client/e", "client/f")})
     third = report(disputes={"demo-1": ("client/web",)})
-    seen = situation(DESIRED, observed(first, report(), second, third), ())
-    assert seen.agreed.disputed == {"demo-1": "several clients"}
+    state = situation(DESIRED, observed(first, report(), second, third), ())
+    assert state.agreed.disputed == {"demo-1": "several clients"}
 
 
 def test_the_accused_is_no_witness_against_itself() -> None:
     """The accused member's own report does not count toward the f+1 reports against it."""
-    witness = report(evidence=(SEEN,))
-    seen = observed(witness, witness, report(), report())
-    assert verdicts(seen)["ByzantineFault"] == ("Unknown", "EvidenceClaimed")
+    witness = report(evidence=(EQUIVOCATION,))
+    observation = observed(witness, witness, report(), report())
+    assert verdicts(observation)["ByzantineFault"] == ("Unknown", "EvidenceClaimed")
 
 
 def test_a_signed_state_unlike_the_others_is_a_fault() -> None:
-    seen = observed(report(), report(), report(stable_state="bb"), report())
-    computed = conditions(situation(DESIRED, seen, ()), 3, (), NOW)
-    fault = next(c for c in computed if c.type == "ByzantineFault")
+    observation = observed(report(), report(), report(stable_state="bb"), report())
+    computed = conditions(situation(DESIRED, observation, ()), 3, (), NOW)
+    fault = next(condition for condition in computed if condition.type == "ByzantineFault")
     assert (fault.status, fault.reason) == ("True", "EvidenceAgreed")
     assert fault.message.startswith("demo-2: state-mismatch (checkpoint 100)")
 
 
 def test_a_member_without_a_digest_does_not_mismatch() -> None:
     """A new epoch has no digest at first. It can start at the last checkpoint of the old one."""
-    seen = observed(report(), report(), report(stable_state=""), report())
-    assert verdicts(seen)["ByzantineFault"] == ("False", "NoEvidence")
+    observation = observed(report(), report(), report(stable_state=""), report())
+    assert verdicts(observation)["ByzantineFault"] == ("False", "NoEvidence")
 
 
 def test_members_at_different_checkpoints_do_not_mismatch() -> None:
-    seen = observed(report(), report(), report(stable_checkpoint=0, stable_state=""), report())
-    assert verdicts(seen)["ByzantineFault"] == ("False", "NoEvidence")
+    observation = observed(
+        report(), report(), report(stable_checkpoint=0, stable_state=""), report()
+    )
+    assert verdicts(observation)["ByzantineFault"] == ("False", "NoEvidence")
 
 
 @pytest.mark.parametrize(
-    ("step", "reason", "help_"),
+    ("step", "reason", "advice"),
     [
         (ReportLostVolume("demo-1"), "VolumeLost", "Another member takes its place if"),
         (ReportForeignVolume("demo-1"), "VolumeForeign", "put the original back"),
         (ReportStopped("demo-1", 78), "MemberStopped", "its log says"),
     ],
 )
-def test_degraded_says_what_to_do(step: PlanStep, reason: str, help_: str) -> None:
-    seen = situation(DESIRED, observed(report(), None, report(), report()), (step,))
-    by_type = {c.type: c for c in conditions(seen, 3, (), NOW)}
+def test_degraded_says_what_to_do(step: PlanStep, reason: str, advice: str) -> None:
+    state = situation(DESIRED, observed(report(), None, report(), report()), (step,))
+    by_type = conditions_by_type(state)
     assert (by_type["Degraded"].status, by_type["Degraded"].reason) == ("True", reason)
-    assert help_ in by_type["Degraded"].message
+    assert advice in by_type["Degraded"].message
     assert "demo-1" in by_type["Degraded"].message
-    assert (by_type["Progressing"].status, by_type["Progressing"].reason) == (
-        "False",
-        "NeedsAttention",
-    )
+    assert by_type["Progressing"].status == "False"
+    assert by_type["Progressing"].reason == "NeedsAttention"
 
 
 def test_a_mute_member_is_degraded() -> None:
@@ -376,42 +402,49 @@ def test_a_mute_member_is_degraded() -> None:
 
 
 def test_transition_times_stay_while_the_status_stays() -> None:
-    seen = situation(DESIRED, observed(*[report()] * 4), ())
-    first = conditions(seen, 3, (), THEN)
-    again = conditions(seen, 4, first, NOW)
-    assert {c.last_transition_time for c in again} == {THEN}
-    assert {c.observed_generation for c in again} == {4}
+    state = situation(DESIRED, observed(*[report()] * 4), ())
+    first = conditions(state, 3, (), THEN)
+    again = conditions(state, 4, first, NOW)
+    assert {condition.last_transition_time for condition in again} == {THEN}
+    assert {condition.observed_generation for condition in again} == {4}
+
     down = situation(DESIRED, observed(report(), report(), None, None), ())
-    later: dict[str, StatusCondition] = {c.type: c for c in conditions(down, 4, again, NOW)}
+    later: dict[str, StatusCondition] = {
+        condition.type: condition for condition in conditions(down, 4, again, NOW)
+    }
     assert later["Available"].last_transition_time == NOW
     assert later["ByzantineFault"].last_transition_time == THEN
 
 
 def test_the_status_shows_readiness_view_roles_and_lag() -> None:
-    reports = (
-        report(),
-        report(),
-        report(
-            applied_index=110,
-        ),
-        None,
-    )
-    seen = situation(DESIRED, observed(*reports), ())
-    status = cluster_status(seen, generation=2, cluster_id="ab" * 16, before=None, now=NOW)
-    assert (status.ready, status.ready_replicas, status.replicas) == ("3/4", 3, 3)
-    assert (status.term, status.leader, status.epoch, status.mode) == (1, "demo-0", 0, "Internet")
+    reports = (report(), report(), report(applied_index=110), None)
+    state = situation(DESIRED, observed(*reports), ())
+    status = cluster_status(state, generation=2, cluster_id="ab" * 16, before=None, now=NOW)
+    assert status.ready == "3/4"
+    assert status.ready_replicas == 3
+    assert status.replicas == 3
+    assert status.term == 1
+    assert status.leader == "demo-0"
+    assert status.epoch == 0
+    assert status.mode == "Internet"
     assert status.selector == "dwcp.dev/cluster=demo"
-    assert [m.role for m in status.members] == ["leader", "follower", "follower", "stopped"]
-    assert [m.lag for m in status.members] == [0, 0, 10, None]
+    assert [member.role for member in status.members] == [
+        "leader",
+        "follower",
+        "follower",
+        "stopped",
+    ]
+    assert [member.lag for member in status.members] == [0, 0, 10, None]
+
     manifest = status.manifest()
     assert manifest["genesisHash"] == (b"g" * 32).hex()
     assert "appliedIndex" not in manifest["members"][3]  # type: ignore[index]
 
 
 def zoned(*zones: str | None) -> Observed:
-    seen = observed(*[report()] * 4)
-    pairs = zip(seen.members, zones, strict=True)
-    return replace(seen, members=tuple(replace(m, zone=zone) for m, zone in pairs))
+    observation = observed(*[report()] * 4)
+    pairs = zip(observation.members, zones, strict=True)
+    return replace(observation, members=tuple(replace(member, zone=zone) for member, zone in pairs))
 
 
 @pytest.mark.parametrize(
@@ -431,8 +464,8 @@ def test_a_zone_with_more_than_f_members_is_reported(
 
 @pytest.mark.parametrize(("zones", "helps"), [("abca", True), ("abab", False)])
 def test_six_members_are_suggested_only_for_three_zones(zones: str, helps: bool) -> None:
-    seen = situation(DESIRED, zoned(*zones), ())
-    messages = {c.type: c.message for c in conditions(seen, 3, (), NOW)}
+    state = situation(DESIRED, zoned(*zones), ())
+    messages = {condition.type: condition.message for condition in conditions(state, 3, (), NOW)}
     assert ("use 6, 9 or 12 members" in messages["ZonesSpread"]) is helps
 
 
@@ -443,36 +476,49 @@ def test_six_members_are_suggested_only_for_three_zones(zones: str, helps: bool)
 def test_a_node_with_more_than_f_members_changes_no_other_condition(
     nodes: str, verdict: tuple[str, str]
 ) -> None:
-    seen = observed(*[report()] * 4)
-    members = tuple(replace(m, node=node) for m, node in zip(seen.members, nodes, strict=True))
-    assert verdicts(replace(seen, members=members)) == verdicts(seen) | {"NodesSpread": verdict}
+    observation = observed(*[report()] * 4)
+    members = tuple(
+        replace(member, node=node) for member, node in zip(observation.members, nodes, strict=True)
+    )
+    assert verdicts(replace(observation, members=members)) == verdicts(observation) | {
+        "NodesSpread": verdict
+    }
 
 
 def test_a_rolling_update_is_progressing_and_a_failed_one_needs_attention() -> None:
-    seen = observed(*[report()] * 4)
-    assert verdicts(seen, RollMember("demo-1"))["Progressing"] == ("True", "Rolling")
-    waiting = verdicts(seen, WaitFor(WaitReason.WINDOW, NAMES))
+    observation = observed(*[report()] * 4)
+    assert verdicts(observation, RollMember("demo-1"))["Progressing"] == ("True", "Rolling")
+    waiting = verdicts(observation, WaitFor(WaitReason.WINDOW, NAMES))
     assert waiting["Progressing"] == ("True", "WaitingForMaintenanceWindow")
-    failed = verdicts(seen, ReportRollFailed("demo-1", "abc"))
+
+    failed = verdicts(observation, ReportRollFailed("demo-1", "abc"))
     assert failed["Progressing"] == ("False", "NeedsAttention")
     assert failed["Degraded"] == ("True", "RollFailed")
     assert failed["Available"][0] == "True"
 
 
-def verdicts_of(desired: Desired, seen: Observed, *steps: PlanStep) -> dict[str, tuple[str, str]]:
-    computed = conditions(situation(desired, seen, steps), 3, (), NOW)
-    return {c.type: (c.status, c.reason) for c in computed}
+def verdicts_of(
+    desired: Desired, observation: Observed, *steps: PlanStep
+) -> dict[str, tuple[str, str]]:
+    computed = conditions(situation(desired, observation, steps), 3, (), NOW)
+    return {condition.type: (condition.status, condition.reason) for condition in computed}
 
 
 def test_a_restarting_member_degrades_the_cluster_only_after_the_deadline() -> None:
     rolling = replace(DESIRED, rolling=Rolling(settled=False, deadline_ms=60_000))
-    one = observed(report(), report(), report(), None)
-    assert verdicts_of(rolling, one)["Degraded"] == ("False", "Rolling")
-    assert verdicts_of(DESIRED, one)["Degraded"] == ("True", "MembersNotReady"), "no change is made"
-    two = observed(report(), report(), None, None)
-    assert verdicts_of(rolling, two)["Degraded"] == ("True", "MembersNotReady"), "one is rolled"
-    late = replace(one.members[3], unready_for_ms=60_000)
-    stuck = replace(one, members=(*one.members[:3], late))
+    one_down = observed(report(), report(), report(), None)
+    assert verdicts_of(rolling, one_down)["Degraded"] == ("False", "Rolling")
+    assert verdicts_of(DESIRED, one_down)["Degraded"] == ("True", "MembersNotReady"), (
+        "no change is made"
+    )
+
+    two_down = observed(report(), report(), None, None)
+    assert verdicts_of(rolling, two_down)["Degraded"] == ("True", "MembersNotReady"), (
+        "one is rolled"
+    )
+
+    late = replace(one_down.members[3], unready_for_ms=60_000)
+    stuck = replace(one_down, members=(*one_down.members[:3], late))
     assert verdicts_of(rolling, stuck)["Degraded"] == ("True", "MembersNotReady")
 
 
@@ -488,10 +534,12 @@ def test_a_hibernated_cluster_is_neither_available_nor_degraded() -> None:
     assert verdict["Progressing"] == ("False", "Hibernated")
     assert verdict["Degraded"] == ("False", "Hibernated")
     assert verdict["QuorumAtRisk"] == ("Unknown", "Hibernated")
+
     stopping = verdicts_of(asleep, observed(*[report()] * 4), StopMember("demo-0"))
     assert stopping["Progressing"] == ("True", "Hibernating")
+
     lost = verdicts_of(asleep, observed(*[None] * 4), ReportLostVolume("demo-0"))
-    assert lost["Degraded"] == ("True", "VolumeLost"), "sleep hides no loss"
+    assert lost["Degraded"] == ("True", "VolumeLost"), "hibernation must not hide a loss"
 
 
 def test_a_paused_cluster_still_reports_its_health() -> None:
@@ -504,22 +552,24 @@ def test_a_paused_cluster_still_reports_its_health() -> None:
 
 
 def status_of(*reports: Report | None) -> ClusterStatus:
-    seen = situation(DESIRED, observed(*reports), ())
-    return cluster_status(seen, generation=1, cluster_id=None, before=None, now=NOW)
+    state = situation(DESIRED, observed(*reports), ())
+    return cluster_status(state, generation=1, cluster_id=None, before=None, now=NOW)
 
 
 def test_a_suspicion_is_shown_only_if_f_plus_one_members_report_it() -> None:
     ill = report(illness="the disk is full")
     status = status_of(report(suspects={"demo-3": "silent", "demo-1": "lied"}), ill, report(), None)
-    assert [m.suspicion for m in status.members] == [None] * 4
-    assert [m.illness for m in status.members] == [None, "the disk is full", None, None]
-    says = report(suspects={"demo-3": "silent"})
-    assert status_of(says, says, report(), None).members[3].suspicion == "silent"
-    assert status_of(says, report(), report(), says).members[3].suspicion is None, "of itself"
+    assert [member.suspicion for member in status.members] == [None] * 4
+    assert [member.illness for member in status.members] == [None, "the disk is full", None, None]
+
+    accuser = report(suspects={"demo-3": "silent"})
+    assert status_of(accuser, accuser, report(), None).members[3].suspicion == "silent"
+    accuses_itself = status_of(accuser, report(), report(), accuser)
+    assert accuses_itself.members[3].suspicion is None
 
 
 @pytest.mark.parametrize(
-    ("reports", "changes", "words"),
+    ("reports", "changes", "expected_summary"),
     [
         ([report()] * 4, {}, "Healthy"),
         ([report()] * 3 + [None], {}, "1 member down"),
@@ -534,26 +584,27 @@ def test_a_suspicion_is_shown_only_if_f_plus_one_members_report_it() -> None:
     ],
 )
 def test_the_summary_names_the_worst_thing(
-    reports: list[Report | None], changes: dict[str, object], words: str
+    reports: list[Report | None], changes: dict[str, object], expected_summary: str
 ) -> None:
     desired = replace(DESIRED, **changes)  # type: ignore[arg-type]
-    seen = situation(desired, observed(*reports), ())
-    assert summary(seen) == words
-    doing = {c.type: c for c in conditions(seen, 1, (), NOW)}["Progressing"]
-    assert (doing.status == "True") is ("settings" in changes)
+    state = situation(desired, observed(*reports), ())
+    assert summary(state) == expected_summary
+    progressing = {condition.type: condition for condition in conditions(state, 1, (), NOW)}[
+        "Progressing"
+    ]
+    assert (progressing.status == "True") is ("settings" in changes)
 
 
 def test_a_cluster_that_failed_over_is_not_settled_until_its_mode_is_back() -> None:
     wanted = replace(DESIRED, mode=ModePolicy(first="Datacenter"))
     computed: tuple[StatusCondition, ...] = ()
-    for runs, progressing in (
+    for mode, progressing in (
         ("Internet", ("True", "SwitchingMode")),
         ("Datacenter", ("False", "Settled")),
     ):
-        computed = conditions(
-            situation(wanted, observed(*[report(mode=runs)] * 4), ()), 3, computed, NOW
-        )
-        by_type = {c.type: (c.status, c.reason) for c in computed}
+        state = situation(wanted, observed(*[report(mode=mode)] * 4), ())
+        computed = conditions(state, 3, computed, NOW)
+        by_type = {condition.type: (condition.status, condition.reason) for condition in computed}
         assert by_type["Progressing"] == progressing
 
 
@@ -566,14 +617,22 @@ def test_a_cluster_that_failed_over_is_not_settled_until_its_mode_is_back() -> N
         (InviteMember("demo-4"), "ChangingMembers"),
         (ChangeKey("demo-1"), "ChangingKeys"),
         (GrowVolume("demo-1", 2**31), "GrowingVolumes"),
-        *((WaitFor(why, ("demo-1",)), why) for why in WaitReason if why != "Paused"),
+        *(
+            (WaitFor(wait_reason, ("demo-1",)), wait_reason)
+            for wait_reason in WaitReason
+            if wait_reason != "Paused"
+        ),
     ],
 )
 def test_progress_shows_as_long_as_its_step_is_planned(step: PlanStep, reason: str) -> None:
-    seen = observed(*[report()] * 4)
-    during = conditions(situation(DESIRED, seen, (step,)), 3, (), THEN)
-    after = conditions(situation(DESIRED, seen, ()), 3, during, NOW)
-    shown = [(c.status, c.reason) for c in (*during, *after) if c.type == "Progressing"]
+    observation = observed(*[report()] * 4)
+    during = conditions(situation(DESIRED, observation, (step,)), 3, (), THEN)
+    after = conditions(situation(DESIRED, observation, ()), 3, during, NOW)
+    shown = [
+        (condition.status, condition.reason)
+        for condition in (*during, *after)
+        if condition.type == "Progressing"
+    ]
     assert shown == [("True", reason), ("False", "Settled")]
 
 
@@ -592,26 +651,26 @@ def test_the_reference_explains_every_reason() -> None:
 
 
 @pytest.mark.parametrize(
-    ("request_result", "reason", "words"),
+    ("request_result", "reason", "expected_summary"),
     [
         (None, "Checking", "Checking"),
         (RequestResult(problem="it got no answer"), "RequestsFail", "Requests fail"),
     ],
 )
 def test_votes_alone_do_not_make_a_cluster_available(
-    request_result: RequestResult | None, reason: str, words: str
+    request_result: RequestResult | None, reason: str, expected_summary: str
 ) -> None:
-    seen = situation(DESIRED, replace(observed(*[report()] * 4), request=request_result), ())
-    available = conditions(seen, 3, (), NOW)[0]
+    state = situation(DESIRED, replace(observed(*[report()] * 4), request=request_result), ())
+    available = conditions(state, 3, (), NOW)[0]
     assert (available.type, available.status, available.reason) == ("Available", "False", reason)
-    assert summary(seen) == words
+    assert summary(state) == expected_summary
 
 
 def test_the_role_of_a_frozen_member_is_unknown() -> None:
     healthy = observed(report(), report(), report(), report())
     members = (*healthy.members[:3], replace(healthy.members[3], report=None))
-    seen = situation(DESIRED, replace(healthy, members=members), ())
-    status = cluster_status(seen, generation=2, cluster_id="ab" * 16, before=None, now=NOW)
+    state = situation(DESIRED, replace(healthy, members=members), ())
+    status = cluster_status(state, generation=2, cluster_id="ab" * 16, before=None, now=NOW)
     assert status.members[3].role == "unknown"
 
 
@@ -621,7 +680,7 @@ def test_the_role_of_a_frozen_member_is_unknown() -> None:
 def test_the_spread_level_counts_zones_and_nodes(nodes: str, level: int) -> None:
     healthy = observed(report(), report(), report(), report())
     pairs = zip(healthy.members, nodes.split(), strict=True)
-    members = tuple(replace(m, node=node, zone=node[0]) for m, node in pairs)
+    members = tuple(replace(member, node=node, zone=node[0]) for member, node in pairs)
     assert spread_level(situation(DESIRED, replace(healthy, members=members), ())) == level
 
 
@@ -631,6 +690,6 @@ def test_only_an_unsigned_genesis_is_given_up(adopt: bool, has_signed: bool) -> 
     signed = frozenset(["demo-0"] if has_signed else [])
     genesis = GenesisHeld(b"", {"demo-0": b""}, signed, published=False)
     observed = Observed(genesis=genesis, members=(MemberObserved(name="demo-0"),))
-    seen = situation(replace(DESIRED, adopt=adopt), observed, ())
-    shown = cluster_status(seen, generation=1, cluster_id=None, before=None, now=NOW).conditions
-    assert any("and its members' volumes" in one.message for one in shown) != has_signed
+    state = situation(replace(DESIRED, adopt=adopt), observed, ())
+    shown = cluster_status(state, generation=1, cluster_id=None, before=None, now=NOW).conditions
+    assert any("and its members' volumes" in condition.message for condition in shown) != has_signed

@@ -1,3 +1,5 @@
+"""A lost quorum is reported only after several observations agree."""
+
 from __future__ import annotations
 
 from dwcp_operator.resource.cluster import ClusterStatus, StatusCondition

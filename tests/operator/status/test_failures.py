@@ -28,19 +28,18 @@ def report(applied: int) -> Report:
     return healthy_report(applied_index=applied)
 
 
-def seen(*, down: int = 0, lags: bool = False, **changes: bool) -> Situation:
+def situation_with(*, down: int = 0, lags: bool = False, **changes: bool) -> Situation:
     """The last `down` members don't respond. With `lags`, the first member lags behind."""
-    members = tuple(
-        MemberObserved(
-            name=name,
-            volume=Volume.PRESENT,
-            running=True,
-            report=report(10 if lags and not i else 500) if i < 4 - down else None,
+    members = []
+    for index, name in enumerate(NAMES):
+        is_down = index >= len(NAMES) - down
+        applied = 10 if lags and index == 0 else 500
+        member_report = None if is_down else report(applied)
+        members.append(
+            MemberObserved(name=name, volume=Volume.PRESENT, running=True, report=member_report)
         )
-        for i, name in enumerate(NAMES)
-    )
-    held = GenesisHeld(b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True)
-    observed = Observed(keys=True, genesis=held, members=members)
+    genesis = GenesisHeld(b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True)
+    observed = Observed(keys=True, genesis=genesis, members=tuple(members))
     desired = replace(Desired(cluster="demo", members=NAMES), **changes)  # type: ignore[arg-type]
     return situation(desired, observed, ())
 
@@ -64,35 +63,35 @@ def status(lost_since: str | None = None, **since: str) -> ClusterStatus:
                 ready=True,
                 failing_since=since.get(name.replace("-", "_")),
             )
-            for i, name in enumerate(NAMES)
+            for name in NAMES
         ),
     )
 
 
 def test_a_member_counts_as_failing_from_its_first_bad_observation() -> None:
-    assert failing_since(seen(down=1), status(), LATER) == {"demo-3": LATER}
-    assert failing_since(seen(down=1), status(demo_3=THEN), LATER) == {"demo-3": THEN}
-    assert failing_since(seen(lags=True), None, LATER) == {"demo-0": LATER}
-    assert failing_since(seen(), status(demo_3=THEN), LATER) == {}
+    assert failing_since(situation_with(down=1), status(), LATER) == {"demo-3": LATER}
+    assert failing_since(situation_with(down=1), status(demo_3=THEN), LATER) == {"demo-3": THEN}
+    assert failing_since(situation_with(lags=True), None, LATER) == {"demo-0": LATER}
+    assert failing_since(situation_with(), status(demo_3=THEN), LATER) == {}
 
 
 def test_time_without_a_quorum_paused_or_hibernated_does_not_count_as_failing() -> None:
     known = status(demo_3=THEN)
-    assert failing_since(seen(down=2), status(THEN, demo_3=THEN), LATER) == {}
-    assert failing_since(seen(down=1, paused=True), known, LATER) == {}
-    assert failing_since(seen(down=1, hibernate=True), known, LATER) == {}
+    assert failing_since(situation_with(down=2), status(THEN, demo_3=THEN), LATER) == {}
+    assert failing_since(situation_with(down=1, paused=True), known, LATER) == {}
+    assert failing_since(situation_with(down=1, hibernate=True), known, LATER) == {}
 
 
 def test_a_view_change_does_not_reset_failure_times() -> None:
     """A moment without a common view does not reset how long a member has been failing."""
     kept = {"demo-3": THEN}
-    assert failing_since(seen(down=2), status(demo_3=THEN), LATER) == kept
-    assert failing_since(seen(down=2), status(LATER, demo_3=THEN), LATER) == kept
-    assert failing_since(seen(down=2), None, LATER) == {}
+    assert failing_since(situation_with(down=2), status(demo_3=THEN), LATER) == kept
+    assert failing_since(situation_with(down=2), status(LATER, demo_3=THEN), LATER) == kept
+    assert failing_since(situation_with(down=2), None, LATER) == {}
 
 
 def failing_ms(watched_s: float, joining: tuple[MemberObserved, ...] = ()) -> list[int]:
-    observed = replace(seen(down=1).observed, joining=joining)
+    observed = replace(situation_with(down=1).observed, joining=joining)
     timed = with_failing(observed, status(demo_3=THEN), LATER, watched_s)
     return [member.failing_for_ms for member in timed.members]
 
@@ -118,6 +117,8 @@ def test_a_jump_of_the_clock_does_not_change_how_long_a_member_has_failed(
     if not is_restart:
         assert clock.adjusted(before, LATER, 500.0) is before
     adjusted = clock.adjusted(before, now, 510.0)
-    timed = with_failing(seen(down=1).observed, adjusted, now, GRACE_S)
+    timed = with_failing(situation_with(down=1).observed, adjusted, now, GRACE_S)
     assert timed.members[3].failing_for_ms == (3_600_000 if is_restart else 3_610_000)
-    assert failing_since(seen(down=1), adjusted, now)["demo-3"][:13] == f"{now[:10]}T00"
+    today, _, _ = now.partition("T")
+    since = failing_since(situation_with(down=1), adjusted, now)
+    assert since["demo-3"].startswith(f"{today}T00")

@@ -37,15 +37,15 @@ from tools import crds
 NAMES = tuple(f"demo-{i}" for i in range(4))
 NOW = "2026-01-01T00:00:00Z"
 GENESIS = GenesisHeld(b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True)
-VOTES = MemberObserved(
+VOTING = MemberObserved(
     name="", volume=Volume.PRESENT, running=True, report=healthy_report(seen_at=NOW)
 )
-SILENT = replace(VOTES, report=None)
+SILENT = replace(VOTING, report=None)
 STOPPED = replace(SILENT, running=False)
 NO_IMAGE = replace(SILENT, cause=Cause(CauseReason.IMAGE, "cannot get the image"))
 
 
-class Story:
+class Timeline:
     """One cluster's statuses, and the warnings so far."""
 
     def __init__(self) -> None:
@@ -66,162 +66,181 @@ class Story:
         failure: str = "",
     ) -> str:
         """Observe these members, and others that vote. Returns the verdict of kstatus."""
-        states = (*unusual, *[VOTES] * (4 - len(unusual)))
-        members = tuple(replace(m, name=name) for name, m in zip(NAMES, states, strict=True))
+        states = (*unusual, *[VOTING] * (4 - len(unusual)))
+        members = tuple(
+            replace(member, name=name) for name, member in zip(NAMES, states, strict=True)
+        )
         genesis = GENESIS if begun else None
         observed = Observed(keys=True, genesis=genesis, members=members, request=RequestResult())
-        waits = not all(member.ready for member in unusual)
-        steps = (step,) if step else (WaitFor(WaitReason.START, NAMES),) * waits
-        seen = situation(self.desired, observed, steps)
+        steps: tuple[PlanStep, ...] = ()
+        if step:
+            steps = (step,)
+        elif not all(member.ready for member in unusual):
+            steps = (WaitFor(WaitReason.START, NAMES),)
+        state = situation(self.desired, observed, steps)
+
         for passed_s in (0, for_s):
             self._now_s += passed_s
             before = self.status
             after = cluster_status(
-                seen, generation=self.generation, cluster_id=None, before=before, now=NOW
+                state, generation=self.generation, cluster_id=None, before=before, now=NOW
             )
             self.status = self._readiness.added(
                 before, after, now=NOW, monotonic_s=self._now_s, deadline_s=300, failure=failure
             )
             events = (*transitions(before, after), *self._events.due(after, self._now_s))
             self.warnings += [event.reason for event in events if event.kind == "Warning"]
+
         assert self.status is not None
-        true = {c.type for c in self.status.conditions if c.status == "True"}
-        return "Failed" if "Stalled" in true else "Current" if "Ready" in true else "InProgress"
+        true_types = {
+            condition.type for condition in self.status.conditions if condition.status == "True"
+        }
+        if "Stalled" in true_types:
+            return "Failed"
+        return "Current" if "Ready" in true_types else "InProgress"
 
     def ready(self) -> str:
         assert self.status is not None
-        return next(f"{c.reason}: {c.message}" for c in self.status.conditions if c.type == "Ready")
+        return next(
+            f"{condition.reason}: {condition.message}"
+            for condition in self.status.conditions
+            if condition.type == "Ready"
+        )
 
 
-def running() -> Story:
-    story = Story()
-    assert story.see() == "Current"
-    return story
+def running() -> Timeline:
+    timeline = Timeline()
+    assert timeline.see() == "Current"
+    return timeline
 
 
 def test_a_slow_creation_and_waking_up_cause_no_warning() -> None:
-    story = Story()
-    assert story.see(*[STOPPED] * 4, begun=False, for_s=60) == "InProgress"
+    timeline = Timeline()
+    assert timeline.see(*[STOPPED] * 4, begun=False, for_s=60) == "InProgress"
     for _ in range(2):
         for missing in (4, 2, 1):
-            assert story.see(*[SILENT] * missing, for_s=60) == "InProgress"
-            assert story.status is not None
-            assert votes_needed(story.status, 3) == 0
-        assert story.see() == "Current"
-        story.desired = replace(story.desired, hibernate=True)
-        assert story.see(*[STOPPED] * 4, for_s=999) == "Current"
-        story.desired = replace(story.desired, hibernate=False)
-    assert story.warnings == []
+            assert timeline.see(*[SILENT] * missing, for_s=60) == "InProgress"
+            assert timeline.status is not None
+            assert votes_needed(timeline.status, 3) == 0
+        assert timeline.see() == "Current"
+        timeline.desired = replace(timeline.desired, hibernate=True)
+        assert timeline.see(*[STOPPED] * 4, for_s=999) == "Current"
+        timeline.desired = replace(timeline.desired, hibernate=False)
+    assert timeline.warnings == []
 
 
 def test_a_member_that_stays_in_another_term_ends_readiness() -> None:
-    story = running()
-    astray = replace(VOTES, report=healthy_report(seen_at=NOW, view=9))
-    assert (story.see(astray), story.warnings) == ("Current", [])
-    assert story.see(astray, for_s=10) == "InProgress"
-    assert story.ready() == "MembersRejoining: running, but not voting now: demo-0"
-    assert "MemberNotReady" in story.warnings
-    assert story.see() == "Current"
+    timeline = running()
+    astray = replace(VOTING, report=healthy_report(seen_at=NOW, view=9))
+    assert timeline.see(astray) == "Current"
+    assert timeline.warnings == []
+    assert timeline.see(astray, for_s=10) == "InProgress"
+    assert timeline.ready() == "MembersRejoining: running, but not voting now: demo-0"
+    assert "MemberNotReady" in timeline.warnings
+    assert timeline.see() == "Current"
 
 
 @pytest.mark.parametrize(("available_s", "warns"), [(1, True), (10, False)])
 def test_short_outages_add_up_if_they_are_close_together(available_s: int, warns: bool) -> None:
-    story = running()
+    timeline = running()
     for _ in range(3):
-        story.see(SILENT, SILENT, for_s=4)
-        story.see(for_s=available_s)
-    assert ("Unavailable" in story.warnings) is warns
+        timeline.see(SILENT, SILENT, for_s=4)
+        timeline.see(for_s=available_s)
+    assert ("Unavailable" in timeline.warnings) is warns
 
 
 @pytest.mark.parametrize(("reporters", "warnings"), [(1, []), (4, ["LimitReached"])])
 def test_a_limit_that_keeps_refusing_warns_once(reporters: int, warnings: list[str]) -> None:
     report = replace(healthy_report(seen_at=NOW), refusing=frozenset({"leases (client/web)"}))
-    members = [replace(VOTES, report=report)] * reporters
-    story = running()
-    story.see(*members, for_s=10)
-    story.see(*members, for_s=10)
-    assert story.warnings == warnings
+    members = [replace(VOTING, report=report)] * reporters
+    timeline = running()
+    timeline.see(*members, for_s=10)
+    timeline.see(*members, for_s=10)
+    assert timeline.warnings == warnings
 
 
 def test_a_start_that_takes_too_long_warns_and_stalls() -> None:
-    story = Story()
-    story.see(*[SILENT] * 4, begun=False)
-    assert story.see(*[replace(SILENT, unready_for_ms=300_000)] * 2, for_s=300) == "Failed"
-    assert {*story.warnings} == {"MemberNotReady", "QuorumAtRisk", "Unavailable", "Degraded"}
-    assert story.status is not None
-    assert votes_needed(story.status, 3) == 3
+    timeline = Timeline()
+    timeline.see(*[SILENT] * 4, begun=False)
+    assert timeline.see(*[replace(SILENT, unready_for_ms=300_000)] * 2, for_s=300) == "Failed"
+    assert {*timeline.warnings} == {"MemberNotReady", "QuorumAtRisk", "Unavailable", "Degraded"}
+    assert timeline.status is not None
+    assert votes_needed(timeline.status, 3) == 3
 
 
 def test_a_member_that_never_starts_does_not_hide_a_lost_quorum() -> None:
-    story = Story()
-    story.see(*[SILENT] * 4, begun=False)
-    story.see(SILENT)
-    story.see(SILENT, STOPPED)
-    assert "Unavailable" in story.warnings
+    timeline = Timeline()
+    timeline.see(*[SILENT] * 4, begun=False)
+    timeline.see(SILENT)
+    timeline.see(SILENT, STOPPED)
+    assert "Unavailable" in timeline.warnings
 
 
 def test_a_planned_restart_causes_no_warning_but_a_second_missing_member_does() -> None:
-    story = running()
-    assert story.see(step=RollMember("demo-0")) == "InProgress"
+    timeline = running()
+    assert timeline.see(step=RollMember("demo-0")) == "InProgress"
     for state in (STOPPED, SILENT):
-        assert story.see(state, for_s=60) == "InProgress"
-    assert story.see() == "Current"
-    story.see(replace(STOPPED, evicted=True))
-    story.see(SILENT, for_s=60)
-    assert story.warnings == []
-    story.see(SILENT, STOPPED)
-    assert "Unavailable" in story.warnings
+        assert timeline.see(state, for_s=60) == "InProgress"
+    assert timeline.see() == "Current"
+
+    timeline.see(replace(STOPPED, evicted=True))
+    timeline.see(SILENT, for_s=60)
+    assert timeline.warnings == []
+
+    timeline.see(SILENT, STOPPED)
+    assert "Unavailable" in timeline.warnings
 
 
 def test_a_slow_answer_changes_nothing_but_a_lasting_silence_is_reported_once() -> None:
-    story = running()
+    timeline = running()
     for _ in range(5):
-        assert (story.see(SILENT, for_s=5), story.see()) == ("Current", "Current")
-    assert story.warnings == []
+        assert timeline.see(SILENT, for_s=5) == "Current"
+        assert timeline.see() == "Current"
+    assert timeline.warnings == []
     for _ in range(2):
-        assert story.see(SILENT, for_s=10) == "InProgress"
-    assert story.warnings == ["MemberNotReady", "QuorumAtRisk", "Degraded"]
+        assert timeline.see(SILENT, for_s=10) == "InProgress"
+    assert timeline.warnings == ["MemberNotReady", "QuorumAtRisk", "Degraded"]
 
 
 def test_a_member_that_stops_is_reported_at_once() -> None:
-    story = running()
-    assert story.see(STOPPED, for_s=0) == "InProgress"
-    assert "MemberNotReady" in story.warnings
+    timeline = running()
+    assert timeline.see(STOPPED, for_s=0) == "InProgress"
+    assert "MemberNotReady" in timeline.warnings
 
 
 def test_a_lasting_suspicion_of_f_plus_one_members_is_reported_once() -> None:
-    story = running()
-    witness = replace(VOTES, report=healthy_report(seen_at=NOW, suspects={"demo-3": "lagging"}))
+    timeline = running()
+    witness = replace(VOTING, report=healthy_report(seen_at=NOW, suspects={"demo-3": "lagging"}))
     for for_s, warnings in ((5, []), (30, ["MemberSuspected"]), (30, ["MemberSuspected"])):
-        story.see(witness, witness, for_s=for_s)
-        assert story.warnings == warnings
+        timeline.see(witness, witness, for_s=for_s)
+        assert timeline.warnings == warnings
 
 
 def test_a_cause_is_named_at_once_and_a_new_spec_gets_new_time() -> None:
-    story = Story()
-    assert story.see(*[NO_IMAGE] * 3, SILENT, begun=False, for_s=0) == "InProgress"
-    assert story.ready() == "ImageUnavailable: demo-0, demo-1 and demo-2: cannot get the image"
-    assert story.warnings == ["Degraded"]
-    assert story.see(*[NO_IMAGE] * 4, begun=False, for_s=300) == "Failed"
-    story.generation += 1
-    assert story.see(*[NO_IMAGE] * 4, begun=False) == "InProgress"
+    timeline = Timeline()
+    assert timeline.see(*[NO_IMAGE] * 3, SILENT, begun=False, for_s=0) == "InProgress"
+    assert timeline.ready() == "ImageUnavailable: demo-0, demo-1 and demo-2: cannot get the image"
+    assert timeline.warnings == ["Degraded"]
+    assert timeline.see(*[NO_IMAGE] * 4, begun=False, for_s=300) == "Failed"
+    timeline.generation += 1
+    assert timeline.see(*[NO_IMAGE] * 4, begun=False) == "InProgress"
 
 
 def test_a_failed_update_stalls_at_once_with_its_cause() -> None:
-    story = running()
-    assert story.see(NO_IMAGE, step=ReportRollFailed("demo-0", "abc"), for_s=0) == "Failed"
-    assert story.ready().startswith("RollFailed: demo-0: cannot get the image; ")
+    timeline = running()
+    assert timeline.see(NO_IMAGE, step=ReportRollFailed("demo-0", "abc"), for_s=0) == "Failed"
+    assert timeline.ready().startswith("RollFailed: demo-0: cannot get the image; ")
 
 
 @pytest.mark.thorough
 def test_a_new_generation_is_ready_only_when_it_is_applied() -> None:
-    story = running()
-    assert story.see(failure="Service: conflict") == "Current"
-    story.generation += 1
-    assert story.see(failure="Service: refused") == "InProgress"
-    assert story.see(SILENT) == "InProgress"
-    story.desired = replace(story.desired, paused=True)
-    assert story.see(for_s=999) == "InProgress"
+    timeline = running()
+    assert timeline.see(failure="Service: conflict") == "Current"
+    timeline.generation += 1
+    assert timeline.see(failure="Service: refused") == "InProgress"
+    assert timeline.see(SILENT) == "InProgress"
+    timeline.desired = replace(timeline.desired, paused=True)
+    assert timeline.see(for_s=999) == "InProgress"
     for schema in (crds.schema(), crds.backup_schema()):
         assert schema["properties"]["status"]["default"] == {"observedGeneration": -1}
 
@@ -236,8 +255,10 @@ def test_messages_that_differ_only_in_their_member_are_grouped() -> None:
 
 def lua(value: Any) -> str:
     if isinstance(value, dict):
-        return "{" + ",".join(f"[{lua(k)}]={lua(v)}" for k, v in value.items()) + "}"
-    return "{" + ",".join(map(lua, value)) + "}" if isinstance(value, list) else json.dumps(value)
+        return "{" + ",".join(f"[{lua(key)}]={lua(item)}" for key, item in value.items()) + "}"
+    if isinstance(value, list):
+        return "{" + ",".join(map(lua, value)) + "}"
+    return json.dumps(value)
 
 
 @pytest.mark.slow
@@ -247,22 +268,23 @@ def test_the_health_check_for_argo_cd_agrees_with_the_conditions() -> None:
     page = (Path(__file__).parents[3] / "docs" / "how-to" / "gitops.md").read_text()
     (block,) = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
     checks = yaml.safe_load(yaml.safe_load(block)["data"]["resource.customizations"])
-    story = Story()
+    timeline = Timeline()
 
     def health(generation: int = 1) -> str:
-        status = story.status.manifest() if story.status else {"observedGeneration": -1}
+        status = timeline.status.manifest() if timeline.status else {"observedGeneration": -1}
         resource = lua({"metadata": {"generation": generation}, "status": status})
         check = f"(function() {checks['dwcp.dev/*']['health.lua']} end)()"
         script = f"obj = {resource}\nio.write({check}.status)"
         return subprocess.check_output(["lua5.1", "-"], input=script, text=True)
 
     assert health() == "Progressing"
-    story.see()
-    assert (health(), health(generation=2)) == ("Healthy", "Progressing")
-    story.see(NO_IMAGE)
+    timeline.see()
+    assert health() == "Healthy"
+    assert health(generation=2) == "Progressing"
+    timeline.see(NO_IMAGE)
     assert health() == "Progressing"
-    story.see(NO_IMAGE, for_s=300)
+    timeline.see(NO_IMAGE, for_s=300)
     assert health() == "Degraded"
-    story.desired = replace(story.desired, paused=True)
-    story.see()
+    timeline.desired = replace(timeline.desired, paused=True)
+    timeline.see()
     assert health(generation=2) == "Suspended"

@@ -30,13 +30,15 @@ def status(term: int, available: str, *, ready: bool = True) -> ClusterStatus:
 
 
 def reasons(before: ClusterStatus | None, after: ClusterStatus) -> list[str]:
-    return [str(t.reason) for t in transitions(before, after)]
+    return [str(event.reason) for event in transitions(before, after)]
 
 
 def test_only_a_spread_that_is_lost_causes_a_warning() -> None:
     spread = ClusterStatus(genesis_hash="a" * 64)
     crowded = spread.model_copy(update={"conditions": (condition("ZonesSpread", "False"),)})
-    assert [(t.reason, t.kind) for t in transitions(spread, crowded)] == [("SpreadLost", "Warning")]
+    assert [(event.reason, event.kind) for event in transitions(spread, crowded)] == [
+        ("SpreadLost", "Warning")
+    ]
     assert reasons(crowded, crowded) == reasons(ClusterStatus(), crowded) == []
 
 

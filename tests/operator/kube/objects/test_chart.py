@@ -54,4 +54,7 @@ def test_the_clusters_values_are_the_fields_of_spec() -> None:
 def test_every_chart_has_the_same_version() -> None:
     charts = [yaml.safe_load(path.read_text()) for path in sorted(CHARTS.glob("*/Chart.yaml"))]
     assert len(charts) == 2
-    assert len({(c["version"], c["appVersion"], c["kubeVersion"]) for c in charts}) == 1
+    assert (
+        len({(chart["version"], chart["appVersion"], chart["kubeVersion"]) for chart in charts})
+        == 1
+    )

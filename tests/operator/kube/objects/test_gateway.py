@@ -20,9 +20,9 @@ READER = {
 
 def deployment_of(**spec: Any) -> Object:
     cluster = subject(**spec)
-    asked = cluster.cluster.spec.gateway
-    assert asked is not None
-    return build.deployment(cluster, asked, SETTINGS)
+    gateway = cluster.cluster.spec.gateway
+    assert gateway is not None
+    return build.deployment(cluster, gateway, SETTINGS)
 
 
 def container(deployment: Object) -> Object:
@@ -39,11 +39,11 @@ def test_a_gateway_does_not_have_the_members_label() -> None:
 
 
 def test_users_need_a_certificate_unless_the_gateway_is_anonymous() -> None:
-    closed = container(deployment_of(gateway={}))["args"]
-    opened = container(deployment_of(**READER))["args"]
-    assert "--tls-client-authority" in closed
-    assert "--tls-client-authority" not in opened
-    assert all("--tls-key" in arguments for arguments in (closed, opened))
+    default = container(deployment_of(gateway={}))["args"]
+    anonymous = container(deployment_of(**READER))["args"]
+    assert "--tls-client-authority" in default
+    assert "--tls-client-authority" not in anonymous
+    assert all("--tls-key" in arguments for arguments in (default, anonymous))
 
 
 def test_a_gateway_mounts_the_client_that_the_resource_names() -> None:
@@ -62,7 +62,10 @@ def test_a_gateway_with_users_mounts_the_keys_of_their_clients() -> None:
         "clients": with_all_rights("a", "b", "c"),
         "gateway": {"client": "a", "users": users},
     }
-    volumes = {v["name"]: v for v in deployment_of(**spec)["spec"]["template"]["spec"]["volumes"]}
+    volumes = {
+        volume["name"]: volume
+        for volume in deployment_of(**spec)["spec"]["template"]["spec"]["volumes"]
+    }
     own, other = volumes["data"]["projected"]["sources"]
     assert own == {"secret": {"name": "demo-client"}}
     assert other["secret"] == {
@@ -86,7 +89,7 @@ def test_gateway_pods_are_restricted_and_probed_without_tls() -> None:
     assert pod["automountServiceAccountToken"] is False
     assert pod["securityContext"]["runAsNonRoot"] is True
     assert gateway["securityContext"]["readOnlyRootFilesystem"] is True
-    assert {gateway[p]["httpGet"]["port"] for p in ("livenessProbe", "readinessProbe")} == {
+    assert {gateway[probe]["httpGet"]["port"] for probe in ("livenessProbe", "readinessProbe")} == {
         "probes"
     }
     assert gateway["readinessProbe"]["httpGet"]["path"] == "/readyz?kubelet=1"
@@ -102,7 +105,11 @@ def test_gateways_use_the_image_and_resources_of_the_spec() -> None:
 
 def test_gateways_spread_over_the_zones_and_serve_the_clients_there() -> None:
     spread = deployment_of(gateway={})["spec"]["template"]["spec"]["topologySpreadConstraints"]
-    (zones,) = (one for one in spread if one["topologyKey"] == "topology.kubernetes.io/zone")
+    (zones,) = (
+        constraint
+        for constraint in spread
+        if constraint["topologyKey"] == "topology.kubernetes.io/zone"
+    )
     assert zones["matchLabelKeys"] == ["pod-template-hash"]
     assert build.service(subject(), Gateway())["spec"]["trafficDistribution"] == "PreferClose"
 

@@ -16,7 +16,7 @@ from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_replica.api.metrics import ReplicaMetrics
 from support.kube.subjects import subject
 
-_WORDS = re.compile(r"\bdwcp_[a-z0-9_]+")
+METRIC_NAME = re.compile(r"\bdwcp_[a-z0-9_]+")
 
 
 def served() -> set[str]:
@@ -39,14 +39,14 @@ def alerts(**spec: Any) -> dict[str, dict[str, Any]]:
 
 def queries() -> list[str]:
     (text,) = monitoring.dashboard(subject())["data"].values()
-    return [t["expr"] for panel in json.loads(text)["panels"] for t in panel["targets"]]
+    return [target["expr"] for panel in json.loads(text)["panels"] for target in panel["targets"]]
 
 
 def test_every_metric_in_a_query_exists() -> None:
-    asked = [rule["expr"] for rule in alerts().values()] + queries()
-    words = {word for text in asked for word in _WORDS.findall(text)}
-    assert len(words) > 10
-    assert words <= served() | set(_WORDS.findall(OperatorMetrics().render().decode()))
+    expressions = [rule["expr"] for rule in alerts().values()] + queries()
+    names = {name for text in expressions for name in METRIC_NAME.findall(text)}
+    assert len(names) > 10
+    assert names <= served() | set(METRIC_NAME.findall(OperatorMetrics().render().decode()))
 
 
 def test_every_query_is_about_this_cluster() -> None:
@@ -69,11 +69,11 @@ def test_every_query_is_about_this_cluster() -> None:
         assert text.count("{") == text.count("}") > 0
 
 
-@pytest.mark.parametrize("n", [4, 7, 10])
-def test_quorum_alerts_use_the_clusters_quorum_size(n: int) -> None:
-    by_name = alerts(replicas=n)
-    assert by_name["DWCPNoQuorum"]["expr"].endswith(f"or vector({quorum(n)}))")
-    assert by_name["DWCPQuorumAtRisk"]["expr"].endswith(f"== {quorum(n)} < {n}")
+@pytest.mark.parametrize("replicas", [4, 7, 10])
+def test_quorum_alerts_use_the_clusters_quorum_size(replicas: int) -> None:
+    by_name = alerts(replicas=replicas)
+    assert by_name["DWCPNoQuorum"]["expr"].endswith(f"or vector({quorum(replicas)}))")
+    assert by_name["DWCPQuorumAtRisk"]["expr"].endswith(f"== {quorum(replicas)} < {replicas}")
 
 
 def test_a_hibernated_cluster_has_no_quorum_alerts() -> None:
@@ -89,8 +89,10 @@ def test_the_monitor_selects_members_and_their_port() -> None:
 
 def test_panels_do_not_overlap() -> None:
     (text,) = monitoring.dashboard(subject())["data"].values()
-    places = [(p["gridPos"]["x"], p["gridPos"]["y"]) for p in json.loads(text)["panels"]]
-    assert len(set(places)) == len(places)
+    positions = [
+        (panel["gridPos"]["x"], panel["gridPos"]["y"]) for panel in json.loads(text)["panels"]
+    ]
+    assert len(set(positions)) == len(positions)
 
 
 def test_metrics_are_scraped_over_tls() -> None:
@@ -101,7 +103,7 @@ def test_metrics_are_scraped_over_tls() -> None:
 @pytest.mark.lint
 def test_every_alert_has_a_section_that_says_what_to_do() -> None:
     page = (Path(__file__).parents[4] / "docs" / "how-to" / "alerts.md").read_text()
-    sections = [line[3:] for line in page.splitlines() if line[:3] == "## "]
+    sections = [line.removeprefix("## ") for line in page.splitlines() if line.startswith("## ")]
     assert sections == [*alerts(), "DWCPGatewayDown"]  # the last one exists only on hosts
 
 

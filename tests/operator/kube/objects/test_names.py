@@ -1,3 +1,5 @@
+"""The names, selectors and owners of a cluster's objects."""
+
 from __future__ import annotations
 
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL

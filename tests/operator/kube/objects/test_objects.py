@@ -52,7 +52,7 @@ def test_members_have_dns_names_before_they_are_ready() -> None:
     spec = network.members_service(subject())["spec"]
     assert spec["clusterIP"] == "None"
     assert spec["publishNotReadyAddresses"] is True
-    assert {p["name"] for p in spec["ports"]} == {"client", "peer"}
+    assert {port["name"] for port in spec["ports"]} == {"client", "peer"}
     assert "publishNotReadyAddresses" not in network.client_service(subject())["spec"]
 
 
@@ -63,11 +63,13 @@ def test_only_members_reach_the_peer_port() -> None:
     assert peer["ports"][0]["port"] != client["ports"][0]["port"]
 
 
-@pytest.mark.parametrize(("n", "faulty"), [(4, 0), (4, 1), (7, 2), (10, 0), (10, 3), (4, 4)])
-def test_an_eviction_leaves_a_quorum_of_good_members(n: int, faulty: int) -> None:
-    minimum = disruption.disruption_budget(subject(replicas=n), faulty)["spec"]["minAvailable"]
+@pytest.mark.parametrize(("replicas", "faulty"), [(4, 0), (4, 1), (7, 2), (10, 0), (10, 3), (4, 4)])
+def test_an_eviction_leaves_a_quorum_of_good_members(replicas: int, faulty: int) -> None:
+    minimum = disruption.disruption_budget(subject(replicas=replicas), faulty)["spec"][
+        "minAvailable"
+    ]
     assert isinstance(minimum, int)
-    assert minimum == min(n, quorum(n) + faulty)
+    assert minimum == min(replicas, quorum(replicas) + faulty)
 
 
 def test_secrets_are_read_back_and_only_those_that_never_change_are_immutable() -> None:
@@ -87,8 +89,9 @@ def test_keys_are_retained_with_the_volumes_and_tokens_are_not() -> None:
 
 
 @pytest.mark.parametrize(
-    ("n", "trust", "least"), [(5, "Crash", 3), (5, "Byzantine", 4), (6, "Byzantine", 4)]
+    ("replicas", "trust", "min_available"),
+    [(5, "Crash", 3), (5, "Byzantine", 4), (6, "Byzantine", 4)],
 )
-def test_the_budget_depends_on_the_trust(n: int, trust: str, least: int) -> None:
-    budget = disruption.disruption_budget(subject(replicas=n, trust=trust), 0)
-    assert budget["spec"]["minAvailable"] == least
+def test_the_budget_depends_on_the_trust(replicas: int, trust: str, min_available: int) -> None:
+    budget = disruption.disruption_budget(subject(replicas=replicas, trust=trust), 0)
+    assert budget["spec"]["minAvailable"] == min_available

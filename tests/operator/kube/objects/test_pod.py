@@ -1,3 +1,5 @@
+"""A member's Pod, and which fields of the resource change its revision."""
+
 from __future__ import annotations
 
 import shlex
@@ -34,13 +36,13 @@ def container(body: dict[str, Any]) -> dict[str, Any]:
 
 def test_the_restricted_pod_security_standard_is_met() -> None:
     spec = pod_of()["spec"]
-    inner = container(pod_of())
+    replica = container(pod_of())
     assert spec["securityContext"]["runAsNonRoot"] is True
     assert spec["securityContext"]["runAsUser"] > 0
     assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
-    assert inner["securityContext"]["allowPrivilegeEscalation"] is False
-    assert inner["securityContext"]["capabilities"] == {"drop": ["ALL"]}
-    assert inner["securityContext"]["readOnlyRootFilesystem"] is True
+    assert replica["securityContext"]["allowPrivilegeEscalation"] is False
+    assert replica["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+    assert replica["securityContext"]["readOnlyRootFilesystem"] is True
     assert spec["automountServiceAccountToken"] is False
     kinds = {kind for volume in spec["volumes"] for kind in volume if kind != "name"}
     assert kinds <= {"persistentVolumeClaim", "secret"}
@@ -63,14 +65,14 @@ def test_a_member_that_has_its_genesis_is_given_no_token() -> None:
 
 
 def test_liveness_probes_healthz_and_readiness_probes_readyz() -> None:
-    inner = container(pod_of())
-    assert inner["livenessProbe"]["httpGet"]["path"] == "/healthz"
-    assert inner["startupProbe"]["exec"]["command"][-1].endswith(
+    replica = container(pod_of())
+    assert replica["livenessProbe"]["httpGet"]["path"] == "/healthz"
+    assert replica["startupProbe"]["exec"]["command"][-1].endswith(
         "://localhost:7420/readyz?kubelet=1"
     )
-    assert inner["readinessProbe"]["httpGet"]["path"] == "/readyz?kubelet=1"
-    ports = {p["name"] for p in inner["ports"]}
-    assert inner["readinessProbe"]["httpGet"]["port"] in ports
+    assert replica["readinessProbe"]["httpGet"]["path"] == "/readyz?kubelet=1"
+    ports = {port["name"] for port in replica["ports"]}
+    assert replica["readinessProbe"]["httpGet"]["port"] in ports
 
 
 def test_the_liveness_probe_outlasts_a_large_delete() -> None:
@@ -82,7 +84,9 @@ def test_the_pod_has_a_name_in_dns_and_its_own_volume() -> None:
     spec = pod_of()["spec"]
     assert (spec["hostname"], spec["subdomain"]) == ("demo-1", "demo-members")
     claims = [
-        v["persistentVolumeClaim"]["claimName"] for v in spec["volumes"] if v["name"] == "data"
+        volume["persistentVolumeClaim"]["claimName"]
+        for volume in spec["volumes"]
+        if volume["name"] == "data"
     ]
     assert claims == [subject().claim("demo-1")]
     adopted = build(adopting())["spec"]["volumes"][0]
@@ -91,11 +95,11 @@ def test_the_pod_has_a_name_in_dns_and_its_own_volume() -> None:
 
 def test_members_are_spread_but_a_small_cluster_still_starts() -> None:
     rules = pod_of()["spec"]["topologySpreadConstraints"]
-    assert [r["topologyKey"] for r in rules] == [
+    assert [rule["topologyKey"] for rule in rules] == [
         "kubernetes.io/hostname",
         "topology.kubernetes.io/zone",
     ]
-    assert all(r["whenUnsatisfiable"] == "ScheduleAnyway" for r in rules)
+    assert all(rule["whenUnsatisfiable"] == "ScheduleAnyway" for rule in rules)
 
 
 @pytest.mark.parametrize(
@@ -129,8 +133,8 @@ def test_revisions_stay_the_same_across_versions_of_the_operator() -> None:
 
 
 def test_explicit_defaults_do_not_change_the_revision() -> None:
-    spelt = {"placement": {"zones": []}, "upgrade": {}, "resources": {}}
-    assert subject(**spelt).cluster.template.revision == subject().cluster.template.revision
+    explicit = {"placement": {"zones": []}, "upgrade": {}, "resources": {}}
+    assert subject(**explicit).cluster.template.revision == subject().cluster.template.revision
 
 
 def test_fields_that_do_not_affect_pods_do_not_change_the_revision() -> None:
@@ -178,18 +182,24 @@ def test_resources_and_image_of_the_spec_override_the_defaults() -> None:
 
 
 def test_the_client_port_speaks_tls_by_default() -> None:
-    def of(**spec: Any) -> tuple[list[str], str, list[str]]:
+    def tls_settings(**spec: Any) -> tuple[list[str], str, list[str]]:
         body = pod_of(**spec)
         replica = container(body)
-        schemes = {replica[p]["httpGet"].get("scheme", "HTTP") for p in PROBES[1:]}
-        schemes.add(replica["startupProbe"]["exec"]["command"][-1].partition(":")[0].upper())
+        schemes = {replica[probe]["httpGet"].get("scheme", "HTTP") for probe in PROBES[1:]}
+        startup_url = replica["startupProbe"]["exec"]["command"][-1]
+        schemes.add(startup_url.partition(":")[0].upper())
         (scheme,) = schemes
-        return replica["args"], scheme, [v["name"] for v in body["spec"]["volumes"]]
+        return replica["args"], scheme, [volume["name"] for volume in body["spec"]["volumes"]]
 
-    arguments, scheme, volumes = of()
-    assert ("--client-tls-key" in arguments, scheme, "tls" in volumes) == (False, "HTTPS", False)
-    arguments, scheme, volumes = of(tls={"secretName": "mine"})
-    assert ("--client-tls-key" in arguments, scheme, "tls" in volumes) == (True, "HTTPS", True)
+    arguments, scheme, volumes = tls_settings()
+    assert "--client-tls-key" not in arguments
+    assert scheme == "HTTPS"
+    assert "tls" not in volumes
+
+    arguments, scheme, volumes = tls_settings(tls={"secretName": "mine"})
+    assert "--client-tls-key" in arguments
+    assert scheme == "HTTPS"
+    assert "tls" in volumes
 
 
 @pytest.mark.parametrize("is_openshift", [False, True])

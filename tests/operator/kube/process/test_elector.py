@@ -1,3 +1,5 @@
+"""Only the operator that holds the Lease acts, also during outages of the API server."""
+
 from __future__ import annotations
 
 import asyncio
@@ -10,7 +12,7 @@ from dwcp_operator.kube.process.elector import Elector, LeaseLostError
 from support.kube.apiserver import ApiServer, serving
 from support.wait import until
 
-PLACE = ("leases", "ops", "dwcp-operator")
+LEASE = ("leases", "ops", "dwcp-operator")
 
 
 class Clock:
@@ -22,7 +24,10 @@ class Clock:
     async def advance(self, seconds: float, *electors: Elector) -> None:
         """Advance the clock, and wait until these electors have reached the API server again."""
         self.now_s += seconds
-        await until(lambda: all(e.contact_at == self.now_s for e in electors), what="an answer")
+        await until(
+            lambda: all(candidate.contact_at == self.now_s for candidate in electors),
+            what="an answer",
+        )
 
 
 @pytest.fixture
@@ -30,19 +35,19 @@ def clock() -> Clock:
     return Clock()
 
 
-def make(api: KubeApi, identity: str, clock: Clock) -> Elector:
+def new_elector(api: KubeApi, identity: str, clock: Clock) -> Elector:
     return Elector(api, "ops", "dwcp-operator", identity, lambda: clock.now_s, renew_every_s=0.005)
 
 
 def holder(server: ApiServer) -> str:
-    return str(server.objects[PLACE]["spec"]["holderIdentity"])
+    return str(server.objects[LEASE]["spec"]["holderIdentity"])
 
 
 async def test_only_one_of_two_candidates_acquires_the_lease(clock: Clock) -> None:
     async with serving() as (server, api):
-        first = make(api, "a", clock)
-        second = make(api, "b", clock)
-        waits = {asyncio.create_task(e.acquire()) for e in (first, second)}
+        first = new_elector(api, "a", clock)
+        second = new_elector(api, "b", clock)
+        waits = {asyncio.create_task(candidate.acquire()) for candidate in (first, second)}
         done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED, timeout=20)
         assert len(done) == 1
         assert first.held != second.held
@@ -53,8 +58,8 @@ async def test_only_one_of_two_candidates_acquires_the_lease(clock: Clock) -> No
 
 async def test_a_lease_that_is_renewed_is_never_taken(clock: Clock) -> None:
     async with serving() as (_, api):
-        first = make(api, "a", clock)
-        second = make(api, "b", clock)
+        first = new_elector(api, "a", clock)
+        second = new_elector(api, "b", clock)
         await first.acquire()
         hold = asyncio.create_task(first.hold())
         wait = asyncio.create_task(second.acquire())
@@ -70,8 +75,8 @@ async def test_a_lease_that_is_renewed_is_never_taken(clock: Clock) -> None:
 
 async def test_a_silent_holder_stops_acting_before_another_begins(clock: Clock) -> None:
     async with serving() as (server, api):
-        first = make(api, "a", clock)
-        second = make(api, "b", clock)
+        first = new_elector(api, "a", clock)
+        second = new_elector(api, "b", clock)
         await first.acquire()
         assert not await second.try_acquire()
         await clock.advance(elector.DURATION_S - 1)
@@ -88,7 +93,7 @@ async def test_a_silent_holder_stops_acting_before_another_begins(clock: Clock) 
 
 async def test_the_holder_loses_the_lease_in_a_long_api_outage(clock: Clock) -> None:
     async with serving() as (server, api):
-        first = make(api, "a", clock)
+        first = new_elector(api, "a", clock)
         await first.acquire()
         server.away = True
         await clock.advance(elector.HOLD_S)
@@ -100,7 +105,7 @@ async def test_the_holder_keeps_the_lease_in_a_short_api_outage(
     clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving() as (server, api):
-        first = make(api, "a", clock)
+        first = new_elector(api, "a", clock)
         await first.acquire()
         server.away = True
         hold = asyncio.create_task(first.hold())
@@ -119,13 +124,13 @@ async def test_a_lease_that_is_released_or_has_our_identity_is_acquired_at_once(
     clock: Clock,
 ) -> None:
     async with serving() as (_, api):
-        first = make(api, "a", clock)
-        second = make(api, "b", clock)
+        first = new_elector(api, "a", clock)
+        second = new_elector(api, "b", clock)
         await first.acquire()
-        await make(api, "a", clock).acquire()  # the same container, started again
+        await new_elector(api, "a", clock).acquire()  # the same container, started again
         await first.release()
         assert not first.held
-        third = make(api, "a", clock)
+        third = new_elector(api, "a", clock)
         await asyncio.wait_for(third.acquire(), timeout=20)
         await third.release()
         await asyncio.wait_for(second.acquire(), timeout=20)
@@ -136,7 +141,7 @@ async def test_a_candidate_waits_out_an_api_outage(
 ) -> None:
     async with serving() as (server, api):
         server.away = True
-        first = make(api, "a", clock)
+        first = new_elector(api, "a", clock)
         wait = asyncio.create_task(first.acquire())
         await until(lambda: "lease-wait" in caplog.messages, what="a failed attempt")
         assert not wait.done()

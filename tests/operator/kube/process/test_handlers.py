@@ -39,10 +39,10 @@ async def server(
 
 
 @asynccontextmanager
-async def operator(*words: str, **variables: str) -> AsyncIterator[asyncio.subprocess.Process]:
-    env = {k: v for k, v in os.environ.items() if not k.startswith("DWCP_")}
+async def operator(*arguments: str, **variables: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    env = {name: value for name, value in os.environ.items() if not name.startswith("DWCP_")}
     env |= {"DWCP_HTTP_PORT": "0", "DWCP_LIVENESS_PORT": str(free_port()), **variables}
-    process = await asyncio.create_subprocess_exec(sys.executable, "-m", *words, env=env)
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", *arguments, env=env)
     try:
         yield process
     finally:
@@ -71,8 +71,10 @@ async def test_kopf_run_reconciles_filters_on_the_server_and_writes_nothing_itse
         process.terminate()
         assert await asyncio.wait_for(process.wait(), 30) == 0
     assert server.objects[LEASE]["spec"]["holderIdentity"] == ""
-    assert [w for w in server.writes if "/dwcpclusters/" in w and "/status" not in w] == []
-    assert [w for w in server.writes if w.endswith("/held")] == []
+    assert [
+        write for write in server.writes if "/dwcpclusters/" in write and "/status" not in write
+    ] == []
+    assert [write for write in server.writes if write.endswith("/held")] == []
 
 
 @pytest.mark.slow
@@ -81,7 +83,8 @@ async def test_a_standby_only_watches_and_a_holder_that_loses_the_lease_exits(
 ) -> None:
     """A namespace without permissions, such as a deleted one, holds up no other."""
     other = {"holderIdentity": "other", "leaseDurationSeconds": 3600}
-    metadata = {"namespace": LEASE[1], "name": LEASE[2]}
+    _, namespace, name = LEASE
+    metadata = {"namespace": namespace, "name": name}
     lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata}
     server.put("leases", {**lease, "spec": other})
     server.forbidden = {"gone"}
@@ -119,8 +122,12 @@ async def test_an_operator_that_starts_during_an_outage_is_alive_and_recovers(
     port = free_port()
     started = operator("dwcp_operator", DWCP_LIVENESS_PORT=str(port))
     async with started as process, aiohttp.ClientSession() as http:
-        ports = psutil.Process(process.pid).net_connections
-        await until(lambda: port in (c.laddr.port for c in ports()), what="kopf", timeout_s=START_S)
+        connections = psutil.Process(process.pid).net_connections
+        await until(
+            lambda: port in (connection.laddr.port for connection in connections()),
+            what="kopf",
+            timeout_s=START_S,
+        )
         async with http.get(f"http://127.0.0.1:{port}/healthz") as response:
             assert response.status == 200
         server.away = False
@@ -131,7 +138,9 @@ async def test_an_operator_that_starts_during_an_outage_is_alive_and_recovers(
 def test_our_own_status_starts_no_round_but_every_change_of_an_object_does() -> None:
     def versions(kind: str, *changes: Object) -> int:
         first = {"uid": "1", "generation": 1, "resourceVersion": "1"}
-        return len({version_of({"kind": kind, "metadata": first | c}) for c in ({}, *changes)})
+        return len(
+            {version_of({"kind": kind, "metadata": first | edit}) for edit in ({}, *changes)}
+        )
 
     assert versions("DWCPCluster", {"resourceVersion": "2"}) == 1
     assert (

@@ -1,3 +1,5 @@
+"""When the reconcile loop of a resource runs a round, and how it handles failures."""
+
 # ruff: noqa: SLF001
 from __future__ import annotations
 
@@ -97,28 +99,28 @@ def is_alive(loops: Loops) -> bool:
 
 
 async def test_health_fails_while_a_round_does_not_end() -> None:
-    now = [1000.0]
-    loops = Loops(OperatorMetrics(), lambda: now[0])
+    clock_s = [1000.0]
+    loops = Loops(OperatorMetrics(), lambda: clock_s[0])
     rounds = Rounds()
     rounds.hangs = asyncio.Event()
     async with running(loops, rounds, DEMO):
-        now[0] += AGE_S_MAX - 1
+        clock_s[0] += AGE_S_MAX - 1
         assert is_alive(loops)
-        now[0] += 2
+        clock_s[0] += 2
         assert not is_alive(loops)
         rounds.hangs.set()
         await until(lambda: is_alive(loops), what="the round's end")
 
 
 async def test_a_loop_that_keeps_crashing_says_so_and_does_not_stop_the_operator() -> None:
-    now = [1000.0]
-    loops = Loops(OperatorMetrics(), lambda: now[0])
+    clock_s = [1000.0]
+    loops = Loops(OperatorMetrics(), lambda: clock_s[0])
     for _ in range(3):
         rounds = Rounds(KeyError("a bug"))
         with pytest.raises(KeyError):
             await loops.run(DEMO, rounds)
         assert rounds.problems == ["the operator fails on this resource (KeyError): see its log"]
-        now[0] += AGE_S_MAX / 2
+        clock_s[0] += AGE_S_MAX / 2
         assert is_alive(loops)
 
 
@@ -159,10 +161,10 @@ async def test_a_loop_starts_again_after_a_404_until_kopf_has_seen_the_deletion(
     async with serving() as (_, api):
         operator = Operator(from_environment(), api, WatchScope())
         operator._leads.set()
-        three = b'dwcp_operator_reconcile_seconds_count{kind="full"} 3.0'
-        await operator.reconcile(DEMO, lambda: three in operator.metrics.render())
+        three_rounds = b'dwcp_operator_reconcile_seconds_count{kind="full"} 3.0'
+        await operator.reconcile(DEMO, lambda: three_rounds in operator.metrics.render())
         await operator._http.close()
-        assert three in operator.metrics.render()
+        assert three_rounds in operator.metrics.render()
 
 
 @pytest.mark.slow

@@ -1,4 +1,6 @@
 # ruff: noqa: SLF001
+"""The operator refuses invalid options, reports a crash, and tolerates sites that hang."""
+
 from __future__ import annotations
 
 import asyncio
@@ -20,9 +22,11 @@ from support.kube.rounds import condition
 from support.kube.subjects import resource
 
 
-def start(*words: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    env = {k: v for k, v in os.environ.items() if not k.startswith("DWCP_")} | variables
-    command = [sys.executable, *words]
+def start(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    env = {
+        name: value for name, value in os.environ.items() if not name.startswith("DWCP_")
+    } | variables
+    command = [sys.executable, *arguments]
     return subprocess.run(command, env=env, capture_output=True, text=True, check=False, timeout=30)
 
 
@@ -67,9 +71,9 @@ async def test_sites_that_hang_do_not_use_up_the_connections_to_members() -> Non
             asyncio.timeout(20),
         ):
             probe = Probe(http, "silent", url, timeout_s=60)
-            asking = [asyncio.create_task(probe.notice()) for _ in range(12 * SLOTS)]
-            writers = [await accepted.get() for _ in asking]
-            for task, writer in zip(asking, writers, strict=True):
+            requests = [asyncio.create_task(probe.notice()) for _ in range(12 * SLOTS)]
+            writers = [await accepted.get() for _ in requests]
+            for task, writer in zip(requests, writers, strict=True):
                 task.cancel()
                 writer.close()
-            await asyncio.wait(asking)
+            await asyncio.wait(requests)
