@@ -70,7 +70,9 @@ async def test_a_serializable_transaction_of_reads_skips_the_log(
     outcome = await client.txn([Compare(b"k", "VERSION", "EQUAL", version=1)], [old])
     (read,) = outcome.responses
     assert isinstance(read, RangeResponse)
-    assert (outcome.succeeded, read.kvs[0].value, outcome.revision) == (True, b"v", 2)
+    assert outcome.succeeded is True
+    assert read.kvs[0].value == b"v"
+    assert outcome.revision == 2
     assert loopback.operations() == ordered
     await client.txn(then=[old, RangeRequest(b"k")])
     await client.txn(then=[old], otherwise=[PutRequest(b"k", b"w")])

@@ -77,7 +77,9 @@ async def test_put_get_range_and_delete_return_etcds_results(
     everything = await client.range(b"\0", b"\0", keys_only=True)
     assert [kv.key for kv in everything.kvs][:2] == [b"colour", b"list/0"]
     gone = await client.delete("list/", prefix_end("list/"), prev_kv=True)
-    assert (gone.deleted, len(gone.prev_kvs), gone.revision) == (5, 5, 9)
+    assert gone.deleted == 5
+    assert len(gone.prev_kvs) == 5
+    assert gone.revision == 9
     assert (await client.range("colour", revision=2)).kvs[0].value == b"blue"
     assert not client.liars
     assert not driver_of(client).refused
@@ -132,11 +134,11 @@ async def test_many_tasks_share_one_client_and_few_envelopes(
     await client.put("first", "1")
     before = len(loopback.log)
     done = await asyncio.gather(*(client.put(f"k{i}", str(i)) for i in range(500)))
-    assert sorted(d.revision for d in done) == list(range(3, 503)), "each has its own"
+    assert sorted(result.revision for result in done) == list(range(3, 503)), "each has its own"
     assert loopback.operations() == 502, "one opened the session"
     assert len(loopback.log) - before < 50
     values = await asyncio.gather(*(client.get(f"k{i}") for i in range(500)))
-    assert [v and v.value for v in values] == [str(i).encode() for i in range(500)]
+    assert [kv and kv.value for kv in values] == [str(i).encode() for i in range(500)]
 
 
 @pytest.mark.thorough

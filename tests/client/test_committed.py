@@ -39,33 +39,33 @@ def replaced(answer: Committed, **changes: object) -> Committed:
     return msgspec.structs.replace(answer, certificate=certificate)
 
 
-def lone(answer: Committed) -> tuple[VoteSig, ...]:
+def no_votes(answer: Committed) -> tuple[VoteSig, ...]:
     return answer.certificate.votes[:0]
 
 
 FORGERIES: dict[str, Callable[[Committed], Committed]] = {
-    "no votes": lambda a: replaced(a, votes=lone(a)),
-    "a forged vote": lambda a: replaced(a, votes=(VoteSig(2, bytes(64)),)),
-    "a stranger's vote": lambda a: replaced(a, votes=(VoteSig(7, bytes(64)),)),
-    "one vote twice": lambda a: replaced(a, votes=a.certificate.votes * 2),
-    "another kind": lambda a: replaced(a, kind="commit"),
-    "no way there": lambda a: msgspec.structs.replace(a, headers=()),
-    "a gap": lambda a: msgspec.structs.replace(a, headers=(a.headers[0],)),
-    "from elsewhere": lambda a: msgspec.structs.replace(a, headers=a.headers[1:]),
-    "an unsigned header": lambda a: replaced(
-        a, header=msgspec.structs.replace(a.certificate.header, sig=bytes(64))
+    "no votes": lambda answer: replaced(answer, votes=no_votes(answer)),
+    "a forged vote": lambda answer: replaced(answer, votes=(VoteSig(2, bytes(64)),)),
+    "a stranger's vote": lambda answer: replaced(answer, votes=(VoteSig(7, bytes(64)),)),
+    "one vote twice": lambda answer: replaced(answer, votes=answer.certificate.votes * 2),
+    "another kind": lambda answer: replaced(answer, kind="commit"),
+    "no way there": lambda answer: msgspec.structs.replace(answer, headers=()),
+    "a gap": lambda answer: msgspec.structs.replace(answer, headers=(answer.headers[0],)),
+    "from elsewhere": lambda answer: msgspec.structs.replace(answer, headers=answer.headers[1:]),
+    "an unsigned header": lambda answer: replaced(
+        answer, header=msgspec.structs.replace(answer.certificate.header, sig=bytes(64))
     ),
-    "another epoch": lambda a: replaced(
-        a, header=msgspec.structs.replace(a.certificate.header, epoch=1)
+    "another epoch": lambda answer: replaced(
+        answer, header=msgspec.structs.replace(answer.certificate.header, epoch=1)
     ),
 }
 
 
-@pytest.mark.parametrize("how", FORGERIES)
-def test_a_reply_with_an_invalid_certificate_is_not_accepted(how: str) -> None:
+@pytest.mark.parametrize("forgery", FORGERIES)
+def test_a_reply_with_an_invalid_certificate_is_not_accepted(forgery: str) -> None:
     cluster = Cluster()
     collector = cluster.collector()
-    assert collector.add(1, FORGERIES[how](cluster.answer())).refused == "unproven"
+    assert collector.add(1, FORGERIES[forgery](cluster.answer())).refused == "unproven"
     assert collector.answer is None
 
 

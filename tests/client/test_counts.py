@@ -133,7 +133,8 @@ def read(history: History, *, serializable: bool) -> Count:
     for member in range(len(KEYS.signers)):
         core.connected(member)
     core.submit([RangeRequest(b"k", serializable=serializable)])
-    request = core.poll(0).send[0][1].digest()
+    _, sent = core.poll(0).send[0]
+    request = sent.digest()
 
     def say(key: int, epoch: int) -> None:
         number = history.number(key, epoch)

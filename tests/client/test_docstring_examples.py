@@ -28,11 +28,17 @@ from tools.python_reference import CLASSES, FUNCTIONS, members_of, sections_of
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 DOCUMENTED = {
-    **{one.__name__: one for one in (*CLASSES, *FUNCTIONS)},
-    **{f"{cls.__name__}.{name}": one for cls in CLASSES for name, one in members_of(cls).items()},
+    **{public.__name__: public for public in (*CLASSES, *FUNCTIONS)},
+    **{
+        f"{cls.__name__}.{name}": public
+        for cls in CLASSES
+        for name, public in members_of(cls).items()
+    },
 }
 EXAMPLES = {
-    name: text for name, one in DOCUMENTED.items() if (text := sections_of(one).get("Example"))
+    name: text
+    for name, public in DOCUMENTED.items()
+    if (text := sections_of(public).get("Example"))
 }
 
 
@@ -58,11 +64,8 @@ async def names(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[dict[
 
 async def output_of(example: doctest.Example, names: dict[str, Any]) -> str:
     """Run one statement. Unlike doctest, allow `await`, and values that the example omits."""
-    mode = (
-        "single"
-        if example.want and "print(" not in example.source and not example.exc_msg
-        else "exec"
-    )
+    shows_value = example.want and "print(" not in example.source and not example.exc_msg
+    mode = "single" if shows_value else "exec"
     code = compile(example.source, "<example>", mode, ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     with redirect_stdout(io.StringIO()) as output:
         if code.co_flags & inspect.CO_COROUTINE:

@@ -103,7 +103,7 @@ async def test_a_waiting_pull_passes_a_compaction_that_cancels_a_new_pull(
     session = driver.open()
     answer = pages.append
     pulls = PendingPulls(
-        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
+        driver.store, NodeLimits(), lambda _request, found, _events: found, pytest.fail
     )
     pull = Pull(1, b"idle", b"", (1, LAST))
     pulls.enter(ALICE.public_key, pull, answer)

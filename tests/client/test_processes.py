@@ -47,11 +47,14 @@ async def test_commands_write_read_lease_and_watch_keys(tmp_path: Path) -> None:
         assert await dwcp(directory, "get", "colour/raw") == (0, b"colour/raw\n" + raw + b"\n", "")
         code, out, _ = await dwcp(directory, "get", "colour", "--prefix", "-o", "json")
         listing = msgspec.json.decode(out)
-        assert (code, listing["count"], listing["kvs"][0]["key"]) == (0, 2, "Y29sb3Vy")
+        assert code == 0
+        assert listing["count"] == 2
+        assert listing["kvs"][0]["key"] == "Y29sb3Vy"
         assert listing["header"]["revision"] == 3
         assert await dwcp(directory, "del", "colour", "--prefix") == (0, b"2\n", "")
         code, _, problem = await dwcp(directory, "put", "", "no key")
-        assert (code, problem) == (1, "Error: etcdserver: key is not provided\n")
+        assert code == 1
+        assert problem == "Error: etcdserver: key is not provided\n"
 
         code, out, problems = await dwcp(directory, "lease grant", "60")
         assert (code, problems) == (0, "")
@@ -76,16 +79,16 @@ async def test_a_killed_primary_loses_and_repeats_nothing(tmp_path: Path) -> Non
         async with Client.from_directory(directory, limits=limits) as client:
             primary = await primary_of(processes, client)
             writes = [asyncio.create_task(client.put(f"k{i}", str(i))) for i in range(400)]
-            await until(lambda: sum(w.done() for w in writes) > 40, what="it is under way")
-            assert not all(w.done() for w in writes), "nothing is left to lose"
+            await until(lambda: sum(write.done() for write in writes) > 40, what="it is under way")
+            assert not all(write.done() for write in writes), "nothing is left to lose"
             processes.kill(primary)
             done = await asyncio.gather(*writes)
-            assert len({d.revision for d in done}) == 400
+            assert len({result.revision for result in done}) == 400
             everything = await client.range("k", "l")
             assert everything.count == 400
             assert {kv.version for kv in everything.kvs} == {1}
             assert sorted(kv.mod_revision for kv in everything.kvs) == sorted(
-                d.revision for d in done
+                result.revision for result in done
             )
             assert not client.liars
 
@@ -158,5 +161,7 @@ async def test_a_watch_outlives_a_killed_primary_and_sees_a_lease_end(tmp_path: 
             await client.put("k", str(i))
         async with asyncio.timeout(60):
             responses = [await anext(watch) for _ in range(5)]
-        assert [int(n.events[0].kv.value) for n in responses] == list(range(5))
-        assert [n.revision - responses[0].revision for n in responses] == list(range(5))
+        assert [int(response.events[0].kv.value) for response in responses] == list(range(5))
+        assert [response.revision - responses[0].revision for response in responses] == list(
+            range(5)
+        )

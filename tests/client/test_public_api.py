@@ -38,7 +38,8 @@ def undocumented_parts(method: Any) -> list[str]:
     missing = sorted(parameters ^ set(entries_of(sections.get("Args", ""))))
     if signature.return_annotation != "None" and not sections.get("Returns"):
         missing.append("Returns")
-    if not (entries_of(errors := sections.get("Raises", "")) or errors == "Nothing."):
+    errors = sections.get("Raises", "")
+    if not (entries_of(errors) or errors == "Nothing."):
         missing.append("Raises")
     examples = doctest.DocTestParser().get_examples(sections.get("Example", ""))
     if not any(f"{method.__name__}(" in example.source for example in examples):

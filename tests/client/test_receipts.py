@@ -63,7 +63,7 @@ class History(Epochs):
         return super().next(**changes)
 
     def grow_to_seven(self) -> None:
-        more = [member_of(50 + n, self._key().public_key, "chain") for n in range(3)]
+        more = [member_of(50 + number, self._key().public_key, "chain") for number in range(3)]
         self.next(members=(*self.record.members, *more))
 
     def reply(self, member: int, envelope: Envelope, content: bytes = OK) -> Reply:
@@ -113,19 +113,20 @@ def changed(receipt: bytes, **fields: Any) -> bytes:
 
 @pytest.mark.thorough
 async def test_a_receipt_has_nothing_of_concurrent_callers(client: Client) -> None:
-    calls = [client.put(f"secret-{n}", "v", receipt=n % 5 < 2) for n in range(30)]
-    for n, written in enumerate(await asyncio.gather(*calls)):
-        assert written.receipt.count(b"secret-") == (n % 5 < 2)
+    calls = [client.put(f"secret-{number}", "v", receipt=number % 5 < 2) for number in range(30)]
+    for number, written in enumerate(await asyncio.gather(*calls)):
+        assert written.receipt.count(b"secret-") == (number % 5 < 2)
         if written.receipt:
             proven = verified(written.receipt, client.genesis)
-            assert proven.executed[0][0].key == b"secret-%d" % n
-            assert proven.revision == (await client.get(f"secret-{n}")).mod_revision
+            request, _ = proven.executed[0]
+            assert request.key == b"secret-%d" % number
+            assert proven.revision == (await client.get(f"secret-{number}")).mod_revision
 
 
 def test_other_calls_still_share_envelopes() -> None:
     world = opened()
-    for n in range(7):
-        world.core.submit([put(n)], receipt=n == 3)
+    for number in range(7):
+        world.core.submit([put(number)], receipt=number == 3)
     assert [len(body_of(envelope).operations) for _, envelope in world.poll()] == [3, 1, 3]
 
 
@@ -158,12 +159,15 @@ def test_receipts_are_right_after_retries_and_lies_and_cannot_be_replayed(seed: 
     faults = Faults(loss=0.2, duplicate=0.2, reorder=True, liars={0: forging})
     world = World(seed=seed, faults=faults)
     world.connect()
-    tickets = [world.core.submit([put(n)], receipt=True) for n in range(8)]
+    tickets = [world.core.submit([put(number)], receipt=True) for number in range(8)]
     world.run(steps=40_000)
     receipts = [world.outcomes[ticket].receipt for ticket in tickets]
     stored = world.read_all()
-    for n, receipt in enumerate(receipts):
-        assert verified(receipt, world.members.genesis).revision == stored[put(n).key].mod_revision
+    for number, receipt in enumerate(receipts):
+        assert (
+            verified(receipt, world.members.genesis).revision
+            == stored[put(number).key].mod_revision
+        )
     for wait_ms in (0, 10**9):  # also when the session is forgotten
         world.now_ms += wait_ms
         world.order(*(decoded(receipt).envelope for receipt in receipts))
@@ -174,13 +178,16 @@ def test_receipts_are_right_after_retries_and_lies_and_cannot_be_replayed(seed: 
 def test_a_write_that_needs_another_envelope_is_alone_again(first: wire.Result) -> None:
     world = opened()
     ticket = world.core.submit([PUT], receipt=True)
-    answer(world, world.poll()[0][1], first, members=(0, 1))
+    _, envelope = world.poll()[0]
+    answer(world, envelope, first, members=(0, 1))
     world.submit(put(1))
     if first != wire.Deferred():
         answer(world, opening(world), wire.SessionOpened(6), members=(0, 1))
-    answer(world, world.poll()[0][1], wire.PutResponse(), members=(0, 1))
+    _, envelope = world.poll()[0]
+    answer(world, envelope, wire.PutResponse(), members=(0, 1))
     world.poll()
-    assert verified(world.outcomes[ticket].receipt, world.members.genesis).executed[0][0] == PUT
+    request, _ = verified(world.outcomes[ticket].receipt, world.members.genesis).executed[0]
+    assert request == PUT
 
 
 def test_replies_may_come_from_epochs_that_the_client_has_forgotten_since() -> None:
@@ -190,10 +197,11 @@ def test_replies_may_come_from_epochs_that_the_client_has_forgotten_since() -> N
     core.connected(0)
     core.submit([PUT], receipt=True)
     core.open(bytes(16), 0)
-    envelope = core.poll(0).send[0][1]
+    _, envelope = core.poll(0).send[0]
     for member in (0, 1):
         core.received(member, history.reply(member, envelope, results(wire.SessionOpened(1))), 0)
-    envelope = core.poll(100).send[0][1]
+
+    _, envelope = core.poll(100).send[0]
     core.received(0, history.reply(0, envelope), 100)
     core.learn([history.next() for _ in range(RECENT_MAX + 1)], 100)
     core.received(1, history.reply(1, envelope), 100)
@@ -211,7 +219,8 @@ def test_a_receipt_grows_only_with_changes_of_the_configuration() -> None:
     for number in range(100):
         history.next()
         history.replace_member(number % 4)
-    assert len(receipt := history.receipt()) < 100 * 1200
+    receipt = history.receipt()
+    assert len(receipt) < 100 * 1200
     assert verified(receipt, history.genesis).revision == 3
 
 
@@ -277,9 +286,12 @@ def test_a_receipt_that_is_changed_or_cut_at_any_byte_is_refused(bits: Any) -> N
     history.replace_member(3)
     good = history.receipt()
     verified(good, history.genesis)
-    for at in range(len(good)):
-        flipped = [good[:at] + bytes([good[at] ^ 1 << bit]) + good[at + 1 :] for bit in bits]
-        for bad in (good[:at], good + good[at:], *flipped):
+    for position in range(len(good)):
+        flipped = [
+            good[:position] + bytes([good[position] ^ 1 << bit]) + good[position + 1 :]
+            for bit in bits
+        ]
+        for bad in (good[:position], good + good[position:], *flipped):
             with pytest.raises(BadReceipt):
                 verify_receipt(bad, genesis=history.hash)
 
@@ -287,12 +299,19 @@ def test_a_receipt_that_is_changed_or_cut_at_any_byte_is_refused(bits: Any) -> N
 def mutated(value: Any, rng: random.Random) -> Any:
     """Change one place of a decoded message, which may be inside encoded bytes."""
     if isinstance(value, list) and value and rng.random() < 0.9:
-        at = rng.randrange(len(value))
-        middle = [mutated(value[at], rng)] if rng.random() < 0.8 else [value[at]] * rng.randrange(3)
-        return [*value[:at], *middle, *value[at + 1 :]]
+        position = rng.randrange(len(value))
+        if rng.random() < 0.8:
+            middle = [mutated(value[position], rng)]
+        else:  # drop the item, keep it, or repeat it
+            middle = [value[position]] * rng.randrange(3)
+        return [*value[:position], *middle, *value[position + 1 :]]
     if isinstance(value, bytes) and rng.random() < 0.7:
-        at = rng.randrange(len(value) + 1)
-        return value[:at] + rng.randbytes(rng.randrange(3)) + value[at + rng.randrange(3) :]
+        position = rng.randrange(len(value) + 1)
+        return (
+            value[:position]
+            + rng.randbytes(rng.randrange(3))
+            + value[position + rng.randrange(3) :]
+        )
     odd = [None, True, -1, 0, 1, 4, 1023, 2**63 - 1, 2**64 - 1, 0.5, "\x1b[2J\n", b"", [], {}]
     return rng.choice([*odd, b"\x91" * 5000, [b"", []]])
 
@@ -305,7 +324,8 @@ def test_fuzzed_receipts_are_refused_with_a_printable_reason(count: int) -> None
     good = history.receipt()
     tree = msgspec.msgpack.decode(good.removeprefix(FIRST_LINE))
     for _ in range(count):
-        if (bad := FIRST_LINE + msgspec.msgpack.encode(mutated(tree, rng))) != good:
+        bad = FIRST_LINE + msgspec.msgpack.encode(mutated(tree, rng))
+        if bad != good:
             with pytest.raises(BadReceipt, match=r"\A[ -~]{20,300}\Z"):
                 verify_receipt(bad, genesis=history.hash)
 

@@ -30,7 +30,7 @@ def put(number: int) -> PutRequest:
 def check_discipline(world: World) -> None:
     """Invariants for all envelopes that a client has sent."""
     by_place: dict[tuple[int, int], bytes] = {}
-    seen: Counter[bytes] = Counter()
+    envelopes_per_key: Counter[bytes] = Counter()
     sequences: dict[int, list[int]] = {}
     for request, envelope in world.sent.items():
         body = decode_body(envelope.body)
@@ -39,8 +39,10 @@ def check_discipline(world: World) -> None:
         assert by_place.setdefault((body.session, body.sequence), request) == request
         sequences.setdefault(body.session, []).append(body.sequence)
         assert body.acked < body.sequence
-        seen.update(op.key for op in body.operations if isinstance(op, PutRequest))
-    assert all(count == 1 for count in seen.values()), "an operation was put into two envelopes"
+        envelopes_per_key.update(op.key for op in body.operations if isinstance(op, PutRequest))
+    assert all(count == 1 for count in envelopes_per_key.values()), (
+        "an operation was put into two envelopes"
+    )
     for numbers in sequences.values():
         assert numbers == list(range(1, len(numbers) + 1))
 
@@ -107,7 +109,9 @@ def test_operations_execute_exactly_once_despite_faults_and_liars(
     check_discipline(world)
     check_outcomes(world, tickets)
     assert set(world.lies) <= set(faults.liars)
-    assert all(isinstance(world.outcomes[t], Answered) for t in tickets), "no session was lost"
+    assert all(isinstance(world.outcomes[ticket], Answered) for ticket in tickets), (
+        "no session was lost"
+    )
     if not liars and not loss:
         assert not world.core.refused
 

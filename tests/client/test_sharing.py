@@ -61,7 +61,9 @@ def test_deferred_operations_are_executed_once_and_in_the_order_of_their_call(
         assert isinstance(outcome, Answered)
         first, written, second, own = outcome.results
         assert isinstance(first, RangeResponse)
-        assert (first.kvs[0].value, second, written) == (VALUE, first, PutResponse())
+        assert first.kvs[0].value == VALUE
+        assert second == first
+        assert written == PutResponse()
         assert isinstance(own, RangeResponse)
         assert own.kvs[0].mod_revision <= outcome.revision
     assert [kv.version for kv in world.read_all().values()] == [1] * 9
@@ -69,9 +71,9 @@ def test_deferred_operations_are_executed_once_and_in_the_order_of_their_call(
 
 def test_deferred_operations_go_first_unless_their_caller_has_left() -> None:
     world = opened()
-    _, left, _ = (world.submit(put(n)) for n in range(3))
+    _, cancelled, _ = (world.submit(put(n)) for n in range(3))
     ((_, envelope),) = world.poll()
-    world.core.cancel(left)
+    world.core.cancel(cancelled)
     world.submit(put(3))
     answer(world, envelope, PutResponse(), Deferred(), Deferred(), members=(0, 1))
     ((_, again),) = world.poll()
@@ -115,19 +117,20 @@ def test_a_call_that_was_partly_executed_is_never_reported_as_not_executed() -> 
 
 def test_deferred_reads_are_repeated_without_the_log() -> None:
     asking = Asking()
-    a, b = (RangeRequest(key, serializable=True) for key in (b"a", b"b"))
-    first = asking.core.submit([a])
-    second = asking.core.submit([a, b])
-    query = asking.poll()[0][1]
+    read_a, read_b = (RangeRequest(key, serializable=True) for key in (b"a", b"b"))
+    first = asking.core.submit([read_a])
+    second = asking.core.submit([read_a, read_b])
+    _, query = asking.poll()[0]
     assert isinstance(query, Query)
     for member in range(3):
         asking.say(member, query, results(RangeResponse(count=1), Deferred()))
     asking.say(3, query, results(RangeResponse(count=1), RangeResponse(count=2)))
     asking.poll()
     asking.now_ms += 20
-    again = asking.poll()[0][1]
+    _, again = asking.poll()[0]
     assert isinstance(again, Query)
-    assert (list(asking.outcomes), decode_query_body(again.body).operations) == ([first], (b,))
+    assert list(asking.outcomes) == [first]
+    assert decode_query_body(again.body).operations == (read_b,)
     for member in range(3):
         asking.say(member, again, results(RangeResponse(count=2)))
     asking.poll()
@@ -164,26 +167,29 @@ def nested(depth: int) -> TxnRequest:
 
 
 WRONG: dict[str, tuple[Callable[[Any], Any], type[Exception]]] = {
-    "a number as value": (lambda c: c.put("counter", 5), TypeError),
-    "None as key": (lambda c: c.get(None), TypeError),
-    "text as lease": (lambda c: c.put("k", "v", lease="1"), TypeError),
-    "a number as flag": (lambda c: c.put("k", "v", prev_kv=1), TypeError),
-    "a fraction as limit": (lambda c: c.range("k", limit=1.5), TypeError),
-    "an object as limit": (lambda c: c.range("k", limit=object()), TypeError),
-    "a number in a transaction": (lambda c: c.txn([], [PutRequest("k", 5)]), TypeError),
-    "no operation": (lambda c: c.execute(("put", b"k")), TypeError),
-    "text as timeout": (lambda c: c.put("k", "v", timeout_ms="1"), TypeError),
-    "a watch with a number as flag": (lambda c: c.watch("k", prev_kv=1), TypeError),
-    "above int64": (lambda c: c.range("k", limit=2**63), errors.Refused),
-    "above uint64": (lambda c: c.lease_grant(2**64), errors.Refused),
-    "an unknown target": (lambda c: c.txn([Compare(b"k", "SIZE")]), errors.Refused),
-    "a document without a name": (lambda c: c.doc(""), errors.Refused),
-    "a document with a long name": (lambda c: c.doc("n" * 257), errors.Refused),
-    "a document with half a character": (lambda c: c.doc("\ud800"), errors.Refused),
-    "a short key": (lambda c: c.execute(HandOverRequest(b"short")), errors.Refused),
-    "a member's report": (lambda c: c.execute(NetworkReport(1, 1, 1, 1, 1)), errors.Refused),
-    "too deep": (lambda c: c.execute(nested(2000)), errors.Refused),
-    "a watch of a huge key": (lambda c: c.watch(bytes(2**21)), errors.TooLarge),
+    "a number as value": (lambda client: client.put("counter", 5), TypeError),
+    "None as key": (lambda client: client.get(None), TypeError),
+    "text as lease": (lambda client: client.put("k", "v", lease="1"), TypeError),
+    "a number as flag": (lambda client: client.put("k", "v", prev_kv=1), TypeError),
+    "a fraction as limit": (lambda client: client.range("k", limit=1.5), TypeError),
+    "an object as limit": (lambda client: client.range("k", limit=object()), TypeError),
+    "a number in a transaction": (lambda client: client.txn([], [PutRequest("k", 5)]), TypeError),
+    "no operation": (lambda client: client.execute(("put", b"k")), TypeError),
+    "text as timeout": (lambda client: client.put("k", "v", timeout_ms="1"), TypeError),
+    "a watch with a number as flag": (lambda client: client.watch("k", prev_kv=1), TypeError),
+    "above int64": (lambda client: client.range("k", limit=2**63), errors.Refused),
+    "above uint64": (lambda client: client.lease_grant(2**64), errors.Refused),
+    "an unknown target": (lambda client: client.txn([Compare(b"k", "SIZE")]), errors.Refused),
+    "a document without a name": (lambda client: client.doc(""), errors.Refused),
+    "a document with a long name": (lambda client: client.doc("n" * 257), errors.Refused),
+    "a document with half a character": (lambda client: client.doc("\ud800"), errors.Refused),
+    "a short key": (lambda client: client.execute(HandOverRequest(b"short")), errors.Refused),
+    "a member's report": (
+        lambda client: client.execute(NetworkReport(1, 1, 1, 1, 1)),
+        errors.Refused,
+    ),
+    "too deep": (lambda client: client.execute(nested(2000)), errors.Refused),
+    "a watch of a huge key": (lambda client: client.watch(bytes(2**21)), errors.TooLarge),
 }
 
 
@@ -196,7 +202,8 @@ async def test_a_wrong_call_fails_alone(client: Client) -> None:
         calls = (client.put("good", name), call(wrong, client), client.get("other"))
         written, failed, read = await asyncio.gather(*calls, return_exceptions=True)
         assert isinstance(failed, error), name
-        assert (type(written), read) == (PutResult, None), name
+        assert type(written) is PutResult, name
+        assert read is None, name
     assert await client.get("k") is None
 
 
@@ -211,7 +218,7 @@ async def test_large_answers_reach_all_callers_of_the_gateway() -> None:
             await gateway.client.put(key, bytes(1_000_000))
         reads = [pb.RequestOp(request_range=pb.RangeRequest(key=key)) for key in keys]
         answers = await asyncio.gather(*(txn(pb.TxnRequest(success=[read])) for read in reads))
-        assert [one.responses[0].response_range.kvs[0].key for one in answers] == keys
+        assert [response.responses[0].response_range.kvs[0].key for response in answers] == keys
         assert [kv.key for kv in await asyncio.gather(*map(gateway.client.get, keys))] == keys
 
 

@@ -109,7 +109,7 @@ async def test_most_pages_of_a_list_come_from_one_member(tmp_path: Path) -> None
     async with behind_proxy(tmp_path) as (client, links):
         await asyncio.gather(*(client.put(f"k/{n}", VALUE[:10_000]) for n in range(100)))
         async with carrying(client, links, 10**6):
-            assert len([one async for one in client.scan("k/", "k0")]) == 100
+            assert len([kv async for kv in client.scan("k/", "k0")]) == 100
 
 
 async def test_many_watches_of_large_values_keep_their_connections(

@@ -40,7 +40,10 @@ def public_names(cls: type) -> set[str]:
 def test_every_class_that_waits_has_a_twin() -> None:
     def waits(cls: type) -> bool:
         members = (inspect.unwrap(member) for _, member in inspect.getmembers(cls, callable))
-        return any(inspect.iscoroutinefunction(m) or inspect.isasyncgenfunction(m) for m in members)
+        return any(
+            inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member)
+            for member in members
+        )
 
     assert set(filter(waits, CLASSES)) - set(TWINS) - {SyncClient} == set()
 
@@ -99,7 +102,8 @@ def test_scans_watches_and_leases_block(client: SyncClient) -> None:
     with client.lease(60) as lease, client.watch(prefix="k/1") as watch:
         written = client.execute(*(dwcp.Put(key, "", lease=lease.id) for key in keys))
         scan = client.scan(prefix="k/")
-        assert ([kv.key for kv in scan], scan.revision) == (keys, written.revision)
+        assert [kv.key for kv in scan] == keys
+        assert scan.revision == written.revision
         assert [next(watch).events[0].kv.key for _ in range(100)] == keys[100:200]
         assert watch.poll(1) is None
         assert isinstance(lease.lost, sync.SyncEvent)
@@ -116,7 +120,8 @@ def test_locks_elections_updates_and_mirrors_block(client: SyncClient) -> None:
     with lost, client.mirror("k/") as mirror, client.election("post", "ann") as election:
         snapshots = mirror.snapshots()
         leaders = election.observe()
-        assert (dict(next(snapshots)), next(leaders).value) == ({}, b"ann")
+        assert dict(next(snapshots)) == {}
+        assert next(leaders).value == b"ann"
         client.update("k/a", lambda _: {"k/a": election.leader().value}, guard=election.guard)
         assert next(snapshots)["k/a"] == mirror.get("k/a") == b"ann"
         with pytest.raises(dwcp.NotAcquired), client.lock("post", timeout_ms=0):
@@ -131,15 +136,15 @@ def test_other_threads_never_see_half_an_edit(client: SyncClient) -> None:
     assert next(changes).view == {}
     with ThreadPoolExecutor() as pool, doc.edit() as edit:
         edit.set("a", 1)
-        seen = pool.submit(doc.view)
+        viewed = pool.submit(doc.view)
         changed = pool.submit(next, doc.changes())
         with pytest.raises(TimeoutError):
-            seen.result(0.05)
+            viewed.result(0.05)
         edit.set("b", 2)
         assert pool.submit(client.get, "k").result(60) is None
         with pytest.raises(RuntimeError, match="could wait forever"):
             client.get("k")
-    assert seen.result() == changed.result().view == next(changes).view == {"a": 1, "b": 2}
+    assert viewed.result() == changed.result().view == next(changes).view == {"a": 1, "b": 2}
     with suppress(KeyboardInterrupt), doc.edit() as edit:
         edit.set("a", 3)
         raise KeyboardInterrupt

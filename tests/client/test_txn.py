@@ -46,7 +46,9 @@ async def test_a_result_has_the_keys_that_its_branch_read_and_deleted(client: Cl
         (b"owner", "ann"),
         (b"jobs/1", "é"),
     ]
-    assert (result.get("owner"), result.get("jobs/2"), result.deleted) == (result.kvs[0], None, 2)
+    assert result.get("owner") == result.kvs[0]
+    assert result.get("jobs/2") is None
+    assert result.deleted == 2
 
 
 async def test_etcds_requests_accept_strings(client: Client) -> None:

@@ -38,7 +38,9 @@ def example(kind: Any) -> Any:
     """A value of a type, with an item in each tuple that has no default."""
     match kind:
         case types.StructType():
-            return kind.cls(**{one.name: example(one.type) for one in kind.fields if one.required})
+            return kind.cls(
+                **{field.name: example(field.type) for field in kind.fields if field.required}
+            )
         case types.UnionType():
             return example(kind.types[0])
         case types.VarTupleType():
@@ -91,7 +93,9 @@ def test_an_error_can_be_copied_and_created_from_its_arguments(error: Exception)
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: type(value).__name__)
 def test_a_value_equals_its_copies(value: object) -> None:
     for other in copies(value):
-        assert (other, hash(other), repr(other)) == (value, hash(value), repr(value))
+        assert other == value
+        assert hash(other) == hash(value)
+        assert repr(other) == repr(value)
 
 
 async def test_real_answers_and_the_clients_properties_can_be_copied(client: dwcp.Client) -> None:

@@ -124,8 +124,8 @@ async def test_a_page_without_its_members_signature_does_not_count(
     loopback: Loopback, client: Client
 ) -> None:
     node = loopback.nodes[0]
-    node.page = lambda request, seen, events: Page(  # type: ignore[method-assign]
-        request, seen.upto, events, 0, 0, 0, bytes(64)
+    node.page = lambda request, found, events: Page(  # type: ignore[method-assign]
+        request, found.upto, events, 0, 0, 0, bytes(64)
     )
     node.pulls._sign = node.page
     async with client.watch("k") as watch:
@@ -151,10 +151,15 @@ async def test_the_loss_of_any_member_loses_and_repeats_nothing(
             await until(lambda name=name: client.connected[name], what="it is back")
         await client.put("k", str(written))
         responses = await take(watch, written + 1)
-        assert [n.revision for n in responses] == list(range(2, written + 3))
-        assert [int(n.events[0].kv.value) for n in responses] == list(range(written + 1))
+        assert [response.revision for response in responses] == list(range(2, written + 3))
+        assert [int(response.events[0].kv.value) for response in responses] == list(
+            range(written + 1)
+        )
     async with client.watch("k", start_revision=watch.revision - 1) as again:
-        assert [n.revision for n in await take(again, 2)] == [written + 1, written + 2]
+        assert [response.revision for response in await take(again, 2)] == [
+            written + 1,
+            written + 2,
+        ]
     assert not client.liars
 
 
@@ -173,7 +178,7 @@ async def test_a_watch_continues_as_long_as_f_plus_one_members_answer(
             async with asyncio.timeout(0.3):
                 await anext(watch)
         await loopback.nodes[1].start()
-        assert [n.revision for n in await take(watch, 1)] == [3]
+        assert [response.revision for response in await take(watch, 1)] == [3]
 
 
 @pytest.mark.thorough
@@ -186,20 +191,22 @@ async def test_a_watch_below_the_compaction_ends_with_its_revision(client: Clien
             await anext(watch)
     assert refused.value.compact_revision == 5
     async with client.watch("k", start_revision=5) as watch:
-        assert [n.revision for n in await take(watch, 2)] == [5, 6]
+        assert [response.revision for response in await take(watch, 2)] == [5, 6]
 
 
 @pytest.mark.slow
 async def test_a_slow_consumer_pauses_its_watch_but_not_the_client(client: Client) -> None:
     count = EVENTS_WAITING_MAX * 3
-    async with client.watch("k") as sleepy:
+    async with client.watch("k") as slow:
         for i in range(3):
             await client.execute(*[PutRequest(b"k", b"%d" % i)] * EVENTS_WAITING_MAX)
-        await until(lambda: unread_responses(sleepy) >= EVENTS_WAITING_MAX, what="it is full")
-        waiting = unread_responses(sleepy)
+        await until(lambda: unread_responses(slow) >= EVENTS_WAITING_MAX, what="it is full")
+        waiting = unread_responses(slow)
         await client.put("other", "x")
         assert waiting < count, "it took no more than a page beyond what it may hold"
-        assert [n.revision for n in await take(sleepy, count)] == list(range(2, count + 2))
+        assert [response.revision for response in await take(slow, count)] == list(
+            range(2, count + 2)
+        )
 
 
 @pytest.mark.thorough
@@ -269,7 +276,9 @@ async def test_a_watch_that_ends_with_a_deletion_leaves_no_pull(
         await anext(kept)
         await client.put("kept", "again")
         assert (await anext(kept)).events[0].kv.value == b"again"
-        held = {one.pull.key for node in loopback.nodes for one in node.pulls._waiting.values()}
+        held = {
+            waiting.pull.key for node in loopback.nodes for waiting in node.pulls._waiting.values()
+        }
         assert b"ended" not in held
 
 

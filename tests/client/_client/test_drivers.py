@@ -72,7 +72,7 @@ async def test_each_event_loop_has_a_session_that_ends_with_it(
     loopback: Loopback, client: Client
 ) -> None:
     for _ in range(3):
-        await asyncio.gather(*(asyncio.to_thread(asyncio.run, client.put(k, "")) for k in "ab"))
+        await asyncio.gather(*(asyncio.to_thread(asyncio.run, client.put(key, "")) for key in "ab"))
     await until(lambda: loopback.operations() == 6 * 3, what="each opens, puts and closes")
     assert len(client._drivers._by_place) <= 3, "ended loops are forgotten"
 

@@ -138,8 +138,10 @@ async def test_each_member_has_one_try_to_send_the_next_record() -> None:
     follower = EpochFollower(checker, ask, lambda records: faults.append(checker.learn(records)))
     for _ in range(3):
         follower.received(forged, 3)
-    assert (checker.epoch, len(faults)) == (0, 1)
+    assert checker.epoch == 0
+    assert len(faults) == 1
     for member in range(3):
         follower.received(certified, member)
-    assert (checker.epoch, faults[1:]) == (1, [None])
+    assert checker.epoch == 1
+    assert faults[1:] == [None]
     assert not checker.wants_records

@@ -71,12 +71,15 @@ def test_a_liar_proves_nothing(client: Asking, revision: int, index: int) -> Non
 @pytest.mark.parametrize(("entries", "writes"), [(0, 1), (1, 0)])
 def test_a_write_cannot_take_the_place_of_an_earlier_one(entries: int, writes: int) -> None:
     world = opened()
-    seen = world.core.checker.position
+    position = world.core.checker.position
     world.submit(PUT)
     _, envelope = world.poll()[0]
     for member in (0, 1):
         reply = world.members.reply(
-            member, envelope.digest(), index=seen.index + entries, revision=seen.revision + writes
+            member,
+            envelope.digest(),
+            index=position.index + entries,
+            revision=position.revision + writes,
         )
         world.receive(member, reply)
     world.poll()

@@ -59,4 +59,5 @@ def test_a_renewal_does_not_share_the_reply_of_a_read() -> None:
     renewal = LeaseKeepAliveRequest(1)
     queue.add(group_of(1, [renewal]))
     queue.add(group_of(2, [RangeRequest(b"large")]))
-    assert [[one.ticket for one in queue.fold(0, [])] for _ in range(2)] == [[2], [1]]
+    assert [group.ticket for group in queue.fold(0, [])] == [2]
+    assert [group.ticket for group in queue.fold(0, [])] == [1]

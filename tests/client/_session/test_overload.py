@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from itertools import count
+from typing import NamedTuple
 
 import pytest
 from msgspec.structs import replace
@@ -27,6 +28,18 @@ ALICE = Owner("user", "alice")
 BOB = Owner("user", "bob")
 
 
+class OpenCall(NamedTuple):
+    name: str
+    queue: OperationQueue
+    due_ms: int
+
+
+class SentRequest(NamedTuple):
+    answered_ms: float
+    queue: OperationQueue
+    groups: tuple[Group, ...]
+
+
 @dataclass
 class Model:
     clients: int = 1
@@ -38,32 +51,34 @@ class Model:
 
     def __post_init__(self) -> None:
         self.queues = [OperationQueue(Limits()) for _ in range(self.clients)]
-        self.open: dict[int, tuple[str, OperationQueue, int]] = {}
-        self._sent: deque[tuple[float, OperationQueue, tuple[Group, ...]]] = deque()
+        self.open: dict[int, OpenCall] = {}
+        self._sent: deque[SentRequest] = deque()
         self._tickets = count(1)
 
-    def call(self, like: Group = PUT, name: str = "put") -> None:
+    def call(self, template: Group = PUT, name: str = "put") -> None:
         ticket = next(self._tickets)
         queue = self.queues[ticket % self.clients]
-        told_ms = like.timeout_ms * self.tells_deadlines
-        self.open[ticket] = name, queue, self.now_ms + like.timeout_ms
+        timeout_ms = template.timeout_ms if self.tells_deadlines else 0
+        self.open[ticket] = OpenCall(name, queue, self.now_ms + template.timeout_ms)
         try:
-            queue.add(replace(like, ticket=ticket, began_ms=self.now_ms, timeout_ms=told_ms))
+            queue.add(replace(template, ticket=ticket, began_ms=self.now_ms, timeout_ms=timeout_ms))
         except errors.Busy:
             self._end(ticket, "refused")
 
     def run(self, seconds: int, load: float = 0) -> None:
+        """Let time pass, with new puts at `load` times the cluster's capacity."""
         for step in range(seconds * CAPACITY_PER_S):
             self.now_ms += STEP_MS
             for _ in range(int((step + 1) * load) - int(step * load)):
                 self.call()
-            while self._sent and self._sent[0][0] <= self.now_ms:
+            while self._sent and self._sent[0].answered_ms <= self.now_ms:
                 _, queue, groups = self._sent.popleft()
                 queue.window.remove(groups[0].ticket, self.now_ms)
                 for group in groups:
                     self._end(group.ticket, "answered")
-            for ticket in [t for t, call in self.open.items() if call[2] <= self.now_ms]:
-                self.open[ticket][1].withdraw(ticket)
+            late = [ticket for ticket, call in self.open.items() if call.due_ms <= self.now_ms]
+            for ticket in late:
+                self.open[ticket].queue.withdraw(ticket)
                 self._end(ticket, "late")
             for queue in self.queues:
                 self._send(queue)
@@ -73,25 +88,25 @@ class Model:
         while queue.may_send and (groups := queue.fold(self.now_ms, shed)):
             work_ms = STEP_MS * sum(group.size_bytes for group in groups) / PUT.size_bytes
             self.free_ms = max(self.free_ms, self.now_ms) + work_ms
-            self._sent.append((self.free_ms + self.round_ms, queue, groups))
+            self._sent.append(SentRequest(self.free_ms + self.round_ms, queue, groups))
         for ticket, _ in shed:
             self._end(ticket, "dropped")
 
-    def _end(self, ticket: int, how: str) -> None:
+    def _end(self, ticket: int, outcome: str) -> None:
         if (call := self.open.pop(ticket, None)) is not None:
-            self.ends[f"{call[0]} {how}"] += 1
+            self.ends[f"{call.name} {outcome}"] += 1
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("clients", "round_ms", "tells", "share"),
+    ("clients", "round_ms", "tells_deadlines", "share"),
     [(1, 10, True, 0.95), (1, 130, True, 0.95), (1, 10, False, 0.8), (20, 10, True, 0.9)],
     ids=["one-client", "slow-disks", "callers-cancel", "many-clients"],
 )
 def test_four_times_the_capacity_is_refused_and_the_rest_is_answered(
-    clients: int, round_ms: int, tells: bool, share: float
+    clients: int, round_ms: int, tells_deadlines: bool, share: float
 ) -> None:
-    model = Model(clients, round_ms, tells)
+    model = Model(clients, round_ms, tells_deadlines)
     model.run(1, load=0.5)
     model.ends.clear()
     model.run(40, load=4)
@@ -105,8 +120,8 @@ def test_renewals_health_checks_and_other_users_pass() -> None:
     model = Model()
     model.run(10, load=4)
     for _ in range(5):
-        for like in (RENEWAL, HEALTH) * 100 + (replace(PUT, owner=BOB, timeout_ms=1500),) * 5:
-            model.call(like, "other")
+        for template in (RENEWAL, HEALTH) * 100 + (replace(PUT, owner=BOB, timeout_ms=1500),) * 5:
+            model.call(template, "other")
         model.run(2, load=4)
     assert model.ends["other answered"] == 5 * 205
 
@@ -176,7 +191,8 @@ def test_users_take_turns_if_members_defer_all_but_one_call() -> None:
 def test_one_request_of_renewals_overtakes_a_full_window() -> None:
     queue = OperationQueue(Limits(in_flight_max=1))
     sent = []
-    for ticket, like in enumerate((PUT, PUT, RENEWAL, RENEWAL), start=1):
-        queue.add(replace(like, ticket=ticket))
-        sent += queue.fold(0, []) if queue.may_send else ()
+    for ticket, template in enumerate((PUT, PUT, RENEWAL, RENEWAL), start=1):
+        queue.add(replace(template, ticket=ticket))
+        if queue.may_send:
+            sent += queue.fold(0, [])
     assert [group.ticket for group in sent] == [1, 3]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from typing import NamedTuple
 
 import pytest
 from msgspec.structs import replace
@@ -31,20 +32,26 @@ from support.client.members import results
 
 READ = PageRequest(b"a", b"z", revision=3, serializable=True)
 GET = RangeRequest(b"k")
-TRUE = PageResponse(b"true" * 2000, 1)
-FALSE = PageResponse(b"false" * 2000, 1)
+TRUE_PAGE = PageResponse(b"true" * 2000, 1)
+FORGED_PAGE = PageResponse(b"false" * 2000, 1)
 OLD = results(RangeResponse((KeyValue(b"k", 2, 2, 1, b"old" * 2000),)))
 NEW = results(RangeResponse((KeyValue(b"k", 2, 3, 2, b"new" * 2000),)))
 PAGES = 24
 Member = Callable[[Query], Result | None]
 FAULTS: dict[str, Member] = {
-    "forges": lambda _: FALSE,
+    "forges": lambda _: FORGED_PAGE,
     "is silent": lambda _: None,
     "is behind": lambda _: FUTURE_REVISION,
-    "sends only hashes": lambda query: TRUE if query.hash_only else None,
-    "forges only hashes": lambda query: FALSE if query.hash_only else TRUE,
-    "forges only data": lambda query: TRUE if query.hash_only else FALSE,
+    "sends only hashes": lambda query: TRUE_PAGE if query.hash_only else None,
+    "forges only hashes": lambda query: FORGED_PAGE if query.hash_only else TRUE_PAGE,
+    "forges only data": lambda query: TRUE_PAGE if query.hash_only else FORGED_PAGE,
 }
+
+
+class Reply(NamedTuple):
+    due_ms: int
+    member: int
+    query: Query
 
 
 def queries_of(asking: Asking) -> list[tuple[int, Query]]:
@@ -64,25 +71,29 @@ def read_large(
     """Returns the members that were asked for the data. It takes them `data_ms`."""
     ticket = asking.core.submit([read], 10_000)
     sources = []
-    under_way: list[tuple[int, int, Query]] = []
+    under_way: list[Reply] = []
     while True:
         for member, query in queries_of(asking):
-            sources += [] if query.hash_only else [member]
-            delay_ms = 0 if query.hash_only else (data_ms or {}).get(member, 0)
-            if delay_ms:
-                under_way.append((asking.now_ms, member, replace(query, hash_only=True)))
-            under_way.append((asking.now_ms + delay_ms, member, query))
+            delay_ms = 0
+            if not query.hash_only:
+                sources.append(member)
+                delay_ms = (data_ms or {}).get(member, 0)
+            if delay_ms:  # the hash arrives before the data
+                under_way.append(Reply(asking.now_ms, member, replace(query, hash_only=True)))
+            under_way.append(Reply(asking.now_ms + delay_ms, member, query))
         if ticket in asking.outcomes:
             break
-        under_way.sort(key=lambda sent: sent[0])
+
+        under_way.sort(key=lambda reply: reply.due_ms)
         due_ms = asking.core.deadline_ms() or 0
-        if not under_way or due_ms < under_way[0][0]:
+        if not under_way or due_ms < under_way[0].due_ms:
             asking.now_ms = due_ms
             continue
         asking.now_ms, member, query = under_way.pop(0)
-        if (result := faulty[member](query) if member in faulty else TRUE) is not None:
+        result = faulty[member](query) if member in faulty else TRUE_PAGE
+        if result is not None:
             asking.serve(member, query, results(result))
-    assert asking.outcomes[ticket] == Answered(7, 3, (TRUE,), ordered=False)
+    assert asking.outcomes[ticket] == Answered(7, 3, (TRUE_PAGE,), ordered=False)
     assert asking.core.idle
     return sources
 
@@ -130,10 +141,8 @@ def test_a_faulty_member_causes_at_most_one_second_round(n: int, read: Read, fau
 def test_a_member_that_answers_just_in_time_is_avoided_for_a_while() -> None:
     asking = Asking()
     late = {0: Limits().read_ms - 1}
-    assert [read_large(asking, {}, data_ms=late) for _ in range(PAGES)] == [
-        [0],
-        *[[1]] * (PAGES - 1),
-    ]
+    sources = [read_large(asking, {}, data_ms=late) for _ in range(PAGES)]
+    assert sources == [[0]] + [[1]] * (PAGES - 1)
     asking.now_ms += AVOIDED_MS
     asking.poll()
     assert asking.core.sources.choose(range(4)) == 0
@@ -200,7 +209,8 @@ def test_a_value_that_has_just_changed_still_comes_from_the_nearest_member() -> 
     asking = Asking()
     ticket = read_during_write(asking, GET, OLD)
     ((source, query),) = queries_of(asking)
-    assert (source, decode_query_body(query.body).operations) == (0, (replace(GET, revision=3),))
+    assert source == 0
+    assert decode_query_body(query.body).operations == (replace(GET, revision=3),)
     asking.serve(source, query, NEW, revision=9)
     assert asking.poll() == []
     assert results(*asking.outcomes[ticket].results) == NEW
@@ -220,10 +230,10 @@ def test_results_that_nobody_has_any_more_are_read_through_the_log() -> None:
 def test_false_data_does_not_count_under_the_true_hash() -> None:
     asking = Asking()
     ticket, query = asking.ask(READ)
-    true = asking.members.query_reply(0, query, results(TRUE)).without_results()
-    asking.core.received(0, replace(true, results=results(FALSE)), asking.now_ms)
+    true = asking.members.query_reply(0, query, results(TRUE_PAGE)).without_results()
+    asking.core.received(0, replace(true, results=results(FORGED_PAGE)), asking.now_ms)
     for member in (1, 2):
-        asking.serve(member, replace(query, hash_only=True), results(TRUE))
+        asking.serve(member, replace(query, hash_only=True), results(TRUE_PAGE))
     asking.poll()
     assert ticket not in asking.outcomes
 
@@ -232,9 +242,9 @@ def test_a_member_cannot_confirm_its_own_page_or_sign_for_another() -> None:
     asking = Asking()
     ticket, query = asking.ask(READ)
     for_hash = replace(query, hash_only=True)
-    asking.serve(0, for_hash, results(FALSE))
-    asking.serve(0, query, results(FALSE))
-    asking.serve(1, for_hash, results(FALSE), signed_by=0)
+    asking.serve(0, for_hash, results(FORGED_PAGE))
+    asking.serve(0, query, results(FORGED_PAGE))
+    asking.serve(1, for_hash, results(FORGED_PAGE), signed_by=0)
     asking.now_ms = asking.core.deadline_ms() or 0
     assert asking.is_ordered(ticket)
 
@@ -255,7 +265,8 @@ def read_over_link(asking: Asking, bytes_per_ms: int, latency_ms: int = 0) -> tu
     (source, query), *others = sorted(queries_of(asking), key=lambda sent: sent[1].hash_only)
     page = PageResponse(bytes(size_of(query)), 1)
     asking.now_ms += latency_ms
-    for member in (source, others[0][0]):
+    witness, _ = others[0]
+    for member in (source, witness):
         asking.serve(member, replace(query, hash_only=True), results(page), revision=3 + member)
     asking.poll()
     asking.now_ms += len(page.kvs) // bytes_per_ms

@@ -59,7 +59,7 @@ def test_a_fast_read_reports_an_index_that_an_honest_member_has_reached(n: int) 
     outcome = asking.outcomes[ticket]
     assert isinstance(outcome, Answered)
     assert (outcome.revision, outcome.ordered) == (3, False)
-    assert outcome.index == 5 + f, "as far as an honest one is, at least"
+    assert outcome.index == 5 + f, "an honest member has reached this index"
     assert asking.core.idle
 
 
@@ -70,11 +70,15 @@ def test_equal_results_are_hashed_once_and_every_signature_is_checked() -> None:
     with cProfile.Profile() as profile:
         for member in range(2):
             asking.core.received(member, replies[member], asking.now_ms)
-    assert [e.callcount for e in profile.getstats() if e.code is results_hash.__code__] == [1]
+    calls = [entry.callcount for entry in profile.getstats() if entry.code is results_hash.__code__]
+    assert calls == [1]
+
     for forged in ({"results": OLD}, {"sig": replies[0].sig}):
         asking.core.received(3, msgspec.structs.replace(replies[3], **forged), asking.now_ms)
     asking.poll()
-    assert (ticket in asking.outcomes, asking.lies) == (False, [])
+    assert ticket not in asking.outcomes
+    assert asking.lies == []
+
     asking.core.received(3, replies[3], asking.now_ms)
     asking.poll()
     assert isinstance(asking.outcomes[ticket], Answered)
@@ -99,7 +103,8 @@ def test_serializable_reads_go_only_to_the_fastest_f_plus_one_members() -> None:
         ticket = asking.core.submit([OLD_READ])
         sends = asking.poll()
         counts.append(len(sends))
-        for member, query in sends[:2] if len(sends) == 2 else [sends[3], sends[1]]:
+        fastest = sends if len(sends) == 2 else [sends[3], sends[1]]
+        for member, query in fastest:
             assert isinstance(query, Query)
             asking.say(member, query, OLD)
         asking.poll()
@@ -115,6 +120,7 @@ def test_when_the_quickest_members_differ_or_are_silent_the_others_are_asked() -
         for member in (0, 1):
             asking.say(member, query, OLD)
         asking.poll()
+
         ticket = asking.core.submit([OLD_READ])
         (_, query), _ = asking.poll()
         assert isinstance(query, Query)
@@ -125,9 +131,9 @@ def test_when_the_quickest_members_differ_or_are_silent_the_others_are_asked() -
             due_ms = asking.core.deadline_ms()
             assert due_ms is not None
             asking.now_ms = due_ms
-        assert asking.poll() == [
-            (member, for_hash(query)) for member in range(0 if differ else 2, 4)
-        ]
+        asked = range(4) if differ else range(2, 4)
+        assert asking.poll() == [(member, for_hash(query)) for member in asked]
+
         asking.say(3, query, OLD)
         asking.poll()
         outcome = asking.outcomes[ticket]
@@ -142,8 +148,10 @@ def test_a_quorum_must_reply_and_its_newest_state_wins(n: int) -> None:
     for member in range(n - asking.members.f):
         asking.poll()
         assert ticket not in asking.outcomes
-        has_executed = member <= asking.members.f
-        asking.say(member, query, NEW if has_executed else OLD, revision=2 + has_executed)
+        if member <= asking.members.f:  # these have executed the write
+            asking.say(member, query, NEW, revision=3)
+        else:
+            asking.say(member, query, OLD, revision=2)
     assert asking.poll() == []
     outcome = asking.outcomes[ticket]
     assert isinstance(outcome, Answered)
@@ -176,7 +184,8 @@ def test_members_that_are_behind_are_asked_again(revision: int) -> None:
         assert not asking.outcomes
     asking.say(1, query, new, revision=revision, index=8)
     asking.poll()
-    assert (asking.outcomes[ticket].results, asking.lies) == ((AccountsResponse(2),), [])
+    assert asking.outcomes[ticket].results == (AccountsResponse(2),)
+    assert asking.lies == []
 
 
 def disagree(asking: Asking, query: Query) -> None:
@@ -256,9 +265,10 @@ def test_reads_gather_and_share_one_query() -> None:
     asking = Asking(limits=Limits(in_flight_max=1, apart_ms=0))
     first, query = asking.ask(READ)
     tickets = [asking.core.submit([RangeRequest(b"%d" % i)]) for i in range(5)]
-    gone = asking.core.submit([READ])
-    assert asking.core.cancel(gone)
+    cancelled = asking.core.submit([READ])
+    assert asking.core.cancel(cancelled)
     assert asking.poll() == []
+
     for member in range(4):
         asking.say(member, query, NEW)
     ((_, shared), *_) = asking.poll()
@@ -267,10 +277,15 @@ def test_reads_gather_and_share_one_query() -> None:
         RangeRequest(b"%d" % i) for i in range(5)
     )
     assert not asking.core.cancel(tickets[2]), "it is asked already"
+
     for member in range(4):
         asking.say(member, shared, results(*[RangeResponse(count=i) for i in range(5)]))
     asking.poll()
-    answers = {t: o.results for t, o in asking.outcomes.items() if isinstance(o, Answered)}
+    answers = {
+        ticket: outcome.results
+        for ticket, outcome in asking.outcomes.items()
+        if isinstance(outcome, Answered)
+    }
     assert set(answers) == {first, *tickets} - {tickets[2]}
     assert answers[tickets[3]] == (RangeResponse(count=3),)
 
@@ -278,10 +293,11 @@ def test_reads_gather_and_share_one_query() -> None:
 def test_a_reply_to_an_earlier_query_does_not_count() -> None:
     asking = Asking()
     _, query = asking.ask(READ)
-    earlier = [asking.members.query_reply(m, query, OLD, revision=2) for m in range(4)]
+    earlier = [asking.members.query_reply(member, query, OLD, revision=2) for member in range(4)]
     for reply in earlier:
         asking.core.received(reply.member, reply, asking.now_ms)
     asking.poll()
+
     ticket = asking.core.submit([READ])
     (_, again), *_ = asking.poll()
     assert again.digest() != query.digest()
@@ -370,6 +386,7 @@ def test_f_liars_never_hide_a_confirmed_write(data: st.DataObject, n: int) -> No
     for member in range(f, n):
         content, revision = (OLD, 2) if member in lagging else (NEW, 3)
         messages.append((member, member, content, revision))
+
     forged = st.tuples(
         st.sampled_from(sorted(liars)), st.integers(0, n - 1), st.sampled_from(CONTENTS)
     )
@@ -380,6 +397,7 @@ def test_f_liars_never_hide_a_confirmed_write(data: st.DataObject, n: int) -> No
             member, query, content, revision=revision, signed_by=signed_by
         )
         asking.core.received(data.draw(st.sampled_from([signed_by, member])), reply, asking.now_ms)
+
     asking.poll()
     outcome = asking.outcomes.get(ticket)
     assert outcome is None or (isinstance(outcome, Answered) and outcome.revision >= 3)
@@ -393,20 +411,20 @@ class Growing(Asking):
         super().__init__(7)
         self.seven = self.members.genesis
         four = msgspec.structs.replace(self.seven, members=self.seven.members[:4])
-        m = self.members
-        m.genesis = four
-        m.scope = scope_of(four, four)
-        self.core = SessionCore(four, m.client, m.verifier, None, bytes(SEED_BYTES))
+        members = self.members
+        members.genesis = four
+        members.scope = scope_of(four, four)
+        self.core = SessionCore(four, members.client, members.verifier, None, bytes(SEED_BYTES))
         for member in range(4):
             self.core.connected(member)
 
     def grow(self) -> None:
         """The client learns the next record and connects to all members."""
-        m = self.members
-        record = msgspec.structs.replace(self.seven, epoch=1, previous=m.genesis.hash())
+        members = self.members
+        record = msgspec.structs.replace(self.seven, epoch=1, previous=members.genesis.hash())
         self.core.checker.records.add(CertifiedRecord(record, 0, ()))
         self.core.checker.enter(record)
-        m.scope = scope_of(m.genesis, record)
+        members.scope = scope_of(members.genesis, record)
         for member in range(4, 7):
             self.core.connected(member)
 
@@ -474,7 +492,7 @@ def test_equal_reads_of_one_query_are_asked_once() -> None:
         asking.say(member, query, results(*responses))
     asking.poll()
     answers = [asking.outcomes[ticket] for ticket in tickets]
-    assert [one.results for one in answers] == [responses[:1], responses[::-1], responses[:1]]
+    assert [answer.results for answer in answers] == [responses[:1], responses[::-1], responses[:1]]
 
 
 def test_equal_reads_do_not_multiply_a_large_answer_without_limit() -> None:
@@ -528,4 +546,4 @@ def test_the_read_before_a_renewal_waits_for_no_large_result() -> None:
     for read in (READ, check):
         asking.core.submit([read])
     queries = [query for member, query in asking.poll() if member == 0]
-    assert [decode_query_body(one.body).operations for one in queries] == [(READ,), (check,)]
+    assert [decode_query_body(query.body).operations for query in queries] == [(READ,), (check,)]

@@ -59,7 +59,8 @@ def test_a_reply_with_a_shared_signature_counts_and_convicts_like_any_other() ->
     collected.add(0, members.shared(members.reply(0, REQUEST)))
     assert collected.answer is None
     (proof,) = collected.add(1, members.reply(1, REQUEST)).lies
-    assert (collected.answer.results, proof.signed) == (OK, (lie,))
+    assert collected.answer.results == OK
+    assert proof.signed == (lie,)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +75,9 @@ def test_a_shared_signature_covers_only_the_listed_replies(change: dict[str, obj
 
 def test_a_reply_cannot_be_added_to_the_signed_list() -> None:
     members = Members()
-    genuine, added = (members.shared(members.reply(0, REQUEST, content=c)) for c in (OK, OTHER))
+    genuine, added = (
+        members.shared(members.reply(0, REQUEST, content=content)) for content in (OK, OTHER)
+    )
     forged = msgspec.structs.replace(added, sig=genuine.sig)
     assert collector(members).add(0, forged).refused == "signature"
 
@@ -137,13 +140,13 @@ def test_one_member_votes_once_for_one_answer() -> None:
 def test_a_contradicting_reply_names_its_member(late: bool) -> None:
     members = Members()
     collected = collector(members)
-    messages = [members.reply(m, REQUEST) for m in (0, 1)]
+    messages = [members.reply(member, REQUEST) for member in (0, 1)]
     lie = members.reply(3, REQUEST, content=OTHER)
     messages.insert(2 if late else 0, lie)
-    lies = [lie for m in messages for lie in collected.add(m.member, m).lies]
-    assert [f.member for f in lies] == [3]
+    lies = [lie for message in messages for lie in collected.add(message.member, message).lies]
+    assert [proof.member for proof in lies] == [3]
     assert lies[0].signed == (lie,)
-    assert {r.member for r in lies[0].accepted} == {0, 1}
+    assert {reply.member for reply in lies[0].accepted} == {0, 1}
     assert "index 7" in lies[0].describe()
     assert collected.add(3, members.reply(3, REQUEST, index=9)).refused == "liar"
 
@@ -151,11 +154,11 @@ def test_a_contradicting_reply_names_its_member(late: bool) -> None:
 def test_a_member_that_contradicts_itself_is_named_and_its_votes_are_gone() -> None:
     members = Members()
     collected = collector(members)
-    one = members.reply(3, REQUEST, content=OTHER)
-    two = members.reply(3, REQUEST)
-    assert not collected.add(3, one).lies
-    (lie,) = collected.add(3, two).lies
-    assert (lie.member, lie.signed, lie.accepted) == (3, (one, two), ())
+    first = members.reply(3, REQUEST, content=OTHER)
+    second = members.reply(3, REQUEST)
+    assert not collected.add(3, first).lies
+    (lie,) = collected.add(3, second).lies
+    assert (lie.member, lie.signed, lie.accepted) == (3, (first, second), ())
     assert "two different answers" in lie.describe()
     for content in (OK, OTHER):
         member = 0 if content is OK else 2
@@ -181,8 +184,8 @@ def test_a_signed_hash_of_other_results_names_its_member() -> None:
 def test_a_forged_contradiction_convicts_nobody() -> None:
     members = Members()
     collected = collector(members)
-    for m in (0, 1):
-        collected.add(m, members.reply(m, REQUEST))
+    for member in (0, 1):
+        collected.add(member, members.reply(member, REQUEST))
     finding = collected.add(2, members.reply(2, REQUEST, content=OTHER, signed_by=3))
     assert finding.refused == "signature"
     assert not finding.lies
@@ -219,9 +222,11 @@ def test_a_forged_contradiction_convicts_nobody() -> None:
 def test_two_replies_contradict_only_if_no_honest_member_could_sign_both(
     first: tuple[int, int, bytes], second: tuple[int, int, bytes], lie: bool
 ) -> None:
-    one, two = (Reply(REQUEST, *c, 0, 1, 0, bytes(64)) for c in (first, second))
-    assert contradict(one, two) is lie
-    assert contradict(two, one) is lie
+    first_reply, second_reply = (
+        Reply(REQUEST, *fields, 0, 1, 0, bytes(64)) for fields in (first, second)
+    )
+    assert contradict(first_reply, second_reply) is lie
+    assert contradict(second_reply, first_reply) is lie
 
 
 def test_a_repeated_reply_without_its_dropped_results_is_not_a_lie() -> None:
@@ -338,7 +343,12 @@ def test_settled_requests_are_limited_by_number_and_bytes() -> None:
     requests = [digest("r", bytes((i,))) for i in range(6)]
     for request in requests[:4]:
         history.add(Collector(members.checker, request, bytes(64)))
-    assert [history.get(r) is not None for r in requests[:4]] == [False, True, True, True]
+    assert [history.get(request) is not None for request in requests[:4]] == [
+        False,
+        True,
+        True,
+        True,
+    ]
     large = Collector(members.checker, requests[4], bytes(64))
     for member in (0, 1):
         content = results(RangeResponse((KeyValue(b"k", 1, 1, 1, bytes(4900)),)))
@@ -368,10 +378,10 @@ def test_f_liars_never_get_a_false_answer_accepted(data: st.DataObject, n: int) 
     """Honest members answer correctly or not at all. Liars send anything, even as other members."""
     members = Members(n)
     liars = data.draw(st.sets(st.integers(0, n - 1), min_size=0, max_size=members.f))
-    honest = [m for m in range(n) if m not in liars]
+    honest = [member for member in range(n) if member not in liars]
     speaking = data.draw(st.sets(st.sampled_from(honest)))
     messages: list[tuple[int, ReplicaMessage]] = [
-        (m, members.reply(m, REQUEST)) for m in sorted(speaking)
+        (member, members.reply(member, REQUEST)) for member in sorted(speaking)
     ]
     if liars:
         forged = st.tuples(
@@ -395,7 +405,9 @@ def test_f_liars_never_get_a_false_answer_accepted(data: st.DataObject, n: int) 
     duplicated = list(itertools.chain(order, order[: len(order) // 2]))
 
     collected = collector(members)
-    named = {lie.member for m, x in duplicated for lie in collected.add(m, x).lies}
+    named = {
+        lie.member for member, message in duplicated for lie in collected.add(member, message).lies
+    }
 
     if collected.answer is not None:
         first = collected.answer.replies[0]
@@ -433,8 +445,8 @@ def test_a_repeated_reply_reveals_a_new_epoch() -> None:
 def test_a_rejection_needs_more_than_one_zone_but_not_all_three(reasons: str, reason: str) -> None:
     members = Members(6)
     collected = collector(members)
-    for member, one in enumerate(reasons):
+    for member, member_reason in enumerate(reasons):
         assert collected.rejection is None
-        reject(collected, members, member, one)
+        reject(collected, members, member, member_reason)
     assert collected.rejection is not None
     assert collected.rejection.reason == reason

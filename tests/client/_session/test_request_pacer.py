@@ -27,6 +27,11 @@ def ask(world: World, count: int) -> list[int]:
     return tickets
 
 
+def last_sent(world: World) -> Envelope:
+    _, envelope = world.sends[-1]
+    return envelope
+
+
 def reply(world: World, envelope: Envelope) -> None:
     """Answer an envelope after a round trip."""
     world.now_ms += ROUND_TRIP_MS
@@ -38,7 +43,7 @@ def test_a_single_caller_never_waits() -> None:
     world = opened(Limits())
     for _ in range(5):
         (ticket,) = ask(world, 1)
-        reply(world, world.sends[-1][1])
+        reply(world, last_sent(world))
         assert isinstance(world.outcomes[ticket], Answered)
     assert world.core.envelopes == 1 + 5
 
@@ -50,9 +55,11 @@ def test_calls_that_can_wait_leave_together_when_the_first_is_due() -> None:
         world.core.submit([put(wait_ms)], now_ms=world.now_ms, wait_ms=wait_ms)
     world.now_ms += 99
     world.poll()
-    assert (world.core.envelopes, world.core.deadline_ms()) == (before, world.now_ms + 1)
+    assert world.core.envelopes == before
+    assert world.core.deadline_ms() == world.now_ms + 1
     world.now_ms += 1
-    assert len(body_of(world.poll()[0][1]).operations) == 3
+    _, batch = world.poll()[0]
+    assert len(body_of(batch).operations) == 3
 
 
 def test_calls_that_can_wait_join_another_caller_and_never_delay_it() -> None:
@@ -61,8 +68,8 @@ def test_calls_that_can_wait_join_another_caller_and_never_delay_it() -> None:
         for number in range(waiting):
             world.core.submit([put(number)], now_ms=world.now_ms, wait_ms=250)
         ask(world, 1)
-        assert len(body_of(world.sends[-1][1]).operations) == waiting + 1
-        reply(world, world.sends[-1][1])
+        assert len(body_of(last_sent(world)).operations) == waiting + 1
+        reply(world, last_sent(world))
 
 
 def test_a_full_envelope_of_calls_that_can_wait_leaves_at_once() -> None:
@@ -77,7 +84,7 @@ def test_callers_in_a_loop_share_one_envelope() -> None:
     world = opened(Limits())
     asked = ask(world, 16)
     for _ in range(12):
-        reply(world, world.sends[-1][1])
+        reply(world, last_sent(world))
         answered = [ticket for ticket in asked if world.outcomes.pop(ticket, None)]
         asked = [ticket for ticket in asked if ticket not in answered] + ask(world, len(answered))
     assert [len(body_of(envelope).operations) for _, envelope in world.sends[-10:]] == [16] * 10
@@ -90,7 +97,7 @@ def test_many_callers_fill_a_few_envelopes_that_are_in_flight_together() -> None
     sizes = [len(body_of(envelope).operations) for _, envelope in world.sends[before:]]
     assert sizes == [1, FULL_ENVELOPE, FULL_ENVELOPE]
     reply(world, world.sends[before][1])
-    assert len(body_of(world.sends[-1][1]).operations) == 1000 - sum(sizes)
+    assert len(body_of(last_sent(world)).operations) == 1000 - sum(sizes)
 
 
 def test_an_envelope_waits_only_briefly_for_callers_that_do_not_return() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dwcp._session.request_sampler import SAMPLE_BYTES_MAX, RequestSampler
 
 
-def requests(with_ms: int, without_ms: int, size_bytes: int = 100) -> tuple[int, int]:
+def requests(broadcast_ms: int, leader_only_ms: int, size_bytes: int = 100) -> tuple[int, int]:
     """Send one request after another for 30 s. Count those to all, and those to the leader."""
     sampler = RequestSampler()
     now_ms = 0
@@ -13,13 +13,13 @@ def requests(with_ms: int, without_ms: int, size_bytes: int = 100) -> tuple[int,
     to_leader = 0
     while now_ms < 30_000:
         if sampler.should_broadcast(size_bytes, now_ms):
-            now_ms = now_ms + with_ms
-            to_all = to_all + 1
-            sampler.broadcast_answered(with_ms)
+            now_ms += broadcast_ms
+            to_all += 1
+            sampler.broadcast_answered(broadcast_ms)
         else:
-            now_ms = now_ms + without_ms
-            to_leader = to_leader + 1
-            sampler.leader_only_answered(without_ms, now_ms)
+            now_ms += leader_only_ms
+            to_leader += 1
+            sampler.leader_only_answered(leader_only_ms, now_ms)
     return to_all, to_leader
 
 
@@ -29,9 +29,11 @@ def test_few_requests_go_to_all_under_an_honest_leader() -> None:
 
 
 def test_most_requests_go_to_all_if_the_leader_delays_the_others() -> None:
-    for without_ms in (20, 1000):
-        assert requests(5, without_ms)[0] > 0.8 * 30_000 / 5
+    for leader_only_ms in (20, 1000):
+        to_all, _ = requests(5, leader_only_ms)
+        assert to_all > 0.8 * 30_000 / 5
 
 
 def test_a_large_request_is_not_used_as_a_sample() -> None:
-    assert requests(1, 1, SAMPLE_BYTES_MAX + 1)[0] == 0
+    to_all, _ = requests(1, 1, SAMPLE_BYTES_MAX + 1)
+    assert to_all == 0

@@ -53,20 +53,22 @@ def test_a_session_is_opened_once_there_is_something_to_send() -> None:
 
 def test_operations_are_sent_at_once_when_idle_and_batched_when_busy() -> None:
     world = opened(Limits(in_flight_max=2, apart_ms=0))
-    first = [world.submit(put(0))]
-    ((_, one),) = world.poll()
-    first.append(world.submit(put(1)))
-    ((_, two),) = world.poll()
+    tickets = [world.submit(put(0))]
+    ((_, first),) = world.poll()
+    tickets.append(world.submit(put(1)))
+    ((_, second),) = world.poll()
     rest = [world.submit(put(i)) for i in range(2, 12)]
     assert world.poll() == []
-    assert [len(body_of(e).operations) for e in (one, two)] == [1, 1]
-    answer(world, one, PutResponse(), members=(0, 1))
-    ((_, three),) = world.poll()
-    assert body_of(three).operations == tuple(put(i) for i in range(2, 12))
-    assert list(world.outcomes) == first[:1]
-    answer(world, three, *[PutResponse()] * 10, members=(2, 3))
+    assert [len(body_of(envelope).operations) for envelope in (first, second)] == [1, 1]
+
+    answer(world, first, PutResponse(), members=(0, 1))
+    ((_, batch),) = world.poll()
+    assert body_of(batch).operations == tuple(put(i) for i in range(2, 12))
+    assert list(world.outcomes) == tickets[:1]
+
+    answer(world, batch, *[PutResponse()] * 10, members=(2, 3))
     world.poll()
-    assert list(world.outcomes) == first[:1] + rest
+    assert list(world.outcomes) == tickets[:1] + rest
 
 
 def test_sequence_numbers_count_up_and_acknowledge_only_without_gaps() -> None:
@@ -74,12 +76,14 @@ def test_sequence_numbers_count_up_and_acknowledge_only_without_gaps() -> None:
     envelopes = []
     for i in range(3):
         world.submit(put(i))
-        envelopes += [e for _, e in world.poll()]
-    assert [body_of(e).sequence for e in envelopes] == [2, 3, 4]
+        envelopes += [envelope for _, envelope in world.poll()]
+    assert [body_of(envelope).sequence for envelope in envelopes] == [2, 3, 4]
+
     answer(world, envelopes[1], PutResponse(), members=(0, 1))
     world.submit(put(9))
     ((_, later),) = world.poll()
     assert body_of(later).acked == 1, "2 is not answered yet"
+
     answer(world, envelopes[0], PutResponse(), members=(0, 1))
     world.submit(put(10))
     ((_, last),) = world.poll()
@@ -107,15 +111,19 @@ def test_a_renewal_gets_a_new_session_if_a_late_answer_blocks_the_window() -> No
     ticket = world.submit(put(0))
     ((_, late),) = world.poll()
     world.submit(put(1))
-    answer(world, world.poll()[0][1], PutResponse(), members=(0, 1))
+    _, answered = world.poll()[0]
+    answer(world, answered, PutResponse(), members=(0, 1))
     world.submit(LeaseKeepAliveRequest(7))
     assert world.poll() == [], "the answer is not late yet"
+
     world.now_ms += world.core.limits.retry_ms
     world.core.tick(world.now_ms)
     (second,) = {envelope for _, envelope in world.poll() + world.poll()} - {late}
     answer(world, second, SessionOpened(6), members=(0, 1))
-    renewal = body_of(world.poll()[0][1])
+    _, sent = world.poll()[0]
+    renewal = body_of(sent)
     assert (renewal.session, renewal.operations) == (6, (LeaseKeepAliveRequest(7),))
+
     answer(world, late, PutResponse(), members=(0, 1))
     assert world.poll() == []
     assert isinstance(world.outcomes[ticket], Answered)
@@ -125,15 +133,17 @@ def test_envelopes_are_bounded_by_operations_and_bytes() -> None:
     limits = Limits(in_flight_max=1, envelope_operations_max=3, envelope_bytes_max=1000, apart_ms=0)
     world = opened(limits)
     world.submit(put(0))
-    ((_, out),) = world.poll()
+    ((_, envelope),) = world.poll()
     sizes = [10, 10, 10, 10, 600, 600, 5000, 10]
     for i, size in enumerate(sizes):
         world.submit(PutRequest(b"%d" % i, bytes(size)))
     counts = []
     while not world.core.idle:
-        answer(world, out, *[PutResponse()] * len(body_of(out).operations), members=(0, 1))
-        for _, out in world.poll():
-            counts.append(len(body_of(out).operations))
+        answer(
+            world, envelope, *[PutResponse()] * len(body_of(envelope).operations), members=(0, 1)
+        )
+        for _, envelope in world.poll():
+            counts.append(len(body_of(envelope).operations))
     assert counts == [3, 2, 1, 1, 1]
 
 
@@ -149,25 +159,26 @@ def test_cancelled_operations_are_never_sent() -> None:
     world = opened(Limits(in_flight_max=1, apart_ms=0))
     world.submit(put(0))
     ((_, first),) = world.poll()
-    one = world.submit(put(1))
-    two = world.submit(put(2))
-    assert world.core.cancel(one)
-    assert not world.core.cancel(one)
+    cancelled = world.submit(put(1))
+    sent = world.submit(put(2))
+    assert world.core.cancel(cancelled)
+    assert not world.core.cancel(cancelled)
     answer(world, first, PutResponse(), members=(0, 1))
     ((_, envelope),) = world.poll()
     assert body_of(envelope).operations == (put(2),)
-    assert not world.core.cancel(two), "it has been sent"
+    assert not world.core.cancel(sent), "it has been sent"
 
 
 def test_every_ticket_gets_its_own_results_and_revision() -> None:
     world = opened(Limits(in_flight_max=1, apart_ms=0))
     world.submit(put(0))
     ((_, first),) = world.poll()
-    a = world.submit(put(1), RangeRequest(b"x"))
-    b = world.submit(PutRequest(b""))
-    c = world.submit(DeleteRangeRequest(b"k1"))
+    put_and_read = world.submit(put(1), RangeRequest(b"x"))
+    invalid = world.submit(PutRequest(b""))
+    deletion = world.submit(DeleteRangeRequest(b"k1"))
     answer(world, first, PutResponse(), members=(0, 1))
     ((_, folded),) = world.poll()
+
     content = (
         PutResponse(),
         RangeResponse(),
@@ -180,9 +191,9 @@ def test_every_ticket_gets_its_own_results_and_revision() -> None:
         )
         world.receive(member, reply)
     world.poll()
-    assert world.outcomes[a] == Answered(20, 11, content[:2])
-    assert world.outcomes[b] == Answered(20, 11, content[2:3])
-    assert world.outcomes[c] == Answered(20, 12, content[3:])
+    assert world.outcomes[put_and_read] == Answered(20, 11, content[:2])
+    assert world.outcomes[invalid] == Answered(20, 11, content[2:3])
+    assert world.outcomes[deletion] == Answered(20, 12, content[3:])
 
 
 @pytest.mark.parametrize("content", [b"nonsense", results(), results(*[PutResponse()] * 2)])
@@ -211,9 +222,9 @@ def test_an_envelope_goes_to_the_primary_first_and_is_resent_unchanged_to_all() 
         world.now_ms = deadline_ms - 1
         assert world.poll() == []
         world.now_ms = deadline_ms
-        assert world.poll() == [(m, envelope) for m in range(4)]
+        assert world.poll() == [(member, envelope) for member in range(4)]
         times.append(deadline_ms)
-    assert [b - a for a, b in itertools.pairwise(times)] == [200, 400, 400]
+    assert [later - earlier for earlier, later in itertools.pairwise(times)] == [200, 400, 400]
 
 
 def test_requests_go_to_the_primary_of_the_highest_view_that_f_plus_one_reached() -> None:
@@ -223,7 +234,7 @@ def test_requests_go_to_the_primary_of_the_highest_view_that_f_plus_one_reached(
         world.receive(member, reply)
     assert world.core.primary == world.members.genesis.primary(3)
     world.submit(PUT)
-    assert [m for m, _ in world.poll()] == [2]
+    assert [member for member, _ in world.poll()] == [2]
     world.receive(2, world.members.reply(2, bytes(32), view=1))
     assert world.core.primary == 2, "views never go back"
 
@@ -233,9 +244,9 @@ def test_after_a_lost_connection_the_envelope_goes_to_the_other_members_at_once(
     world.submit(PUT)
     ((_, envelope),) = world.poll()
     world.core.disconnected(0, world.now_ms)
-    assert world.poll() == [(m, envelope) for m in (1, 2, 3)]
+    assert world.poll() == [(member, envelope) for member in (1, 2, 3)]
     world.core.connected(0)
-    assert world.poll() == [(0, envelope)], "it went to all: so to the one that is back"
+    assert world.poll() == [(0, envelope)], "a member that reconnects gets it too"
 
 
 def test_an_unsent_envelope_goes_to_the_first_members_that_connect() -> None:
@@ -243,9 +254,9 @@ def test_an_unsent_envelope_goes_to_the_first_members_that_connect() -> None:
     world.submit(PUT)
     assert world.poll() == []
     world.core.connected(2)
-    assert [m for m, _ in world.poll()] == [2]
+    assert [member for member, _ in world.poll()] == [2]
     world.core.connected(0)
-    assert [m for m, _ in world.poll()] == [0]
+    assert [member for member, _ in world.poll()] == [0]
 
 
 @pytest.mark.parametrize("is_busy", [True, False])
@@ -259,8 +270,8 @@ def test_if_only_the_leader_refuses_the_others_are_asked_at_once_and_once(is_bus
         if is_busy:
             world.receive(member, world.members.busy(member, envelope, 2000))
         else:
-            gone(world, member, envelope)
-        asked.append([m for m, _ in world.poll()])
+            report_session_gone(world, member, envelope)
+        asked.append([member for member, _ in world.poll()])
     assert asked == [[1, 2, 3], [], []]
     assert world.core.deadline_ms() == before
     answer(world, envelope, PutResponse(), members=(1, 2))
@@ -313,7 +324,7 @@ def test_busy_replies_are_forgotten_when_the_envelope_is_resent() -> None:
 # --- sessions that end ----------------------------------------------------------------------
 
 
-def gone(world: World, member: int, envelope: Envelope) -> None:
+def report_session_gone(world: World, member: int, envelope: Envelope) -> None:
     rejected = world.members.rejected(member, envelope, "session-gone", "open a new one")
     world.receive(member, rejected)
 
@@ -322,14 +333,16 @@ def test_a_lost_session_gives_an_unknown_outcome_and_a_new_session_is_opened() -
     world = opened()
     lost = world.submit(put(1))
     ((_, envelope),) = world.poll()
-    gone(world, 0, envelope)
+    report_session_gone(world, 0, envelope)
     world.poll()
     assert world.core.session == 5, "one member's word is not enough"
-    gone(world, 2, envelope)
+
+    report_session_gone(world, 2, envelope)
     later = world.submit(put(2))
     again = opening(world)
     assert isinstance(world.outcomes[lost], Unknown)
     assert isinstance(body_of(again).operations[0], OpenSession)
+
     answer(world, again, SessionOpened(6), members=(1, 2))
     ((_, envelope),) = world.poll()
     body = body_of(envelope)
@@ -345,16 +358,17 @@ def test_each_envelope_of_a_lost_session_is_resent_and_gets_its_own_outcome() ->
     envelopes = []
     for i in range(3):
         tickets.append(world.submit(put(i)))
-        envelopes += [e for _, e in world.poll()]
+        envelopes += [envelope for _, envelope in world.poll()]
     for member in (1, 2):
-        gone(world, member, envelopes[0])
+        report_session_gone(world, member, envelopes[0])
     sends = world.poll()
-    assert sends == [(m, e) for e in envelopes[1:] for m in range(4)]
+    assert sends == [(member, envelope) for envelope in envelopes[1:] for member in range(4)]
+
     answer(world, envelopes[1], PutResponse(), members=(0, 3))
     for member in (0, 3):
-        gone(world, member, envelopes[2])
+        report_session_gone(world, member, envelopes[2])
     world.poll()
-    kinds = [type(world.outcomes[t]) for t in tickets]
+    kinds = [type(world.outcomes[ticket]) for ticket in tickets]
     assert kinds == [Unknown, Answered, Unknown]
 
 
@@ -370,15 +384,15 @@ def test_the_code_of_an_envelope_failure_decides_the_outcome_of_all_its_calls(
     ((_, envelope),) = world.poll()
     answer(world, envelope, EnvelopeFailure(code, "as a whole"), members=(0, 1))
     world.poll()
-    assert [type(world.outcomes[t]) for t in tickets] == [kind, kind]
+    assert [type(world.outcomes[ticket]) for ticket in tickets] == [kind, kind]
     assert (world.core.session is None) is (code != Code.DATA_LOSS)
 
 
 def test_only_reads_are_sent_again_when_an_answer_is_no_longer_kept() -> None:
     world = opened()
-    read, write, abandoned = (
-        world.submit(one) for one in (RangeRequest(b"key"), PUT, RangeRequest(b"other"))
-    )
+    read = world.submit(RangeRequest(b"key"))
+    write = world.submit(PUT)
+    abandoned = world.submit(RangeRequest(b"other"))
     ((_, envelope),) = world.poll()
     assert not world.core.cancel(abandoned)
     dropped = EnvelopeFailure(ANSWER_DROPPED, Reason.ANSWER_DROPPED, (7, 3))
@@ -473,8 +487,9 @@ def test_close_ends_the_session_only_if_nothing_is_in_flight() -> None:
     answer(world, envelope, PutResponse(), members=(0, 1))
     world.core.close()
     sends = world.poll()
-    assert [m for m, _ in sends] == [0, 1, 2, 3]
-    assert body_of(sends[0][1]).operations == (CloseSession(),)
+    assert [member for member, _ in sends] == [0, 1, 2, 3]
+    _, closing = sends[0]
+    assert body_of(closing).operations == (CloseSession(),)
 
 
 def test_a_lie_that_arrives_after_the_answer_is_still_reported() -> None:
@@ -495,7 +510,7 @@ def test_progress_counts_the_replies_and_rejections_of_a_call() -> None:
     ((_, envelope),) = world.poll()
     waiting = world.submit(PUT)
     answer(world, envelope, PutResponse(), members=(1,))
-    gone(world, 2, envelope)
+    report_session_gone(world, 2, envelope)
     progress = world.core.progress(sent)
     assert (progress.sent, progress.matching, progress.needed) == (True, 1, 2)
     assert (progress.heard, progress.rejected) == ({1}, {2})

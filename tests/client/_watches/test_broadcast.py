@@ -64,7 +64,8 @@ async def test_an_event_is_signed_once_by_each_member_however_many_watch(
         signed = count_pages(loopback)
         await client.put("k/1", "v")
         responses = [(await take(watch, 1))[0] for watch in watches]
-        assert all(one is responses[0] for one in responses), "encoded once, if the gateway likes"
+        # They share one object, so that the gateway needs to encode it only once.
+        assert all(response is responses[0] for response in responses)
         assert shown(responses[:1]) == [(2, [("PUT", b"k/1", b"v")])]
         assert streams(client) == 1
         assert max(signed.values()) == 1
@@ -89,7 +90,7 @@ async def test_each_watch_sees_what_it_asked_for(client: Client) -> None:
         assert first.events[0].prev_kv is not None
         assert first.events[0].prev_kv.value == b"old"
         bare = await take(plain, 2)
-        assert [one.events[0].prev_kv for one in bare] == [None, None]
+        assert [response.events[0].prev_kv for response in bare] == [None, None]
         assert shown(bare) == [(3, wanted[:1]), (4, wanted[1:2])]
         assert shown(await take(deletions, 1)) == [(4, wanted[1:2])]
         assert shown(await take(other, 1)) == [(5, wanted[2:])]
@@ -108,14 +109,14 @@ async def test_a_watch_of_the_past_catches_up_and_joins_the_others(
             await client.put("k", str(number))
         await take(live, 20)
         async with client.watch("k", start_revision=2) as past:
-            assert streams(client) == 2, "what it wants is not at hand"
+            assert streams(client) == 2, "its first events are no longer cached"
             await client.put("k", "20")
             responses = await take(past, 21)
-            assert [int(one.events[0].kv.value) for one in responses] == list(range(21))
-            await until(lambda: streams(client) == 1, what="they are one")
+            assert [int(response.events[0].kv.value) for response in responses] == list(range(21))
+            await until(lambda: streams(client) == 1, what="the streams have merged")
             async with client.watch("k", start_revision=20) as recent:
                 assert streams(client) == 1
-                assert [one.revision for one in await take(recent, 3)] == [20, 21, 22]
+                assert [response.revision for response in await take(recent, 3)] == [20, 21, 22]
 
 
 @pytest.mark.slow
@@ -123,15 +124,15 @@ async def test_a_slow_consumer_does_not_delay_other_watches_of_the_same_keys(
     client: Client,
 ) -> None:
     count = EVENTS_WAITING_MAX * 2
-    async with client.watch("k") as sleepy, client.watch("k") as awake:
+    async with client.watch("k") as slow, client.watch("k") as quick:
         for _ in range(2):
             await client.execute(*[PutRequest(b"k", b"v")] * EVENTS_WAITING_MAX)
-        await take(awake, count)
+        await take(quick, count)
         await client.put("k", "last")
-        assert [one.revision for one in await take(awake, 1)] == [count + 2]
-        assert unread_responses(sleepy) <= EVENTS_WAITING_MAX
-        responses = await take(sleepy, count + 1)
-        assert [one.revision for one in responses] == list(range(2, count + 3))
+        assert [response.revision for response in await take(quick, 1)] == [count + 2]
+        assert unread_responses(slow) <= EVENTS_WAITING_MAX
+        responses = await take(slow, count + 1)
+        assert [response.revision for response in responses] == list(range(2, count + 3))
 
 
 @pytest.mark.slow
@@ -143,7 +144,7 @@ async def test_many_intervals_share_one_stream(client: Client) -> None:
             await stack.enter_async_context(client.watch(f"k/{number}")) for number in range(50)
         ]
         assert streams(client) <= 5
-        assert watches_of(client).core._next <= 12, "so many were opened in all"
+        assert watches_of(client).core._next <= 12, "too many streams were opened"
         for number in range(50):
             await client.put(f"k/{number}", str(number))
         for number, watch in enumerate(watches):
@@ -163,7 +164,7 @@ async def test_watches_stay_on_their_own_streams_if_the_common_range_is_forbidde
         watches = [await stack.enter_async_context(client.watch(key)) for key in keys]
         for watch, key in zip(watches, keys, strict=True):
             await client.put(key, "v")
-            assert [one.events[0].kv.key for one in await take(watch, 1)] == [key]
+            assert [response.events[0].kv.key for response in await take(watch, 1)] == [key]
         async with client.watch("b") as forbidden:
             with pytest.raises(errors.Refused, match="permission denied"):
                 await take(forbidden, 1)
@@ -186,7 +187,7 @@ class Listener:
         raise failure
 
 
-KEYS = st.binary(min_size=1, max_size=3).map(lambda key: bytes(byte % 3 + 97 for byte in key))
+KEYS = st.binary(min_size=1, max_size=3).map(lambda key: bytes(b"abc"[byte % 3] for byte in key))
 INTERVALS = st.one_of(
     st.tuples(KEYS, st.just(b"")),
     st.tuples(KEYS, st.just(b"\0")),
@@ -196,6 +197,14 @@ INTERVALS = st.one_of(
 
 
 @pytest.mark.slow
+def is_watched(key: bytes, interest: Interest) -> bool:
+    if key == interest.key:
+        return True
+    if not interest.range_end or key < interest.key:
+        return False
+    return interest.range_end == b"\0" or key < interest.range_end
+
+
 @settings(max_examples=scaled(300), deadline=None)
 @given(st.lists(INTERVALS, max_size=8), st.lists(KEYS, min_size=1, max_size=5))
 def test_the_subscriber_index_agrees_with_a_linear_search(
@@ -208,12 +217,9 @@ def test_the_subscriber_index_agrees_with_a_linear_search(
     events = tuple(WatchEvent("PUT", KeyValue(key, 2, 2, 1, b"")) for key in keys)
     index.deliver(WatchResponse(2, events))
     for listener in listeners:
-        low = listener.interest.key
-        end = listener.interest.range_end
-        wanted = [k for k in keys if k == low or (end and k >= low and (end == b"\0" or k < end))]
-        assert [
-            event.kv.key for response in listener.responses for event in response.events
-        ] == wanted
+        wanted = [key for key in keys if is_watched(key, listener.interest)]
+        received = [event.kv.key for response in listener.responses for event in response.events]
+        assert received == wanted
         index.remove(listener)
     assert not len(index)
     assert not index._by_prefix
@@ -266,7 +272,7 @@ def test_an_event_does_not_replace_a_requested_progress_notification() -> None:
     stream.join(consumer)
     stream.progress_wanted[consumer] = 1
     stream.deliver(WatchResponse(2, (WatchEvent("PUT", KeyValue(b"k", 2, 2, 1, b"v")),)), 0.0)
-    assert [(one.revision, len(one.events)) for one in responses] == [(2, 1), (2, 0)]
+    assert [(response.revision, len(response.events)) for response in responses] == [(2, 1), (2, 0)]
 
 
 @pytest.fixture
@@ -298,7 +304,7 @@ async def test_a_large_delete_ends_only_the_watch_that_needs_all_of_it(
         assert ended.value.code == Code.RESOURCE_EXHAUSTED
         await client.txn([], [PutRequest(b"big/0", b"v"), PutRequest(b"other", b"v")])
         for watch, wanted in ((plain, [2, 3, 4]), (puts, [2, 4]), (later, [4]), (other, [4])):
-            assert [one.revision for one in await take(watch, len(wanted))] == wanted
+            assert [response.revision for response in await take(watch, len(wanted))] == wanted
         assert streams(client) <= streams_max, "they share a stream again"
         assert not client.liars
 

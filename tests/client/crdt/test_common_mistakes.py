@@ -26,84 +26,84 @@ def exchange(*replicas: Document) -> None:
                 target.receive(operation)
 
 
-def again(replica: Document) -> Document:
+def reloaded(replica: Document) -> Document:
     """Serialize and deserialize, which is where data is easily lost."""
     return Document.restore(replica.dump(), rules())
 
 
 def test_a_multi_value_register_merged_with_itself_keeps_its_values() -> None:
-    a = document()
-    b = document()
-    set_mv(a, 0, "x")
-    set_mv(b, 1, "y")
-    exchange(a, b)
-    before = a.get("register", "mv")
+    ann = document()
+    bob = document()
+    set_mv(ann, 0, "x")
+    set_mv(bob, 1, "y")
+    exchange(ann, bob)
+    before = ann.get("register", "mv")
     assert sorted(before) == ["x", "y"]
-    exchange(a, a)
-    for operation in list(again(a).operations()):
-        a.receive(operation)
-    assert a.get("register", "mv") == before
+    exchange(ann, ann)
+    for operation in list(reloaded(ann).operations()):
+        ann.receive(operation)
+    assert ann.get("register", "mv") == before
 
 
 def test_an_or_set_removal_survives_serialization() -> None:
-    a = document()
-    with a.edit(signers(8)[0], epoch=0) as transaction:
+    ann = document()
+    with ann.edit(signers(8)[0], epoch=0) as transaction:
         transaction.add("set", "stays")
         transaction.add("set", "goes")
-    with a.edit(signers(8)[0], epoch=0) as transaction:
+    with ann.edit(signers(8)[0], epoch=0) as transaction:
         transaction.discard("set", "goes")
-    b = again(a)
-    assert b.get("set", "or-set") == ["stays"]
-    exchange(a, b)
-    assert a.get("set", "or-set") == b.get("set", "or-set") == ["stays"]
+    bob = reloaded(ann)
+    assert bob.get("set", "or-set") == ["stays"]
+    exchange(ann, bob)
+    assert ann.get("set", "or-set") == bob.get("set", "or-set") == ["stays"]
     late = document()
-    for operation in reversed(list(b.operations())):
+    for operation in reversed(list(bob.operations())):
         late.receive(operation)
     assert late.get("set", "or-set") == ["stays"]
 
 
 def test_or_set_addition_survives_a_concurrent_remove() -> None:
-    a = document()
-    b = document()
-    with a.edit(signers(8)[0], epoch=0) as transaction:
+    ann = document()
+    bob = document()
+    with ann.edit(signers(8)[0], epoch=0) as transaction:
         transaction.add("set", "x")
-    exchange(a, b)
-    with a.edit(signers(8)[0], epoch=0) as transaction:
+    exchange(ann, bob)
+    with ann.edit(signers(8)[0], epoch=0) as transaction:
         transaction.discard("set", "x")
-    with b.edit(signers(8)[1], epoch=0) as transaction:
+    with bob.edit(signers(8)[1], epoch=0) as transaction:
         transaction.add("set", "x")
-    exchange(a, b)
-    assert a.get("set", "or-set") == b.get("set", "or-set") == ["x"]
+    exchange(ann, bob)
+    assert ann.get("set", "or-set") == bob.get("set", "or-set") == ["x"]
 
 
 def test_a_2p_set_removal_is_permanent() -> None:
-    a = document()
-    b = document()
-    with a.edit(signers(8)[0], epoch=0) as transaction:
+    ann = document()
+    bob = document()
+    with ann.edit(signers(8)[0], epoch=0) as transaction:
         transaction.add("set", "x", "2p-set")
         transaction.add("set", "y", "2p-set")
-    exchange(a, b)
-    with a.edit(signers(8)[0], epoch=0) as transaction:
+    exchange(ann, bob)
+    with ann.edit(signers(8)[0], epoch=0) as transaction:
         transaction.discard("set", "x", "2p-set")
-    with b.edit(signers(8)[1], epoch=0) as transaction:
+    with bob.edit(signers(8)[1], epoch=0) as transaction:
         transaction.add("set", "x", "2p-set")
-    exchange(a, b)
-    assert a.get("set", "2p-set") == b.get("set", "2p-set") == ["y"]
+    exchange(ann, bob)
+    assert ann.get("set", "2p-set") == bob.get("set", "2p-set") == ["y"]
 
 
 def test_a_restored_counter_loses_no_increment() -> None:
-    a = document()
-    b = document()
-    with a.edit(signers(8)[0], epoch=0) as transaction:
+    ann = document()
+    bob = document()
+    with ann.edit(signers(8)[0], epoch=0) as transaction:
         transaction.increment("hits", 5, "g-counter")
-    exchange(a, b)
-    b = again(b)
-    for replica, author in ((a, 0), (b, 1)):
+    exchange(ann, bob)
+    bob = reloaded(bob)
+    for replica, author in ((ann, 0), (bob, 1)):
         with replica.edit(signers(8)[author], epoch=0) as transaction:
             transaction.increment("hits", 1, "g-counter")
-    exchange(a, b)
-    exchange(a, b)
-    assert again(a).get("hits", "g-counter") == b.get("hits", "g-counter") == 7
+    exchange(ann, bob)
+    exchange(ann, bob)
+    assert reloaded(ann).get("hits", "g-counter") == bob.get("hits", "g-counter") == 7
 
 
 @pytest.mark.slow
@@ -129,14 +129,14 @@ def test_texts_converge_in_500_random_runs() -> None:
 
 def test_json_types_survive_serialization() -> None:
     """Every JSON type survives a round trip, and 1, 1.0, "1" and true stay distinct."""
-    a = document()
+    ann = document()
     value = {"n": None, "t": True, "i": 1, "f": 1.0, "s": "1", "l": [1, [2]], "d": {"": {}}}
-    with a.edit(signers(8)[0], epoch=0) as transaction:
+    with ann.edit(signers(8)[0], epoch=0) as transaction:
         transaction.set("value", value)
         for member in (1, 1.0, "1", True, None):
             transaction.add("set", member)
-    for copy in (again(a), document()):
-        exchange(a, copy)
+    for copy in (reloaded(ann), document()):
+        exchange(ann, copy)
         shown = copy.get("value", "lww")
         assert shown == value
         assert [type(item) for item in shown.values()] == [type(item) for item in value.values()]
@@ -144,50 +144,51 @@ def test_json_types_survive_serialization() -> None:
 
 
 def test_all_types_reach_an_empty_replica_as_bytes() -> None:
-    """All types are sent as bytes to an empty replica."""
-    a = document()
-    b = document()
-    with a.edit(signers(8)[0], epoch=0) as transaction:
+    ann = document()
+    bob = document()
+    with ann.edit(signers(8)[0], epoch=0) as transaction:
         transaction.insert("text", 0, "hello")
         transaction.insert("list", 0, [1, {"k": "v"}])
         transaction.increment("count", 2)
         transaction.add("set", "m")
         transaction.set("mv", 1, "mv")
         transaction.set(("map", "lww"), 2)
-    states = SyncState(), SyncState()
+    ann_state = SyncState()
+    bob_state = SyncState()
+    directions = ((ann, bob, ann_state, bob_state), (bob, ann, bob_state, ann_state))
     for _ in range(5):
-        for source, target, state, other in ((a, b, *states), (b, a, *reversed(states))):
-            message = generate(source, state)
+        for source, target, source_state, target_state in directions:
+            message = generate(source, source_state)
             if message is not None:
-                receive(target, other, decode_sync_message(msgspec.msgpack.encode(message)))
-    assert b.view() == a.view()
-    assert set(b.view()) == {"text", "list", "count", "set", "mv", "map"}
+                receive(target, target_state, decode_sync_message(msgspec.msgpack.encode(message)))
+    assert bob.view() == ann.view()
+    assert set(bob.view()) == {"text", "list", "count", "set", "mv", "map"}
 
 
 def test_conflicts_do_not_depend_on_the_time_between_edits() -> None:
     """Conflicts depend on what each author saw, not on the time between the edits."""
-    a = document()
-    b = document()
-    set_mv(a, 0, "first")
-    exchange(a, b)
-    set_mv(b, 1, "seen and replaced")
-    assert list(conflicts(b)) == []
-    set_mv(a, 0, "unseen")
-    exchange(a, b)
-    (conflict,) = conflicts(a)
-    kept = Resolutions()
+    ann = document()
+    bob = document()
+    set_mv(ann, 0, "first")
+    exchange(ann, bob)
+    set_mv(bob, 1, "seen and replaced")
+    assert list(conflicts(bob)) == []
+    set_mv(ann, 0, "unseen")
+    exchange(ann, bob)
+    (conflict,) = conflicts(ann)
+    resolutions = Resolutions()
     day_ms = 86_400_000
-    assert kept.resolve(conflict, 0) == kept.resolve(conflict, 30 * day_ms)
-    assert kept.conflict_count == 1
+    assert resolutions.resolve(conflict, 0) == resolutions.resolve(conflict, 30 * day_ms)
+    assert resolutions.conflict_count == 1
 
 
 def test_the_chosen_conflict_strategy_is_applied() -> None:
-    a = document()
-    b = document()
-    set_mv(a, 0, "x")
-    set_mv(b, 1, "y")
-    exchange(a, b)
-    (conflict,) = conflicts(a)
+    ann = document()
+    bob = document()
+    set_mv(ann, 0, "x")
+    set_mv(bob, 1, "y")
+    exchange(ann, bob)
+    (conflict,) = conflicts(ann)
     shown = Resolutions(Strategies(MultiValue())).resolve(conflict, 0)
     assert sorted(shown) == ["x", "y"]
 

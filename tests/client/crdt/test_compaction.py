@@ -80,10 +80,16 @@ class Campaign:
             step()
         for member in self.members:
             self.follow(member)
-        count = -1  # an operation that arrives can release one that only this member holds
-        while count < (count := sum(len(member.graph) for member in self.members)):
+        # An operation that arrives can release one that only this member holds.
+        while True:
+            count = self.operation_count()
             for source, target in permutations(self.members, 2):
                 send(source, target)
+            if self.operation_count() <= count:
+                break
+
+    def operation_count(self) -> int:
+        return sum(len(member.graph) for member in self.members)
 
     def edit(self) -> None:
         author = self.random.randrange(LIAR)
@@ -159,17 +165,17 @@ class Campaign:
         assert Counter(log) == Counter(map(int, counts)), "an insertion is lost or repeated"
 
 
-def campaign(seed: int) -> None:
+def run_campaign(seed: int) -> None:
     print(f"replay: DWCP_TEST_FACTOR={FACTOR} pytest {__file__} -k 'confirmed and {seed}'")
-    one = Campaign(seed)
-    one.run()
-    one.check()
+    campaign = Campaign(seed)
+    campaign.run()
+    campaign.check()
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(CAMPAIGNS))
 def test_every_confirmed_edit_survives_compactions_exactly_once(seed: int) -> None:
-    campaign(seed)
+    run_campaign(seed)
 
 
 def _wait_for_forgotten(self: Document, body: Any) -> bytes | None:
@@ -193,7 +199,7 @@ def test_the_campaign_catches_a_planted_bug(bug: str, monkeypatch: pytest.Monkey
     monkeypatch.setattr(*BUGS[bug])
     with pytest.raises(AssertionError, match="lost|twice|differ"):  # noqa: PT012, RUF043
         for seed in range(8):
-            campaign(seed)
+            run_campaign(seed)
 
 
 def churn(copy: Document, author: int, random: Random) -> Operation:
@@ -223,7 +229,8 @@ def test_images_stay_small_and_change_no_view_though_versions_never_meet(seed: i
     random = Random(seed)
     member = document()
     whole = document()
-    authors, late = [started(0), started(1)], []  # type: ignore[var-annotated]
+    authors = [started(0), started(1)]
+    late: list[Operation] = []
     sizes = []
     for step in range(1, 241):
         new = [churn(copy, author, random) for author, copy in enumerate(authors)]
@@ -236,6 +243,7 @@ def test_images_stay_small_and_change_no_view_though_versions_never_meet(seed: i
             assert member.view() == whole.view()
             sizes.append(len(member.image or b""))
     assert max(sizes[8:]) < 1.3 * max(sizes[2:8])
+
     member.collect(member.heads)
     member.collect(())
     assert member.view() == whole.view()
@@ -265,46 +273,46 @@ def forget(replica: Document) -> None:
 
 
 def test_a_late_edit_merges_where_it_was_made() -> None:
-    here = document()
-    typed(here, 0, "shared")
-    away = merged([here])
-    with here.edit(signers(8)[0], 0) as edit:
+    online = document()
+    typed(online, 0, "shared")
+    offline = merged([online])
+    with online.edit(signers(8)[0], 0) as edit:
         edit.insert("text", 0, "here ")
         edit.set("title", "here")
-    forget(here)
-    with away.edit(signers(8)[1], 0) as edit:
+    forget(online)
+    with offline.edit(signers(8)[1], 0) as edit:
         edit.insert("text", 3, "Bob")
         edit.set("title", "away")
-    typed(away, 2, "Ann", 4)  # inside another author's late edit
-    send(away, here)
-    assert here.get("text", "text") == "here shaBAnnobred"
-    assert set(here.find("title", "lww").writes.values()) == {"here", "away"}  # type: ignore[union-attr]
+    typed(offline, 2, "Ann", 4)  # inside another author's late edit
+    send(offline, online)
+    assert online.get("text", "text") == "here shaBAnnobred"
+    assert set(online.find("title", "lww").writes.values()) == {"here", "away"}  # type: ignore[union-attr]
 
 
 def test_a_late_insertion_into_forgotten_text_keeps_its_index() -> None:
-    here = document()
+    online = document()
     for at, part in enumerate(("ab", "cd", "ef")):
-        typed(here, 0, part, 2 * at)
-    away = merged([here])
-    with here.edit(signers(8)[0], 0) as edit:
+        typed(online, 0, part, 2 * at)
+    offline = merged([online])
+    with online.edit(signers(8)[0], 0) as edit:
         edit.delete("text", 2, 2)
-    forget(here)
-    here.receive(typed(away, 1, "X", 3))
-    assert here.get("text", "text") == "abeXf"
+    forget(online)
+    online.receive(typed(offline, 1, "X", 3))
+    assert online.get("text", "text") == "abeXf"
 
 
 def test_a_late_removal_keeps_what_its_author_had_not_seen() -> None:
-    here = document()
-    with here.edit(signers(8)[0], 0) as edit:
+    online = document()
+    with online.edit(signers(8)[0], 0) as edit:
         edit.set(("plan", "seen"), 1)
-    away = merged([here])
-    with here.edit(signers(8)[0], 0) as edit:
+    offline = merged([online])
+    with online.edit(signers(8)[0], 0) as edit:
         edit.set(("plan", "unseen"), 2)
-    forget(here)
-    with away.edit(signers(8)[1], 0) as edit:
+    forget(online)
+    with offline.edit(signers(8)[1], 0) as edit:
         edit.remove("plan")
-    send(away, here)
-    assert here.view() == {"plan": {"unseen": 2}}
+    send(offline, online)
+    assert online.view() == {"plan": {"unseen": 2}}
 
 
 def removed_everywhere(member: Document) -> None:
@@ -399,10 +407,12 @@ def test_the_sessions_of_an_author_are_limited(monkeypatch: pytest.MonkeyPatch) 
         member.receive(edit.operation)
         member.adopt(member.image_input(member.heads).image(forgets=True))
         sizes.append(len(decompress_image(member.image or b"")))
+
     for operation in outbox.unsafe():
         assert member.receive(operation).outcome == "known"
     assert member.view() == {"runs": 40}
     assert sizes[-1] == sizes[10]
+
     outbox.compacted(Coverage())
     assert len(outbox.unsafe()) == 40
     outbox.compacted(member.graph.coverage)

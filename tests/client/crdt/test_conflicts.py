@@ -64,19 +64,19 @@ def the_conflict(replica: Document) -> Conflict:
 
 class TestStrategies:
     def test_a_write_that_saw_the_other_is_no_conflict(self) -> None:
-        a = document()
-        b = document()
-        write(a, 0, 1)
-        for operation in a.operations():
-            b.receive(operation)
-        write(b, 1, 2)
-        assert list(conflicts(b)) == []
-        assert conflict_at(b, PATH) is None
+        ann = document()
+        bob = document()
+        write(ann, 0, 1)
+        for operation in ann.operations():
+            bob.receive(operation)
+        write(bob, 1, 2)
+        assert list(conflicts(bob)) == []
+        assert conflict_at(bob, PATH) is None
 
     def test_every_replica_sees_the_same_conflict(self) -> None:
-        one, *others = (the_conflict(replica) for replica in concurrent(1, 2, 3))
-        assert all(other == one for other in others)
-        assert sorted(candidate.value for candidate in one.candidates) == [1, 2, 3]
+        first, *others = (the_conflict(replica) for replica in concurrent(1, 2, 3))
+        assert all(other == first for other in others)
+        assert sorted(candidate.value for candidate in first.candidates) == [1, 2, 3]
 
     def test_last_write_wins_is_what_the_register_shows(self) -> None:
         replica = concurrent("a", "b", "c")[0]
@@ -106,18 +106,18 @@ class TestStrategies:
         }
 
     def test_the_base_is_the_newest_value_that_all_replaced(self) -> None:
-        a = document()
+        ann = document()
         for value in ("first", "second"):
-            write(a, 0, value)
-        b = document()
-        for operation in a.operations():
-            b.receive(operation)
-        write(a, 0, "more")
-        write(a, 0, "left")
-        write(b, 1, "right")
-        for operation in list(b.operations()):
-            a.receive(operation)
-        assert the_conflict(a).base == "second"
+            write(ann, 0, value)
+        bob = document()
+        for operation in ann.operations():
+            bob.receive(operation)
+        write(ann, 0, "more")
+        write(ann, 0, "left")
+        write(bob, 1, "right")
+        for operation in list(bob.operations()):
+            ann.receive(operation)
+        assert the_conflict(ann).base == "second"
 
     def test_a_custom_function_sees_copies_and_gives_json(self) -> None:
         def biggest(values: Sequence[Any]) -> Any:
@@ -140,25 +140,25 @@ class TestStrategies:
         assert chosen.of("notes", PATH) is deep
 
     def test_a_write_over_all_values_ends_the_conflict(self) -> None:
-        a, b = concurrent("x", "y")
-        with a.edit(signers(8)[3], epoch=0) as transaction:
-            settle(transaction, the_conflict(a), "decided")
-        for operation in a.operations():
-            b.receive(operation)
-        for replica in (a, b):
+        ann, bob = concurrent("x", "y")
+        with ann.edit(signers(8)[3], epoch=0) as transaction:
+            settle(transaction, the_conflict(ann), "decided")
+        for operation in ann.operations():
+            bob.receive(operation)
+        for replica in (ann, bob):
             assert list(conflicts(replica)) == []
             assert replica.get(PATH, "lww") == "decided"
 
     def test_resolving_a_conflict_does_not_change_the_document(self) -> None:
-        a, b = concurrent({"x": 1}, {"y": 2})
-        one = Resolutions(Strategies(ThreeWayMerge()))
-        other = Resolutions(Strategies(Manual()))
-        before = a.dump()
-        assert one.resolve(the_conflict(a), 0) == {"x": 1, "y": 2}
-        other.resolve(the_conflict(b), 0)
-        assert a.dump() == before
-        assert a.heads == b.heads
-        assert a.view() == b.view()
+        ann, bob = concurrent({"x": 1}, {"y": 2})
+        merging = Resolutions(Strategies(ThreeWayMerge()))
+        manual = Resolutions(Strategies(Manual()))
+        before = ann.dump()
+        assert merging.resolve(the_conflict(ann), 0) == {"x": 1, "y": 2}
+        manual.resolve(the_conflict(bob), 0)
+        assert ann.dump() == before
+        assert ann.heads == bob.heads
+        assert ann.view() == bob.view()
 
 
 class TestHistory:
@@ -270,7 +270,9 @@ class TestCheckResolver:
         assert check_resolver(max, self.SAMPLES) == []
 
     def test_set_union_passes(self) -> None:
-        union = lambda values: sorted({item for value in values for item in value})  # noqa: E731
+        def union(values: Sequence[Any]) -> Any:
+            return sorted({item for value in values for item in value})
+
         assert check_resolver(union, [[], [1], [1, 2], [3]]) == []
 
     def test_taking_the_first_value_is_not_commutative(self) -> None:
@@ -294,8 +296,11 @@ class TestCheckResolver:
         assert violation.results[0] != violation.results[1]
 
     def test_a_valid_resolver_shows_the_same_value_on_all_replicas(self) -> None:
-        fit = Custom("maximum", max)
-        views = {Resolutions(Strategies(fit)).resolve(the_conflict(r), 0) for r in concurrent(3, 9)}
+        maximum = Custom("maximum", max)
+        views = {
+            Resolutions(Strategies(maximum)).resolve(the_conflict(replica), 0)
+            for replica in concurrent(3, 9)
+        }
         assert views == {9}
 
 
@@ -307,15 +312,15 @@ def test_a_users_function_is_called_once_for_the_same_values() -> None:
         asked.append(len(values))
         return max(values)
 
-    one, *_ = concurrent(3, 9)
+    replica, *_ = concurrent(3, 9)
     resolutions = Resolutions(Strategies(Custom("largest", largest)))
-    ((strategy, conflict),) = resolutions.due(one)
+    ((strategy, conflict),) = resolutions.due(replica)
     resolutions.remember(strategy, conflict, answer_of(strategy, conflict))
-    assert not resolutions.due(one)
+    assert not resolutions.due(replica)
     assert [resolutions.resolve(conflict, now) for now in (0, 1)] == [9, 9]
     assert asked == [2]
     resolutions.follow(Strategies(Custom("largest", largest)))
     resolutions.remember(strategy, conflict, answer_of(strategy, conflict))
-    assert len(resolutions.due(one)) == 1, (
+    assert len(resolutions.due(replica)) == 1, (
         "an answer of a strategy that was replaced does not count"
     )

@@ -50,7 +50,7 @@ from support.seeds import seeds
 SIZE = 120
 
 
-def lines(work: Callable[[], object]) -> int:
+def executed_lines(work: Callable[[], object]) -> int:
     """The number of lines of Python that `work` executes."""
     count = 0
     before = sys.gettrace()
@@ -68,17 +68,17 @@ def lines(work: Callable[[], object]) -> int:
     return count
 
 
-def holding(history: History) -> Document:
+def document_with(history: History) -> Document:
     replica = document()
-    for one in operations(history):
-        assert replica.receive(one).outcome == "applied"
+    for incoming in operations(history):
+        assert replica.receive(incoming).outcome == "applied"
     return replica
 
 
 def cost_of_last(history: History) -> int:
-    replica = holding(history[:-1])
+    replica = document_with(history[:-1])
     last = operations(history)[-1]
-    count = lines(lambda: replica.receive(last))
+    count = executed_lines(lambda: replica.receive(last))
     assert last.hash() in replica.graph
     return count
 
@@ -90,14 +90,14 @@ def test_four_times_the_size_is_about_four_times_the_work(shape: Callable[[int],
 
 
 def test_deleted_spans_stay_short_enough_to_cut() -> None:
-    replica = holding(cuts_of_deleted_text(SIZE)[:1]).state.find(T, "text")
-    assert isinstance(replica, SequenceObject)
-    assert max(span.length for span in replica.elements.spans) <= SPAN_ELEMENTS_MAX
+    text = document_with(cuts_of_deleted_text(SIZE)[:1]).state.find(T, "text")
+    assert isinstance(text, SequenceObject)
+    assert max(span.length for span in text.elements.spans) <= SPAN_ELEMENTS_MAX
 
 
 def test_removed_keys_add_no_cost() -> None:
     def removed(size: int) -> History:
-        texts = [Make(("m", str(at)), "text") for at in range(size)]
+        texts = [Make(("m", str(number)), "text") for number in range(size)]
         return [[*texts], [Remove(("m",))], [Make(("m", "new"), "mv")], [Remove(("m",))]]
 
     assert cost_of_last(removed(SIZE)) == cost_of_last(removed(1))
@@ -105,8 +105,8 @@ def test_removed_keys_add_no_cost() -> None:
 
 def test_reading_four_times_the_depth_is_at_most_four_times_the_work() -> None:
     def cost(depth: int) -> int:
-        replica = holding([[Make((str(at),) * depth, "mv") for at in range(10)]])
-        return lines(lambda: show(replica, Resolutions(), 0))
+        replica = document_with([[Make((str(number),) * depth, "mv") for number in range(10)]])
+        return executed_lines(lambda: show(replica, Resolutions(), 0))
 
     assert cost(32) < 5 * cost(8)
 
@@ -126,7 +126,8 @@ class TestBudget:
     def test_an_operation_over_its_budget_changes_nothing(self, edits: list[Any]) -> None:
         replica = document()
         assert replica.receive(operation(edits)) == Received("refused", (), "budget")
-        assert (replica.view(), replica.heads) == ({}, [])
+        assert replica.view() == {}
+        assert replica.heads == []
 
     def test_a_local_edit_over_the_budget_fails_at_once(
         self, monkeypatch: pytest.MonkeyPatch
@@ -166,10 +167,10 @@ class TestBudget:
 
 def test_the_version_is_computed_once_however_many_heads_it_has() -> None:
     replica = document()
-    for at in range(SIZE):
-        replica.receive(operation([Assign(T, "mv", at)]))
+    for number in range(SIZE):
+        replica.receive(operation([Assign(T, "mv", number)]))
     replica.graph.state()
-    assert lines(replica.graph.state) < SIZE
+    assert executed_lines(replica.graph.state) < SIZE
 
 
 class TestConflicts:
@@ -177,25 +178,29 @@ class TestConflicts:
     def many_paths(size: int) -> Document:
         replica = document()
         for author in (0, 1):
-            edits = [Assign((str(at),), "lww", author) for at in range(size)]
+            edits = [Assign((str(number),), "lww", author) for number in range(size)]
             replica.receive(operation(edits, author=author))
         return replica
 
     @staticmethod
     def many_values(size: int) -> Document:
         """They all replace the last write of a long history."""
-        history: History = [[Assign(T, "lww", {}, (1,) if at else ())] for at in range(size)]
-        replica = holding(history)
+        history: History = [
+            [Assign(T, "lww", {}, (1,) if number else ())] for number in range(size)
+        ]
+        replica = document_with(history)
         last = operations(history)[-1]
-        for at in range(size):
-            replica.receive(operation([Assign(T, "lww", {str(at): 1}, (1,))], [last], size + 1))
+        for number in range(size):
+            replica.receive(operation([Assign(T, "lww", {str(number): 1}, (1,))], [last], size + 1))
         return replica
 
     @pytest.mark.parametrize("make", [many_paths, many_values])
     def test_finding_conflicts_takes_linear_work(self, make: Callable[[int], Document]) -> None:
         small = make(20)
         large = make(80)
-        assert lines(lambda: list(conflicts(large))) < 6 * lines(lambda: list(conflicts(small)))
+        assert executed_lines(lambda: list(conflicts(large))) < 6 * executed_lines(
+            lambda: list(conflicts(small))
+        )
 
     @pytest.mark.thorough
     def test_a_merge_over_its_budget_shows_the_last_write(self) -> None:
@@ -229,7 +234,7 @@ def test_a_refused_edit_costs_the_same_after_a_longer_history(is_too_large: bool
         for _ in range(size):
             change(replica, is_refused=False)
         before = replica.view(), replica.generation
-        count = lines(lambda: pytest.raises(BadEdit, change, replica, is_refused=True))  # noqa: RUF061
+        count = executed_lines(lambda: pytest.raises(BadEdit, change, replica, is_refused=True))  # noqa: RUF061
         assert (replica.view(), replica.generation) == before
         return count
 
@@ -316,12 +321,12 @@ def test_a_report_costs_the_same_after_a_longer_history(situation: str) -> None:
             host.adopt(member.image)
         # The first edit after a compaction unpacks parts of the image.
         member.receive(report(host, count))
-        author_lines = lines(lambda: report(host, count + 1))
+        author_lines = executed_lines(lambda: report(host, count + 1))
         *_, last = host.operations()
         return {
             "author": author_lines,
-            "receiver": lines(lambda: member.receive(last)),
-            "reader": lines(lambda: show(member, Resolutions(), 0)),
+            "receiver": executed_lines(lambda: member.receive(last)),
+            "reader": executed_lines(lambda: show(member, Resolutions(), 0)),
             "bytes": len(last.body),
         }
 

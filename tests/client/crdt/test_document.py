@@ -172,6 +172,7 @@ class TestRefused:
                     "notes", epoch, 1, 1, 0, (), (), 0, 0, b"", (Assign(("a",), "lww", 77),)
                 )
             )
+            # In MessagePack, 4d is the number 77, and 91 begins an array of one item.
             deep = data.replace(b"\x4d", b"\x91" * depth + b"\x4d")
             assert_refused(document(), sign(0, deep), "edit" if depth == 33 else "malformed")
 
@@ -180,6 +181,7 @@ class TestRefused:
         """The decoder skips unknown trailing parts as deep as the stack allows, so one replica
         could accept the same bytes that another refuses."""
         data = forge(0, Assign(("a",), "lww", 1)).body
+        # In MessagePack, 9b begins an array of 11 items, 9c one of 12, and 91 one of a single item.
         assert data[0] == 0x9B
         longer = b"\x9c" + data[1:] + b"\x91" * depth + b"\xc0"
         assert_refused(document(), sign(0, longer), "malformed")
@@ -208,7 +210,7 @@ class TestRefused:
 class TestHeld:
     def test_any_order_of_delivery_gives_one_state(self) -> None:
         author = document()
-        operations = [typed(author, n % 2, f"{n}") for n in range(5)]
+        operations = [typed(author, number % 2, f"{number}") for number in range(5)]
         for order in permutations(operations):
             replica = document()
             for operation in order:
@@ -251,8 +253,8 @@ class TestHeld:
     def test_one_author_cannot_push_out_the_waiting_operations_of_another(self) -> None:
         replica = document()
         missing = forge(2, Make(("m",), "map"))
-        for n in range(HELD_PER_AUTHOR_MAX + 10):
-            replica.receive(forge(0, Assign(("a",), "lww", n), past=(missing,)))
+        for number in range(HELD_PER_AUTHOR_MAX + 10):
+            replica.receive(forge(0, Assign(("a",), "lww", number), past=(missing,)))
         assert replica.refused["held-full"] == 10
         honest = forge(1, Assign(("b",), "lww", 1), past=(missing,))
         assert replica.receive(honest).outcome == "held"
@@ -263,10 +265,10 @@ class TestHeld:
     def test_operations_of_unknown_epochs_share_one_limit(self) -> None:
         """Keys are free to create, so a per-key limit would not bound memory."""
         replica = document()
-        for n in range(HELD_PER_AUTHOR_MAX + 20):
+        for number in range(HELD_PER_AUTHOR_MAX + 20):
             body = OperationBody("notes", 9, 1, 1, 0, (), (), 0, 0, b"", ())
             data = msgspec.msgpack.encode(body)
-            stranger = Ed25519Signer(b"stranger" + n.to_bytes(24, "big"))
+            stranger = Ed25519Signer(b"stranger" + number.to_bytes(24, "big"))
             message = operation_signing_bytes(GENESIS, data)
             replica.receive(Operation(stranger.public_key, data, stranger.sign(message)))
         assert len(replica.held) == HELD_PER_AUTHOR_MAX
@@ -280,9 +282,9 @@ class TestHeld:
         replica = document()
         missing = forge(2, Make(("m",), "map"))
         big = "x" * 500_000
-        for n in range(12):
-            replica.receive(forge(0, Assign(("a",), "lww", f"{n}{big}"), past=(missing,)))
-        assert sum(len(o.body) for o in replica.held) <= HELD_BYTES_PER_AUTHOR_MAX
+        for number in range(12):
+            replica.receive(forge(0, Assign(("a",), "lww", f"{number}{big}"), past=(missing,)))
+        assert sum(len(operation.body) for operation in replica.held) <= HELD_BYTES_PER_AUTHOR_MAX
         assert replica.refused["held-full"] == 4
 
     @pytest.mark.thorough
@@ -318,16 +320,17 @@ class TestEquivocation:
     def test_elements_of_equivocating_operations_never_share_a_name(self) -> None:
         """If elements were named by (author, counter), the two "a"s would be one element. An edit
         of one would then affect the other on some replicas only."""
-        faces = [
-            forge(0, Insert(TEXT, "text", (-1, 0), right=True, content=c)) for c in ("aaa", "bbb")
+        forks = [
+            forge(0, Insert(TEXT, "text", (-1, 0), right=True, content=content))
+            for content in ("aaa", "bbb")
         ]
         seen_first = document()
         seen_second = document()
-        seen_first.receive(faces[0])
-        seen_second.receive(faces[1])
+        seen_first.receive(forks[0])
+        seen_second.receive(forks[1])
         edits = [typed(seen_first, 1, "1", 1), typed(seen_second, 2, "2", 2)]
         for replica in (seen_first, seen_second):
-            for operation in (*faces, *edits):
+            for operation in (*forks, *edits):
                 replica.receive(operation)
         assert seen_first.view() == seen_second.view()
         text = seen_first.view()["text"]
@@ -337,8 +340,8 @@ class TestEquivocation:
     @pytest.mark.thorough
     def test_an_edit_merges_more_heads_than_one_operation_can_name(self) -> None:
         replica = document()
-        for n in range(MAX_HEADS + 5):
-            replica.receive(forge(0, Assign(("a",), "lww", n)))
+        for number in range(MAX_HEADS + 5):
+            replica.receive(forge(0, Assign(("a",), "lww", number)))
         with replica.edit(signers(8)[1], epoch=0) as transaction:
             transaction.set("a", "decided")
         assert len(replica.heads) == 1
@@ -481,68 +484,68 @@ class TestEditing:
 
 class TestRemove:
     def pair(self) -> tuple[Document, Document]:
-        a = document()
-        b = document()
-        with a.edit(signers(8)[0], epoch=0) as transaction:
+        ann = document()
+        bob = document()
+        with ann.edit(signers(8)[0], epoch=0) as transaction:
             transaction.insert(("page", "body"), 0, "old")
             transaction.increment(("page", "views"), 3)
             transaction.add(("page", "tags"), "t")
             transaction.set(("page", "title"), "T")
-        for operation in a.operations():
-            b.receive(operation)
-        return a, b
+        for operation in ann.operations():
+            bob.receive(operation)
+        return ann, bob
 
-    def exchange(self, a: Document, b: Document) -> None:
-        for source, target in ((a, b), (b, a)):
+    def exchange(self, ann: Document, bob: Document) -> None:
+        for source, target in ((ann, bob), (bob, ann)):
             for operation in list(source.operations()):
                 target.receive(operation)
-        assert a.view() == b.view()
-        assert a.heads == b.heads
+        assert ann.view() == bob.view()
+        assert ann.heads == bob.heads
 
     def test_a_removed_key_is_gone_with_all_below_it(self) -> None:
-        a, b = self.pair()
-        with a.edit(signers(8)[0], epoch=0) as transaction:
+        ann, bob = self.pair()
+        with ann.edit(signers(8)[0], epoch=0) as transaction:
             transaction.remove("page")
-        assert a.view() == {}
-        self.exchange(a, b)
-        assert a.view() == {}
+        assert ann.view() == {}
+        self.exchange(ann, bob)
+        assert ann.view() == {}
 
     def test_concurrent_additions_survive(self) -> None:
-        a, b = self.pair()
-        with a.edit(signers(8)[0], epoch=0) as transaction:
+        ann, bob = self.pair()
+        with ann.edit(signers(8)[0], epoch=0) as transaction:
             transaction.remove("page")
-        with b.edit(signers(8)[1], epoch=0) as transaction:
+        with bob.edit(signers(8)[1], epoch=0) as transaction:
             transaction.insert(("page", "body"), 3, " new")
             transaction.increment(("page", "views"), 4)
-        self.exchange(a, b)
-        assert a.view() == {"page": {"body": " new", "views": 4}}
+        self.exchange(ann, bob)
+        assert ann.view() == {"page": {"body": " new", "views": 4}}
 
     def test_a_concurrent_deletion_does_not_bring_back_a_removed_key(self) -> None:
-        a, b = self.pair()
-        with a.edit(signers(8)[0], epoch=0) as transaction:
+        ann, bob = self.pair()
+        with ann.edit(signers(8)[0], epoch=0) as transaction:
             transaction.remove("page")
-        with b.edit(signers(8)[1], epoch=0) as transaction:
+        with bob.edit(signers(8)[1], epoch=0) as transaction:
             transaction.delete(("page", "body"), 0, 1)
             transaction.discard(("page", "tags"), "t")
-        self.exchange(a, b)
-        assert a.view() == {}
+        self.exchange(ann, bob)
+        assert ann.view() == {}
 
     def test_two_concurrent_removals_drop_what_either_saw(self) -> None:
-        a, b = self.pair()
-        for replica, author in ((a, 0), (b, 1)):
+        ann, bob = self.pair()
+        for replica, author in ((ann, 0), (bob, 1)):
             with replica.edit(signers(8)[author], epoch=0) as transaction:
                 transaction.increment(("page", "views"), 10)
                 transaction.remove("page")
-        self.exchange(a, b)
-        assert a.view() == {}
+        self.exchange(ann, bob)
+        assert ann.view() == {}
 
     def test_a_removed_key_can_be_created_again(self) -> None:
-        a, b = self.pair()
-        with a.edit(signers(8)[0], epoch=0) as transaction:
+        ann, bob = self.pair()
+        with ann.edit(signers(8)[0], epoch=0) as transaction:
             transaction.remove("page")
             transaction.insert(("page", "body"), 0, "anew")
-        self.exchange(a, b)
-        assert b.view() == {"page": {"body": "anew"}}
+        self.exchange(ann, bob)
+        assert bob.view() == {"page": {"body": "anew"}}
 
     def test_an_empty_map_is_shown_if_it_was_created_explicitly(self) -> None:
         replica = document()
@@ -557,7 +560,7 @@ def test_replicas_agree_on_mutated_operations_with_valid_signatures() -> None:
     """All replicas refuse, hold or apply a mutated but correctly signed body in the same way."""
     random = Random(20)
     source = document()
-    operations = [typed(source, n % 3, "abc") for n in range(4)]
+    operations = [typed(source, number % 3, "abc") for number in range(4)]
     with source.edit(signers(8)[0], epoch=0) as transaction:
         transaction.set(("m", "k"), {"a": [1, None]})
         transaction.add("s", "v")
@@ -565,6 +568,7 @@ def test_replicas_agree_on_mutated_operations_with_valid_signatures() -> None:
         transaction.remove(("m", "k"))
     assert transaction.operation is not None
     operations.append(transaction.operation)
+
     mutants = []
     for _ in range(1000):
         operation = random.choice(operations)
@@ -572,16 +576,17 @@ def test_replicas_agree_on_mutated_operations_with_valid_signatures() -> None:
         for _ in range(random.randint(1, 3)):
             data[random.randrange(len(data))] = random.randrange(256)
         mutants.append(sign(random.randrange(3), bytes(data)))
-    a = document()
-    b = document()
+
+    ann = document()
+    bob = document()
     everything = operations + mutants
-    for replica in (a, b):
+    for replica in (ann, bob):
         random.shuffle(everything)
         for operation in everything:
             replica.receive(operation)
-    assert len(a.graph) > len(operations), "some mutants are valid, or this shows nothing"
-    assert a.heads == b.heads
-    assert a.view() == b.view()
+    assert len(ann.graph) > len(operations), "some mutants are valid, or this shows nothing"
+    assert ann.heads == bob.heads
+    assert ann.view() == bob.view()
 
 
 def test_an_empty_or_too_long_path_is_refused() -> None:

@@ -41,10 +41,11 @@ def test_a_failed_operation_is_undone_and_reported_once(
     replica = Document(
         "notes", replace(rules(), on_failure=lambda *reported: failures.append(reported[:2]))
     )
-    for one in (*order, AFTER, BESIDE):
-        replica.receive(one)
+    for incoming in (*order, AFTER, BESIDE):
+        replica.receive(incoming)
     assert replica.receive(POISON) == Received("refused", (), "internal")
-    assert (replica.view(), replica.heads) == ({"t": "a", "beside": 1}, [BESIDE.hash()])
+    assert replica.view() == {"t": "a", "beside": 1}
+    assert replica.heads == [BESIDE.hash()]
     assert failures == [("notes", POISON.hash())]
 
 
@@ -52,11 +53,12 @@ def test_a_stored_operation_that_fails_does_not_prevent_loading(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     whole = Document("notes", rules())
-    for one in (FIRST, POISON, AFTER, BESIDE):
-        whole.receive(one)
+    for incoming in (FIRST, POISON, AFTER, BESIDE):
+        whole.receive(incoming)
     plant(monkeypatch)
     replica = Document.restore(whole.dump(), rules())
     assert replica.view() == {"t": "a", "beside": 1}
-    assert (list(replica.failed), list(replica.held)) == ([POISON.hash()], [AFTER])
+    assert list(replica.failed) == [POISON.hash()]
+    assert list(replica.held) == [AFTER]
     with pytest.raises(OperationRefused, match="would lack"):
         whole.image_input(whole.heads).image()

@@ -20,10 +20,10 @@ from support.seeds import seeds
 @pytest.mark.parametrize("seed", seeds(10))
 def test_a_dump_restores_the_document(seed: int) -> None:
     whole = merged(history(seed))
-    again = Document.restore(whole.dump(), rules())
-    assert again.heads == whole.heads
-    assert again.view() == whole.view()
-    assert again.dump() == whole.dump()
+    restored = Document.restore(whole.dump(), rules())
+    assert restored.heads == whole.heads
+    assert restored.view() == whole.view()
+    assert restored.dump() == whole.dump()
 
 
 def test_a_dump_keeps_waiting_operations() -> None:
@@ -32,10 +32,10 @@ def test_a_dump_keeps_waiting_operations() -> None:
     first = typed(source, 0, "a")
     second = typed(source, 0, "b")
     replica.receive(second)
-    again = Document.restore(replica.dump(), rules())
-    assert len(again.held) == 1
-    again.receive(first)
-    assert again.view() == source.view()
+    restored = Document.restore(replica.dump(), rules())
+    assert len(restored.held) == 1
+    restored.receive(first)
+    assert restored.view() == source.view()
 
 
 def test_a_damaged_dump_is_an_error() -> None:
@@ -50,30 +50,32 @@ def test_a_damaged_dump_is_an_error() -> None:
 def test_collecting_changes_no_view_and_later_edits_still_merge(seed: int) -> None:
     """One replica collects at a common version and the other does not. They stay equal."""
     random = Random(seed)
-    a = merged(history(seed))
-    b = merged([a])
-    frontier = a.heads
-    before = a.view()
-    a.collect(frontier)
-    assert a.view() == before
-    assert a.heads == frontier
-    assert list(a.operations()) == []
+    ann = merged(history(seed))
+    bob = merged([ann])
+    frontier = ann.heads
+    before = ann.view()
+    ann.collect(frontier)
+    assert ann.view() == before
+    assert ann.heads == frontier
+    assert list(ann.operations()) == []
+
     for _ in range(20):
-        random_edit(a, 0, random)
-        random_edit(b, 1, random)
+        random_edit(ann, 0, random)
+        random_edit(bob, 1, random)
         if random.random() < 0.3:
-            for operation in list(b.operations()):
-                assert a.receive(operation).outcome in {"applied", "known"}
-            for operation in list(a.operations()):
-                assert b.receive(operation).outcome in {"applied", "known"}
-    c = Document.restore(a.dump(), rules())
-    for operation in list(b.operations()):
-        for replica in (a, c):
+            for operation in list(bob.operations()):
+                assert ann.receive(operation).outcome in {"applied", "known"}
+            for operation in list(ann.operations()):
+                assert bob.receive(operation).outcome in {"applied", "known"}
+
+    restored = Document.restore(ann.dump(), rules())
+    for operation in list(bob.operations()):
+        for replica in (ann, restored):
             assert replica.receive(operation).outcome in {"applied", "known"}
-    for operation in list(a.operations()):
-        b.receive(operation)
-    assert a.heads == b.heads == c.heads
-    assert a.view() == b.view() == c.view()
+    for operation in list(ann.operations()):
+        bob.receive(operation)
+    assert ann.heads == bob.heads == restored.heads
+    assert ann.view() == bob.view() == restored.view()
 
 
 @pytest.mark.thorough
@@ -92,69 +94,72 @@ def test_replicas_agree_whatever_they_held_when_they_learned_of_the_frontier(see
 
 
 def test_edits_that_do_not_follow_the_frontier_stay() -> None:
-    a = document()
-    b = document()
-    b.receive(typed(a, 0, "base"))
-    agreed = typed(a, 0, "agreed ")
-    late = typed(b, 1, "late ")
-    b.receive(agreed)
-    after = typed(b, 1, "after ")
-    b.collect([agreed.hash()])
-    assert list(b.operations()) == [late, after]
-    assert b.view() == {"text": "after agreed late base"}
+    ann = document()
+    bob = document()
+    bob.receive(typed(ann, 0, "base"))
+    agreed = typed(ann, 0, "agreed ")
+    late = typed(bob, 1, "late ")
+    bob.receive(agreed)
+    after = typed(bob, 1, "after ")
+    bob.collect([agreed.hash()])
+    assert list(bob.operations()) == [late, after]
+    assert bob.view() == {"text": "after agreed late base"}
 
 
 def test_a_frontier_must_have_arrived_and_never_moves_back() -> None:
-    a = document()
-    first = typed(a, 0, "1")
-    second = typed(a, 0, "2")
+    ann = document()
+    first = typed(ann, 0, "1")
+    second = typed(ann, 0, "2")
     with pytest.raises(OperationRefused, match="not here yet"):
-        a.collect([b"u" * 32])
-    a.collect([second.hash()])
+        ann.collect([b"u" * 32])
+    ann.collect([second.hash()])
     with pytest.raises(OperationRefused):
-        a.collect([first.hash()])
-    a.collect([second.hash()])
-    assert (a.heads, a.view(), a.compactions) == ([second.hash()], {"text": "21"}, 2)
+        ann.collect([first.hash()])
+    ann.collect([second.hash()])
+    assert ann.heads == [second.hash()]
+    assert ann.view() == {"text": "21"}
+    assert ann.compactions == 2
 
 
 def test_two_operations_may_be_the_frontier() -> None:
-    a = document()
-    b = document()
-    b.receive(typed(a, 0, "base"))
-    heads = [typed(a, 0, "left ").hash(), typed(b, 1, "right ").hash()]
-    for operation in list(b.operations()):
-        a.receive(operation)
-    for operation in list(a.operations()):
-        b.receive(operation)
-    a.collect(heads)
-    later = typed(b, 1, "on both ")
-    assert a.receive(later).outcome == "applied"
-    assert a.view() == b.view()
+    ann = document()
+    bob = document()
+    bob.receive(typed(ann, 0, "base"))
+    heads = [typed(ann, 0, "left ").hash(), typed(bob, 1, "right ").hash()]
+    for operation in list(bob.operations()):
+        ann.receive(operation)
+    for operation in list(ann.operations()):
+        bob.receive(operation)
+    ann.collect(heads)
+    later = typed(bob, 1, "on both ")
+    assert ann.receive(later).outcome == "applied"
+    assert ann.view() == bob.view()
 
 
 def test_a_collected_document_is_smaller() -> None:
-    a = document()
+    ann = document()
     for _ in range(300):
-        typed(a, 0, "x")
-    before = len(a.dump())
-    a.collect(a.heads)
-    assert len(a.dump()) < before / 3
+        typed(ann, 0, "x")
+    before = len(ann.dump())
+    ann.collect(ann.heads)
+    assert len(ann.dump()) < before / 3
 
 
 def test_a_replica_that_deleted_old_edits_still_sends_new_ones() -> None:
-    a = document()
-    b = document()
+    ann = document()
+    bob = document()
     for _ in range(5):
-        b.receive(typed(a, 0, "x"))
-    a.collect(a.heads)
-    typed(a, 0, "news")
-    states = SyncState(), SyncState()
+        bob.receive(typed(ann, 0, "x"))
+    ann.collect(ann.heads)
+    typed(ann, 0, "news")
+    ann_state = SyncState()
+    bob_state = SyncState()
     for _ in range(4):
-        if (message := generate(a, states[0])) is not None:
-            receive(b, states[1], message)
-        if (message := generate(b, states[1])) is not None:
-            receive(a, states[0], message)
-    assert a.view() == b.view()
+        if (message := generate(ann, ann_state)) is not None:
+            receive(bob, bob_state, message)
+        if (message := generate(bob, bob_state)) is not None:
+            receive(ann, ann_state, message)
+    assert ann.view() == bob.view()
 
 
 PRINT_IMAGE = """

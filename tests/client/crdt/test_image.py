@@ -32,8 +32,8 @@ from support.crdt.people import Members, document, rules, signers
 
 def keystrokes(text: str) -> Document:
     notes = document()
-    for at, letter in enumerate(text):
-        typed(notes, 0, letter, at)
+    for position, letter in enumerate(text):
+        typed(notes, 0, letter, position)
     return notes
 
 
@@ -56,9 +56,10 @@ def deleted(notes: Document, author: int, position: int, count: int, epoch: int 
 
 @given(st.lists(st.tuples(st.integers(0, 2**62), st.integers(0, 2), st.integers(1, 9)), max_size=4))
 def test_a_column_gives_its_numbers_back(runs: list[tuple[int, int, int]]) -> None:
-    numbers = [start + step * at for start, step, count in runs for at in range(count)]
+    numbers = [start + step * position for start, step, count in runs for position in range(count)]
     column = Column.of(numbers)
-    assert (len(column), list(column.numbers())) == (len(numbers), numbers)
+    assert len(column) == len(numbers)
+    assert list(column.numbers()) == numbers
 
 
 @pytest.mark.thorough
@@ -75,8 +76,8 @@ def test_each_row_is_found_by_its_dot(authors: int) -> None:
     for author in range(authors):
         clock = partial(int, 1000 * (authors - author))
         copy = Document(notes.name, dataclasses.replace(rules(), now_ms=clock))
-        for at in range(5):
-            notes.receive(typed(copy, author, "x", at))
+        for position in range(5):
+            notes.receive(typed(copy, author, "x", position))
     graph = opened(image_of(notes)).graph
     rows = list(range(5 * authors))
     assert [graph.row_with(graph.dot(row)) for row in rows] == rows
@@ -124,21 +125,22 @@ def test_edits_merge_alike_with_and_without_the_image(seed: int) -> None:
     for _ in range(20):
         ours = random_edit(ahead, 2, random)
         theirs = random_edit(behind, 3, random)
-        assert (behind.receive(ours).outcome, ahead.receive(theirs).outcome) == ("applied",) * 2
+        assert behind.receive(ours).outcome == "applied"
+        assert ahead.receive(theirs).outcome == "applied"
         assert ahead.view() == behind.view()
 
 
 def test_an_image_keeps_the_order_of_one_keys_concurrent_edits() -> None:
     """Two devices with one key give their edits the same author, counter and Lamport time."""
     for letter in "abcdef":
-        one, other = (Document("notes", dataclasses.replace(rules(), session=n)) for n in (1, 2))
-        late = typed(other, 0, "X")
-        typed(one, 0, letter)
-        typed(one, 0, "!", 1)
-        copy = opened(image_of(one))
-        one.receive(late)
+        ann, bob = (Document("notes", dataclasses.replace(rules(), session=n)) for n in (1, 2))
+        late = typed(bob, 0, "X")
+        typed(ann, 0, letter)
+        typed(ann, 0, "!", 1)
+        copy = opened(image_of(ann))
+        ann.receive(late)
         copy.receive(late)
-        assert copy.view() == one.view()
+        assert copy.view() == ann.view()
 
 
 def twins() -> tuple[Document, Document]:
@@ -179,9 +181,9 @@ def test_a_dot_means_the_same_in_any_order_of_arrival() -> None:
 def test_a_removed_client_cannot_reach_later_text_by_its_dot() -> None:
     members = Members(newest=1, barred={1: {signers(8)[1].public_key}})
     notes = document(members=members)
-    for at, letter in enumerate("kept"):
+    for position, letter in enumerate("kept"):
         with notes.edit(signers(8)[0], 1) as edit:
-            edit.insert("text", at, letter)
+            edit.insert("text", position, letter)
     image = image_of(notes)
     body = decode_operation_body(deleted(opened(image, Members(newest=1)), 1, 0, 1, epoch=1).body)
     body = replace(body, epoch=0, heads=(bytes(32),))

@@ -43,7 +43,7 @@ class Campaign:
         self.honest = [document() for _ in range(HONEST)]
         self.lying = [document() for _ in range(LIARS)]
         self.dumps = [replica.dump() for replica in self.lying]
-        self.kept: list[Operation] = []
+        self.liars_operations: list[Operation] = []
         self.forgeries_refused = 0
 
     def run(self, steps: int) -> None:
@@ -61,19 +61,21 @@ class Campaign:
     def settle(self) -> None:
         """Sync the honest replicas until no messages are left."""
         for _ in range(4):
-            for one in self.honest:
-                for other in self.honest:
-                    if one is not other:
-                        self.sync(one, other, rounds=12)
+            for first in self.honest:
+                for second in self.honest:
+                    if first is not second:
+                        self.sync(first, second, rounds=12)
 
-    def sync(self, one: Document, other: Document, rounds: int) -> None:
-        states = SyncState(), SyncState()
+    def sync(self, first: Document, second: Document, rounds: int) -> None:
+        first_state = SyncState()
+        second_state = SyncState()
         for _ in range(rounds):
             for source, target, mine, theirs in (
-                (one, other, *states),
-                (other, one, *reversed(states)),
+                (first, second, first_state, second_state),
+                (second, first, second_state, first_state),
             ):
-                if (message := generate(source, mine)) is not None:
+                message = generate(source, mine)
+                if message is not None:
                     receive(target, theirs, decode_sync_message(msgspec.msgpack.encode(message)))
 
     # what liars do
@@ -91,7 +93,7 @@ class Campaign:
         else:
             self.lying[liar] = Document.restore(self.dumps[liar], rules())
         operation = random_edit(self.lying[liar], HONEST + liar, self.random)
-        self.kept.append(operation)
+        self.liars_operations.append(operation)
         self.victim().receive(operation)
 
     def withhold(self, liar: int) -> None:
@@ -100,13 +102,15 @@ class Campaign:
             random_edit(self.lying[liar], HONEST + liar, self.random)
             for _ in range(self.random.randint(2, 4))
         ]
-        self.kept += operations
+        self.liars_operations += operations
         for operation in self.random.sample(operations, len(operations) - 1):
             self.victim().receive(operation)
 
     def forge(self, liar: int) -> None:
         """Invented operations: bad links, bad names, stolen bodies, mutated bytes."""
-        past = dict.fromkeys(self.random.choice(self.kept) for _ in range(2) if self.kept)
+        past = dict.fromkeys(
+            self.random.choice(self.liars_operations) for _ in range(2) if self.liars_operations
+        )
         names = (self.random.randbytes(32),) if self.random.random() < 0.5 else ()
         edit = self.random.choice(
             [
@@ -116,12 +120,12 @@ class Campaign:
             ]
         )
         number = self.random.randint(1, 3)
-        heads = tuple(one.hash() for one in past)
+        heads = tuple(earlier.hash() for earlier in past)
         claims = dots(past) + b"x" * 20 * len(names)
         body = OperationBody("notes", 0, number, number, 0, heads, names, 0, 0, claims, (edit,))
         data = bytearray(msgspec.msgpack.encode(body))
-        if self.kept and self.random.random() < 0.5:
-            data = bytearray(self.random.choice(self.kept).body)
+        if self.liars_operations and self.random.random() < 0.5:
+            data = bytearray(self.random.choice(self.liars_operations).body)
             data[self.random.randrange(len(data))] ^= 1 << self.random.randrange(8)
         signer = signers(8)[HONEST + liar]
         sig = signer.sign(operation_signing_bytes(GENESIS, bytes(data)))
@@ -134,8 +138,8 @@ class Campaign:
         """Send real operations with a false summary, in the middle of an exchange."""
         victim = self.victim()
         state = SyncState()
-        known = [operation.hash() for operation in self.kept] or [bytes(32)]
-        false = Summary(
+        known = [operation.hash() for operation in self.liars_operations] or [bytes(32)]
+        false_summary = Summary(
             self.random.randbytes(32),
             (*self.random.choices(known, k=3), self.random.randbytes(32)),
             tuple(self.random.choices(known, k=2)),
@@ -144,9 +148,9 @@ class Campaign:
             victim.graph.state(),
             retry=bool(self.random.getrandbits(1)),
         )
-        some = tuple(self.random.sample(self.kept, min(2, len(self.kept))))
+        some = tuple(self.random.sample(self.liars_operations, min(2, len(self.liars_operations))))
         for _ in range(2):
-            receive(victim, state, SyncMessage("notes", false, some))
+            receive(victim, state, SyncMessage("notes", false_summary, some))
             generate(victim, state)
 
 

@@ -67,17 +67,18 @@ class Wan:
                 self.lost += 1
                 continue
             delay = ONE_WAY_MS + self.random.random()
-            self.at(self.free_ms[link] + delay, lambda d=data: self.hear((target, source), d))
+            self.at(self.free_ms[link] + delay, lambda data=data: self.hear((target, source), data))
 
     def hear(self, link: tuple[int, int], data: bytes) -> None:
         self.heard_ms[link] = self.now_ms
-        replica = self.replicas[link[0]]
+        receiver, _ = link
+        replica = self.replicas[receiver]
         result = receive(replica, self.states[link], decode_sync_message(data))
         self.talk(link)
         if result.applied:  # new operations: forward them at once
             for other in range(len(self.replicas)):
                 if other not in link:
-                    self.talk((link[0], other))
+                    self.talk((receiver, other))
 
     def watch(self, link: tuple[int, int]) -> None:
         state = self.states[link]
@@ -139,7 +140,7 @@ def test_an_operation_reaches_a_replica_at_most_twice() -> None:
     """Each side has two receivers with two senders each, so operations are sent at most twice."""
     _, wan = heal(4, missing=2000, elsewhere=300)
     needed = 2 * (2000 + 300)
-    assert wan.lost == 0, "another seed: a loss is rightly made good by sending again"
+    assert wan.lost == 0, "choose another seed: lost messages are sent again"
     assert wan.operations <= 2 * needed, f"{wan.operations} operations sent for {needed}"
 
 

@@ -23,7 +23,7 @@ from support.crdt.people import document, signers
 Case = dict[str, Any]
 
 
-def normal(case: Case) -> Case:
+def normalized(case: Case) -> Case:
     """Convert both file formats to one: txns with parents as txn positions, ops, author ranks."""
     txns = case["txns"]
     if "span" in txns[0]:
@@ -45,7 +45,9 @@ def cases(conformance: Path) -> list[Case]:
     files = (
         conformance / "text_crdt_fugue" / f"{name}.jsonl" for name in ("cases", "ordered_agents")
     )
-    return [normal(json.loads(line)) for file in files for line in file.read_text().splitlines()]
+    return [
+        normalized(json.loads(line)) for file in files for line in file.read_text().splitlines()
+    ]
 
 
 def text_of(replica: Document) -> str:
@@ -73,14 +75,14 @@ class Replicas:
         return replica
 
     def past(self, parents: list[int]) -> set[int]:
-        seen: set[int] = set()
+        visited: set[int] = set()
         stack = list(parents)
         while stack:
             number = stack.pop()
-            if number not in seen:
-                seen.add(number)
+            if number not in visited:
+                visited.add(number)
                 stack += self.case["txns"][number]["parents"]
-        return seen
+        return visited
 
     def run(self) -> str:
         authors = signers(max(self.case["ranks"]) + 1)

@@ -63,7 +63,9 @@ class Typed:
 
 def as_json(value: Any) -> str:
     """Unlike ==, this tells 1 from True."""
-    return json.dumps(value, sort_keys=True, separators=(",", ":"), default=lambda one: one.value)
+    return json.dumps(
+        value, sort_keys=True, separators=(",", ":"), default=lambda typed: typed.value
+    )
 
 
 def require(condition: bool) -> None:
@@ -71,61 +73,67 @@ def require(condition: bool) -> None:
         raise BadEdit("the dict refuses this")
 
 
-def entry(place: dict[str, Any], key: str, kind: str) -> Any:
+def entry(parent: dict[str, Any], key: str, kind: str) -> Any:
     """The dict's entry for an edit of this kind. It is created if it is missing."""
     empty = deepcopy(EMPTY.get(kind, []))
-    old = place.setdefault(key, empty)
+    old = parent.setdefault(key, empty)
     if isinstance(old, Typed):
         require(old.kind == kind)
     elif kind != "lww":
         require(type(old) is type(empty) and (isinstance(old, int | dict) or not old))
-        place[key] = old if kind == "map" else Typed(kind, old)
-    return place[key]
+        parent[key] = old if kind == "map" else Typed(kind, old)
+    return parent[key]
 
 
 def after(before: dict[str, Any], call: Call) -> dict[str, Any]:
     """The dict after a call. Raises BadEdit if the document must refuse it."""
-    method, (*above, key), *arguments = deepcopy(call)
-    root = place = deepcopy(before)
-    for one in above:
-        place = entry(place, one, "map")
+    method, path, *arguments = deepcopy(call)
+    *parent_path, key = path
+    root = parent = deepcopy(before)
+    for parent_key in parent_path:
+        parent = entry(parent, parent_key, "map")
     match method, *arguments:
         case "set", value, kind:
-            place[key] = value if kind == "lww" else Typed("mv", [value])
+            parent[key] = value if kind == "lww" else Typed("mv", [value])
         case ("remove",):
-            return before if place.pop(key, ...) is ... else root
+            if key not in parent:
+                return before
+            del parent[key]
         case "make", kind:
-            entry(place, key, kind)
+            entry(parent, key, kind)
         case "increment", amount, kind:
-            entry(place, key, kind).value += amount
+            entry(parent, key, kind).value += amount
         case "add", value, kind:
-            item = entry(place, key, kind)
+            item = entry(parent, key, kind)
             require(as_json(value) not in item.barred)
-            item.value = list(map(json.loads, sorted({*map(as_json, [*item.value, value])})))
+            members = {as_json(member) for member in (*item.value, value)}
+            item.value = [json.loads(member) for member in sorted(members)]
         case "discard", value, kind:
-            item = entry(place, key, kind)
+            item = entry(parent, key, kind)
             if as_json(value) not in map(as_json, item.value):
                 return before
-            item.value = [one for one in item.value if as_json(one) != as_json(value)]
+            item.value = [member for member in item.value if as_json(member) != as_json(value)]
             item.barred += (as_json(value),) if kind == "2p-set" else ()
         case "insert", at, content:
-            item = entry(place, key, "text" if isinstance(content, str) else "list")
+            item = entry(parent, key, "text" if isinstance(content, str) else "list")
             require(at <= len(item.value))
             item.value = item.value[:at] + content + item.value[at:]
         case "delete", at, length, kind:
-            item = entry(place, key, kind)
+            item = entry(parent, key, kind)
             require(at + length <= len(item.value))
             item.value = item.value[:at] + item.value[at + length :]
     return root
 
 
-def entries(place: dict[str, Any], above: tuple[str, ...] = ()) -> Iterator[tuple[Any, Any, Any]]:
+def entries(
+    parent: dict[str, Any], parent_path: tuple[str, ...] = ()
+) -> Iterator[tuple[Any, Any, Any]]:
     """All (path, kind, value) of the dict."""
-    for key, value in place.items():
+    for key, value in parent.items():
         is_map = isinstance(value, dict)
-        yield (*above, key), "map" if is_map else getattr(value, "kind", "lww"), value
+        yield (*parent_path, key), "map" if is_map else getattr(value, "kind", "lww"), value
         if is_map:
-            yield from entries(value, (*above, key))
+            yield from entries(value, (*parent_path, key))
 
 
 def random_call(random: Random, wanted: dict[str, Any]) -> Call:
@@ -135,16 +143,19 @@ def random_call(random: Random, wanted: dict[str, Any]) -> Call:
     if wanted and random.random() < 0.5:
         path, kind, _ = random.choice(list(entries(wanted)))
     value = deepcopy(random.choice(VALUES))
-    at = random.choice([0, 0, 1, 2, 4])
+    position = random.choice([0, 0, 1, 2, 4])
     calls: list[Call] = []
     if kind.endswith("counter") or kind == "lww":
-        calls = [("increment", path, at + 1, kind.replace("lww", "pn-counter"))]
+        calls = [("increment", path, position + 1, kind.replace("lww", "pn-counter"))]
     elif kind.endswith("set"):
         member = random.choice([1, True, [1]])
         calls = [("add", path, member, kind), ("discard", path, member, kind.replace("g-", "or-"))]
     elif kind in ("text", "list"):
-        content = "x\U0001f600z" if kind == "text" else [value, at]
-        calls = [("insert", path, at, content), ("delete", path, at, random.randint(1, 3), kind)]
+        content = "x\U0001f600z" if kind == "text" else [value, position]
+        calls = [
+            ("insert", path, position, content),
+            ("delete", path, position, random.randint(1, 3), kind),
+        ]
     elif kind == "map":
         calls = [("remove", (*path, "a"))]
     write = "set", path, value, "mv" if kind == "mv" else "lww"
@@ -256,7 +267,9 @@ def run(replica: Document, *calls: Call, author: int = 0) -> Any:
 
 
 def concurrently(pair: tuple[Document, Document], left: list[Call], right: list[Call]) -> None:
-    operations = run(pair[1], *right, author=1), run(pair[0], *left)
+    """Each replica makes its edits, and then receives those of the other."""
+    left_replica, right_replica = pair
+    operations = run(right_replica, *right, author=1), run(left_replica, *left)
     for replica, operation in zip(pair, operations, strict=True):
         assert operation is None or replica.receive(operation).outcome == "applied"
 
@@ -277,7 +290,8 @@ def test_the_second_edit_shows(first: Call, second: Call, wanted: Any) -> None:
     replica = document()
     run(replica, first)
     run(replica, second)
-    assert (replica.view(), replica.get("k", "lww")) == ({"k": wanted}, wanted)
+    assert replica.view() == {"k": wanted}
+    assert replica.get("k", "lww") == wanted
 
 
 @pytest.mark.thorough

@@ -95,10 +95,10 @@ class Actors(RuleBasedStateMachine):
             if random.random() < 0.7:
                 self.replicas[self.pick(reader)].receive(operation)
 
-    @rule(one=SMALL, two=SMALL, seed=SMALL)
-    def anti_entropy(self, one: int, two: int, seed: int) -> None:
+    @rule(first_number=SMALL, second_number=SMALL, seed=SMALL)
+    def anti_entropy(self, first_number: int, second_number: int, seed: int) -> None:
         """A connection that breaks at a random message."""
-        pair = [self.replicas[self.pick(one)], self.replicas[self.pick(two)]]
+        pair = [self.replicas[self.pick(first_number)], self.replicas[self.pick(second_number)]]
         states = [SyncState(), SyncState()]
         if pair[0] is pair[1]:
             return
@@ -113,19 +113,17 @@ class Actors(RuleBasedStateMachine):
         number = self.pick(actor)
         before = self.replicas[number]
         after = Document.restore(before.dump(), rules())
-        assert (after.heads, after.view(), len(after.held)) == (
-            before.heads,
-            before.view(),
-            len(before.held),
-        )
+        assert after.heads == before.heads
+        assert after.view() == before.view()
+        assert len(after.held) == len(before.held)
         self.replicas[number] = after
 
     @invariant()
     def equal_heads_mean_equal_state(self) -> None:
-        seen: dict[tuple[bytes, ...], Any] = {}
+        view_by_heads: dict[tuple[bytes, ...], Any] = {}
         for replica in self.replicas:
             view = replica.view()
-            assert seen.setdefault(tuple(replica.heads), view) == view
+            assert view_by_heads.setdefault(tuple(replica.heads), view) == view
 
     def teardown(self) -> None:
         if not hasattr(self, "operations"):

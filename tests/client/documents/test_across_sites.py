@@ -56,7 +56,7 @@ def test_priorities_still_name_the_founders_clients() -> None:
     assert chosen.strategies.of("motto", ()).of_client == {"app": 1, f"app.{founder}": 1}
 
 
-async def found(tasks: Tasks) -> EpochRecord:
+async def found_cluster(tasks: Tasks) -> EpochRecord:
     operator = tasks.operator
     places = tasks.places
     await tasks.http.all_up(places)
@@ -73,10 +73,11 @@ async def found(tasks: Tasks) -> EpochRecord:
 async def test_edits_receipts_and_compaction_go_on_after_a_flood(tmp_path: Path) -> None:
     limits = NodeLimits(frontier_check_s=0.2)
     async with Tasks(tmp_path, limits=limits) as tasks:
-        here = Cluster(tasks, await found(tasks), [key(site) for site in SITES])
+        here = Cluster(tasks, await found_cluster(tasks), [key(site) for site in SITES])
         await until(tasks.is_meshed, what="all connections")
         threads = [here.documents()[number] for number in range(3)]
         await here.create("all/notes")
+
         here.cut({0, PERTH}, {1, PERTH}, {2, PERTH})
         for other in range(3):
             here.documents()[PERTH].lost(other)
@@ -87,6 +88,7 @@ async def test_edits_receipts_and_compaction_go_on_after_a_flood(tmp_path: Path)
         await until(
             lambda: all(store.find("all/notes").heads for store in stores), what="the floods"
         )
+
         async with here.client(PARIS) as ann, here.client(OHIO, None, OHIO) as ben:
             mine = ann.doc("all/notes")
             await shows(mine, "x" * 3 * 16 * 2000, 30)
@@ -103,6 +105,7 @@ async def test_edits_receipts_and_compaction_go_on_after_a_flood(tmp_path: Path)
             assert ben.doc("all/notes").view() == {"body": "x" * 3 * 16 * 2000 + "hello"}
             with pytest.raises(OperationRefused, match="documents/paris/plan"):
                 typed(ben.doc("paris/plan"), "not mine")
+
         app, guest = (key("perth", name).public_key for name in ("app", "guest"))
         assert threads[0]._owner(app) == threads[0]._owner(guest)
 
@@ -110,7 +113,7 @@ async def test_edits_receipts_and_compaction_go_on_after_a_flood(tmp_path: Path)
 @pytest.mark.slow
 async def test_a_site_deletes_only_documents_that_it_may_edit(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as tasks:
-        here = Cluster(tasks, await found(tasks), [key(site) for site in SITES])
+        here = Cluster(tasks, await found_cluster(tasks), [key(site) for site in SITES])
         async with here.client(PARIS) as ann, here.client(PERTH) as eve:
             for name in ("paris/plan", "all/notes"):
                 typed(ann.doc(name), "text")
@@ -119,5 +122,5 @@ async def test_a_site_deletes_only_documents_that_it_may_edit(tmp_path: Path) ->
                 await eve.delete_document("paris/plan")
             assert await eve.delete_document("all/notes")
             assert await ann.delete_document("paris/plan")
-        bills = [one.member.quotas.by_site for one in here.documents().values()]
-        await until(lambda: not any(any(one.values()) for one in bills), what="no site pays")
+        usages = [service.member.quotas.by_site for service in here.documents().values()]
+        await until(lambda: not any(any(usage.values()) for usage in usages), what="no site pays")

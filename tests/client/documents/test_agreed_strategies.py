@@ -24,7 +24,7 @@ pytestmark = pytest.mark.timeout(60)
 LARGEST = "values.filter(v, values.all(w, v >= w))[0]"
 
 
-async def asked(here: Cluster, path: str, document: str, status: int = 200) -> Any:
+async def ask_member(here: Cluster, path: str, document: str, status: int = 200) -> Any:
     """One member's answer, as JSON."""
     expires = int(time.time() * 1000) + 60_000
     token = sign_read_token(here.genesis.hash(), document, expires, here.keys[0])
@@ -34,7 +34,7 @@ async def asked(here: Cluster, path: str, document: str, status: int = 200) -> A
     return json.loads(body)
 
 
-async def conflict(here: Cluster, ann: Doc, bob: Doc, key: str) -> None:
+async def cause_conflict(here: Cluster, ann: Doc, bob: Doc, key: str) -> None:
     """Both clients write a register without seeing the other's write."""
     await asyncio.gather(ann.synced(), bob.synced())
     for doc, value in ((ann, 1), (bob, 2)):
@@ -44,7 +44,7 @@ async def conflict(here: Cluster, ann: Doc, bob: Doc, key: str) -> None:
     await until(lambda: ann.heads == bob.heads, what="both have both")
     for service in here.documents().values():
         await until(
-            lambda r=service: r.member.store.find("notes").heads == ann.heads,
+            lambda service=service: service.member.store.find("notes").heads == ann.heads,
             what="members have both",
         )
 
@@ -54,10 +54,10 @@ async def test_members_and_clients_apply_the_agreed_strategies_and_settle_manual
     tmp_path: Path,
 ) -> None:
     async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
-        mine = ann.doc("notes")
-        other = bob.doc("notes")
+        anns_notes = ann.doc("notes")
+        bobs_notes = bob.doc("notes")
         for key in ("size", "title", "tags"):
-            await conflict(here, mine, other, key)
+            await cause_conflict(here, anns_notes, bobs_notes, key)
         await ann.set_document_settings(
             DocumentSettings(
                 (
@@ -67,33 +67,41 @@ async def test_members_and_clients_apply_the_agreed_strategies_and_settle_manual
                 )
             )
         )
-        assert await other.follow_strategies(timeout_ms=15_000)
-        expected = other.view()
+
+        assert await bobs_notes.follow_strategies(timeout_ms=15_000)
+        expected = bobs_notes.view()
         assert isinstance(expected, dict)
         assert expected["size"] == 2
         assert sorted(expected["tags"]) == [1, 2]  # type: ignore[arg-type,type-var]
+
         for replica in here.tasks.running.values():
             running = replica.running
             assert running is not None
             await until(
-                lambda s=running.store: s.key_store.strategies.version, what="executed there"
+                lambda store=running.store: store.key_store.strategies.version,
+                what="executed there",
             )
-        assert (await asked(here, "view/notes", "notes"))["view"] == expected
-        report = await asked(here, "conflicts/notes", "notes")
-        assert [one["path"] for one in report["waiting"]] == [["title"]]
-        assert {one["strategy"] for one in report["history"]} >= {"CEL", "Manual", "MultiValue"}
+        assert (await ask_member(here, "view/notes", "notes"))["view"] == expected
+        report = await ask_member(here, "conflicts/notes", "notes")
+        assert [entry["path"] for entry in report["waiting"]] == [["title"]]
+        assert {entry["strategy"] for entry in report["history"]} >= {"CEL", "Manual", "MultiValue"}
         assert report["strategies"]["CEL"]["effectiveness"] == 1
         assert report["strategies"]["Manual"]["effectiveness"] == 0
-        other.settle(("title",), "settled")
-        await other.safe()
-        await until(lambda: not other.conflicts() or len(other.conflicts()) == 2, what="settled")
+
+        bobs_notes.settle(("title",), "settled")
+        await bobs_notes.safe()
+        await until(
+            lambda: not bobs_notes.conflicts() or len(bobs_notes.conflicts()) == 2, what="settled"
+        )
         for service in here.documents().values():
             await until(
-                lambda r=service: r.member.store.find("notes").heads == other.heads,
+                lambda service=service: (
+                    service.member.store.find("notes").heads == bobs_notes.heads
+                ),
                 what="members know",
             )
-        assert (await asked(here, "conflicts", ""))["waiting"] == []
-        assert (await asked(here, "view/notes", "notes"))["view"]["title"] == "settled"
+        assert (await ask_member(here, "conflicts", ""))["waiting"] == []
+        assert (await ask_member(here, "view/notes", "notes"))["view"]["title"] == "settled"
 
 
 @pytest.mark.thorough
@@ -113,6 +121,7 @@ async def test_the_operator_applies_the_manifests_document_settings_and_restores
         agreed.want(wanted)
         await until(lambda: messages, what="agreed")
         assert await bob.document_settings() == wanted
+
         agreed.want(wanted)
         await bob.set_document_settings(DocumentSettings())
         again = AgreedSettings(connect, messages.append)
@@ -130,12 +139,12 @@ async def test_without_cel_a_client_keeps_both_writes_and_names_the_extra(
     async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
         rule = StrategyRule("notes", "Name", (), "Custom", "", LARGEST)
         await ann.set_document_settings(DocumentSettings((rule,)))
-        mine = ann.doc("notes")
-        assert await mine.follow_strategies(timeout_ms=15_000)
-        await conflict(here, mine, bob.doc("notes"), "size")
-        (kept,) = mine.conflicts()
+        anns_notes = ann.doc("notes")
+        assert await anns_notes.follow_strategies(timeout_ms=15_000)
+        await cause_conflict(here, anns_notes, bob.doc("notes"), "size")
+        (kept,) = anns_notes.conflicts()
         assert sorted(candidate.value for candidate in kept.candidates) == [1, 2]
-        assert mine.view() == {"size": kept.candidates[-1].value}
+        assert anns_notes.view() == {"size": kept.candidates[-1].value}
     warnings = [
         record.getMessage() for record in caplog.records if record.name == "dwcp.strategies"
     ]
@@ -157,17 +166,17 @@ async def test_without_cel_a_member_refuses_only_the_views_that_need_it(
             lambda: all(store.key_store.strategies.version for store in stores),
             what="all members have the rules",
         )
-        mine = ann.doc("notes")
-        other = bob.doc("notes")
-        await conflict(here, mine, other, "tags")
-        answer = await asked(here, "view/notes", "notes")
+        anns_notes = ann.doc("notes")
+        bobs_notes = bob.doc("notes")
+        await cause_conflict(here, anns_notes, bobs_notes, "tags")
+        answer = await ask_member(here, "view/notes", "notes")
         assert sorted(answer["view"]["tags"]) == [1, 2]
 
-        await conflict(here, mine, other, "size")
+        await cause_conflict(here, anns_notes, bobs_notes, "size")
         for path in ("view/notes", "conflicts/notes"):
-            refusal = await asked(here, path, "notes", status=503)
+            refusal = await ask_member(here, path, "notes", status=503)
             assert "pip install cel-python" in str(refusal)
-        await conflict(here, mine, other, "title")  # the members still store edits
+        await cause_conflict(here, anns_notes, bobs_notes, "title")  # the members still store edits
 
 
 @pytest.mark.thorough
@@ -178,9 +187,9 @@ async def test_members_record_a_conflict_that_nobody_has_read(tmp_path: Path) ->
         member = here.documents()[1].member
         await until(lambda: member.views._rules_in_use, what="it has the rule", timeout_s=30)  # noqa: SLF001
         notes = ann.doc("notes")
-        await conflict(here, notes, bob.doc("notes"), "title")
+        await cause_conflict(here, notes, bob.doc("notes"), "title")
         notes.settle(("title",), "both")
         await until(lambda: member.store.find("notes").heads == notes.heads, what="it is settled")
         assert await here.tasks.http.metric(here.tasks.places[1], "dwcp_conflict_count") == 1
-        report = await asked(here, "conflicts/notes", "notes")
+        report = await ask_member(here, "conflicts/notes", "notes")
         assert [entry["outcome"] for entry in report["history"]] == ["waiting", "settled"]

@@ -38,8 +38,8 @@ async def collected(here: Cluster, members: tuple[int, ...] = (0, 1, 2, 3)) -> N
     """Wait until these members have forgotten all that they can."""
     for store in (here.documents()[member].member.store for member in members):
         await until(
-            lambda s=store: (
-                s.find("notes").graph.is_minimal and not list(s.find("notes").operations())
+            lambda store=store: (
+                store.find("notes").graph.is_minimal and not list(store.find("notes").operations())
             ),
             what="collected",
             timeout_s=30,
@@ -52,14 +52,15 @@ async def test_members_agree_on_a_frontier_and_new_clients_download_the_image(
 ) -> None:
     async with cluster(tmp_path, limits=frequent_checks()) as here:
         async with here.client(0) as ann:
-            mine = ann.doc("notes")
+            notes = ann.doc("notes")
             for number in range(EDITS):
-                typed(mine, f"{number} ")
-            await mine.safe()
+                typed(notes, f"{number} ")
+            await notes.safe()
             assert await frontier_of(ann, "notes") is None
+
             monkeypatch.setattr(compaction, "IDLE_WORTH_BYTES", 10_000)
             monkeypatch.setattr(compaction, "IDLE_S", 0.5)
-            await until(lambda: mine.document.compactions, what="idle", timeout_s=30)
+            await until(lambda: notes.document.compactions, what="idle", timeout_s=30)
             await ann.set_document_settings(DocumentSettings((), 1))
             await collected(here)
             images = {
@@ -68,13 +69,15 @@ async def test_members_agree_on_a_frontier_and_new_clients_download_the_image(
             assert len(images) == 1
             frontier = await frontier_of(ann, "notes")
             assert frontier is not None
-            expected: Any = mine.view()
+            expected: Any = notes.view()
+
         async with here.client(1) as bob:
-            other = bob.doc("notes")
-            await other.synced()
-            assert other.view() == expected
-            typed(other, "later")
-            await other.safe()
+            bobs_notes = bob.doc("notes")
+            await bobs_notes.synced()
+            assert bobs_notes.view() == expected
+            typed(bobs_notes, "later")
+            await bobs_notes.safe()
+
         await here.restart()
         async with here.client(0) as ann:
             await shows(ann.doc("notes"), "later")
@@ -99,17 +102,17 @@ async def test_a_client_is_not_synced_after_a_failed_download_of_the_image(
         failures.append(arguments)
 
     async with cluster(tmp_path, limits=frequent_checks()) as here, here.client(0) as ann:
-        mine = ann.doc("notes")
-        typed(mine, "text")
-        await mine.safe()
+        notes = ann.doc("notes")
+        typed(notes, "text")
+        await notes.safe()
         with monkeypatch.context() as patch:
-            patch.setattr(synchronizer_of(mine)._fetcher, "obtain", fail)
+            patch.setattr(synchronizer_of(notes)._fetcher, "obtain", fail)
             await ann.set_document_settings(DocumentSettings((), 1))
             await until(
-                lambda: failures and not mine._is_synced(set()), what="it waits for the image"
+                lambda: failures and not notes._is_synced(set()), what="it waits for the image"
             )
-        await mine.synced()
-        assert mine.document.compactions
+        await notes.synced()
+        assert notes.document.compactions
 
 
 @pytest.mark.usefixtures("patient_clients")
@@ -121,28 +124,30 @@ async def test_offline_edits_below_the_frontier_merge_once(tmp_path: Path) -> No
         cluster(tmp_path / "replicas", limits=frequent_checks()) as here,
         here.client(0) as ann,
     ):
-        mine = ann.doc("notes")
-        typed(mine, "shared ")
-        await mine.safe()
+        notes = ann.doc("notes")
+        typed(notes, "shared ")
+        await notes.safe()
         async with here.client(1, folder) as bob:
             await shows(bob.doc("notes"), "shared")
+
         for number in range(EDITS):
-            typed(mine, f"{number} ")
-        await mine.safe()
+            typed(notes, f"{number} ")
+        await notes.safe()
         alone = Client.connect(here.genesis, here.keys[1], documents_dir=folder, via=["nobody"])
         async with alone as bob:
             typed(bob.doc("notes"), "of bob ")
             assert bob.doc("notes").status == "local"
+
         await ann.set_document_settings(DocumentSettings((), 1))
         await collected(here)
         async with here.client(1, folder) as bob:
-            other = bob.doc("notes")
-            await other.safe()
-            await shows(mine, "of bob")
-            await until(lambda: mine.heads == other.heads, what="equal")
-            await asyncio.gather(mine.synced(), other.synced())
-            assert other.document.compactions >= 2, "Bob is not synced without the image"
-            assert mine.view() == other.view()
+            bobs_notes = bob.doc("notes")
+            await bobs_notes.safe()
+            await shows(notes, "of bob")
+            await until(lambda: notes.heads == bobs_notes.heads, what="equal")
+            await asyncio.gather(notes.synced(), bobs_notes.synced())
+            assert bobs_notes.document.compactions >= 2, "Bob is not synced without the image"
+            assert notes.view() == bobs_notes.view()
         async with here.client(1, folder) as bob:
             assert bob.doc("notes").status == "safe"
             assert str(bob.doc("notes").view()).count("of bob") == 1
@@ -152,28 +157,30 @@ async def test_offline_edits_below_the_frontier_merge_once(tmp_path: Path) -> No
 async def test_a_vote_for_a_false_frontier_does_not_block_the_true_one(tmp_path: Path) -> None:
     """Before anyone else votes, the liar votes for a different image and for unknown heads."""
     async with cluster(tmp_path, limits=frequent_checks()) as here, here.client(0) as ann:
-        mine = ann.doc("notes")
+        notes = ann.doc("notes")
         for number in range(EDITS):
-            typed(mine, f"{number} ")
-        await mine.safe()
+            typed(notes, f"{number} ")
+        await notes.safe()
+
         liar = here.tasks.running["test-3"].running
         assert liar is not None
         liar.documents.frontier_voter.check_every_s = 3600
-        heads = tuple(sorted(mine.heads))
+        heads = tuple(sorted(notes.heads))
         lies = [Frontier(heads, bytes(32), 1, 1), Frontier((bytes(32),), bytes(32), 1, 1)]
         for lie in lies:
             liar.documents.frontier_voter.send_vote("notes", lie)
             await until(
-                lambda x=lie: any(
-                    ("notes", x) in one.votes
-                    for one in liar.store.key_store.frontiers.votes().values()
+                lambda lie=lie: any(
+                    ("notes", lie) in ballot.votes
+                    for ballot in liar.store.key_store.frontiers.votes().values()
                 ),
                 what="the lie is in the log",
             )
+
         await ann.set_document_settings(DocumentSettings((), 1))
         await collected(here, (0, 1, 2))
         assert await frontier_of(ann, "notes") not in (None, *lies)
-        assert here.documents()[0].member.store.find("notes").view() == mine.view()
+        assert here.documents()[0].member.store.find("notes").view() == notes.view()
 
 
 @pytest.mark.slow
@@ -185,27 +192,29 @@ async def test_a_confirmed_edit_survives_compactions_that_its_members_missed(
         cluster(tmp_path, limits=frequent_checks()) as here,
         here.client(0, None, 0, 1) as ann,
     ):
-        mine = ann.doc("notes")
-        typed(mine, "shared ")
-        await mine.safe()
+        notes = ann.doc("notes")
+        typed(notes, "shared ")
+        await notes.safe()
         async with here.client(1, None, 2, 3) as bob:
             await shows(bob.doc("notes"), "shared")
             here.cut({0, 1}, {2}, {3})
             typed(bob.doc("notes"), "of bob ")
             await bob.doc("notes").safe()
+
         liar = here.documents()[2]
         liar.member.store.put(Document("notes", liar.member.rules, 1))
         liar.connected(0)
         here.documents()[0].connected(2)
         for number in range(EDITS):
-            typed(mine, f"{number} ")
-        await mine.safe()
+            typed(notes, f"{number} ")
+        await notes.safe()
         await ann.set_document_settings(DocumentSettings((), 1))
         await collected(here, (0, 1, 2))
-        assert "of bob" not in str(mine.view())
+        assert "of bob" not in str(notes.view())
+
         here.join()
-        await shows(mine, "of bob", timeout_s=30)
-        assert str(mine.view()).count("of bob") == 1
+        await shows(notes, "of bob", timeout_s=30)
+        assert str(notes.view()).count("of bob") == 1
 
 
 @pytest.mark.slow
@@ -219,28 +228,28 @@ async def test_with_default_settings_endless_editing_takes_no_more_memory_or_dis
         cluster(tmp_path / "replicas", limits=frequent_checks()) as here,
         here.client(0, tmp_path / "ann") as ann,
     ):
-        mine = ann.doc("notes")
+        notes = ann.doc("notes")
         member = here.documents()[0].member
         sizes = []
         for _ in range(8):
             async with here.client(1) as bob:
                 for _ in range(12):
-                    for doc in (mine, bob.doc("notes")):
+                    for doc in (notes, bob.doc("notes")):
                         with doc.edit() as edit:
                             edit.delete("body", 0, edit.length("body", "text"))
                             edit.insert("body", 0, "x" * 1000)
                             edit.increment("edits")
                 await bob.doc("notes").safe()
-            await mine.safe()
-            for store in (member.store, synchronizer_of(mine).store):
+            await notes.safe()
+            for store in (member.store, synchronizer_of(notes).store):
                 await until(
-                    lambda s=store: s.find("notes").operations_bytes < 150_000,
-                    what="it",
+                    lambda store=store: store.find("notes").operations_bytes < 150_000,
+                    what="old edits are deleted",
                     timeout_s=30,
                 )
             files = (member.writer.file.path, tmp_path / "ann/documents.db")
             sizes.append((member.quotas.used_bytes, *(path.stat().st_size for path in files)))
-        await until(lambda: mine.get("edits", "pn-counter") == 8 * 24, what="all edits, once")
+        await until(lambda: notes.get("edits", "pn-counter") == 8 * 24, what="all edits, once")
         for column in zip(*sizes, strict=True):
             assert max(column[4:]) < 1.5 * max(column[:4]), sizes
 
@@ -252,29 +261,34 @@ async def test_a_full_share_refuses_edits_until_content_is_removed(tmp_path: Pat
         here.client(0) as ann,
         here.client(1) as bob,
     ):
-        mine = ann.doc("notes")
-        other = bob.doc("notes")
-        with mine.edit() as edit:
+        notes = ann.doc("notes")
+        bobs_notes = bob.doc("notes")
+        with notes.edit() as edit:
             edit.set("large", "x" * 100_000)
-        await mine.safe()
-        for held in here.documents().values():
-            await until(lambda r=held: r.member.quotas.used_bytes > 100_000, what="it has the edit")
-            held.member.quotas.share_bytes = 180_000
+        await notes.safe()
+        for service in here.documents().values():
+            await until(
+                lambda service=service: service.member.quotas.used_bytes > 100_000,
+                what="it has the edit",
+            )
+            service.member.quotas.share_bytes = 180_000
         await collected(here)  # early, because the share is nearly full
-        with mine.edit() as edit:
+
+        with notes.edit() as edit:
             edit.set("title", "waits")
         with pytest.raises(errors.NotEnoughReplies, match="share of the quota is full"):
-            await mine.safe(timeout_ms=2500)
+            await notes.safe(timeout_ms=2500)
         metric = here.tasks.http.metric
         place = here.tasks.places[0]
         assert await metric(place, "dwcp_documents_share_bytes") == 180_000
         assert await metric(place, "dwcp_documents_size_bytes") > 180_000
-        await other.synced()
-        with other.edit() as edit:
+
+        await bobs_notes.synced()
+        with bobs_notes.edit() as edit:
             edit.remove("large")
-        await other.safe()
-        await mine.safe(timeout_ms=30_000)
-        await until(lambda: other.view() == {"title": "waits"}, what="the refused edit")
+        await bobs_notes.safe()
+        await notes.safe(timeout_ms=30_000)
+        await until(lambda: bobs_notes.view() == {"title": "waits"}, what="the refused edit")
 
 
 async def run_worker(here: Cluster, *via: int) -> None:
@@ -296,9 +310,11 @@ async def test_sessions_are_forgotten_only_after_their_confirmed_edits_have_arri
         cluster(tmp_path, limits=frequent_checks()) as here,
         here.client(0, None, 0, 1) as idle,
     ):
-        typed(mine := idle.doc("notes"), "before")
-        await mine.safe()
+        notes = idle.doc("notes")
+        typed(notes, "before")
+        await notes.safe()
         await collected_once(here)
+
         here.cut({0, 1}, {2}, {3})
         await run_worker(here, 2, 3)
         liar = here.documents()[2]
@@ -309,25 +325,30 @@ async def test_sessions_are_forgotten_only_after_their_confirmed_edits_have_arri
             await run_worker(here, 0, 1)
             await collected_once(here, 3)
         assert len(liar.member.store.find("notes").graph.coverage.sessions) == 6
+
         here.join()
-        await until(lambda: mine.get("runs", "pn-counter") == 6, what="the edit", timeout_s=30)
+        await until(lambda: notes.get("runs", "pn-counter") == 6, what="the edit", timeout_s=30)
 
         monkeypatch.setattr(synchronizer, "_unix_ms", lambda: 0)  # far below the floor
         runs = 6
-        while runs < 10 or len(mine.document.graph.coverage.sessions) > 3:
+        while runs < 10 or len(notes.document.graph.coverage.sessions) > 3:
             await run_worker(here)
             await collected_once(here)
             runs += 1
-        typed(mine, " after")
-        await mine.safe()
-        await until(lambda: mine.view() == {"body": "before after", "runs": runs}, what="all edits")
+        typed(notes, " after")
+        await notes.safe()
+        await until(
+            lambda: notes.view() == {"body": "before after", "runs": runs}, what="all edits"
+        )
 
 
 async def collected_once(here: Cluster, count: int = 4) -> None:
     """Wait until the first `count` members have an image with all their operations."""
     for store in (here.documents()[member].member.store for member in range(count)):
         await until(
-            lambda s=store: s.find("notes").image and not s.find("notes").operations_bytes,
+            lambda store=store: (
+                store.find("notes").image and not store.find("notes").operations_bytes
+            ),
             what="an image",
             timeout_s=30,
         )

@@ -55,7 +55,8 @@ async def test_creating_and_deleting_reaches_no_limit(
         assert not await ann.delete_document("a")
         assert (await ann.list_documents()).names == ()
         await until(
-            lambda: all(is_empty(one.member) for one in here.documents().values()), what="space"
+            lambda: all(is_empty(service.member) for service in here.documents().values()),
+            what="space",
         )
 
 
@@ -77,28 +78,32 @@ async def test_no_copy_brings_a_deleted_document_back(tmp_path: Path) -> None:
     folder = tmp_path / "offline"
     async with cluster(tmp_path / "members") as here, here.client(0) as ann, here.client(1) as bob:
         await write(ann, "notes", "old")
-        await shows(held := bob.doc("notes"), "old")
-        old = list(held.document.operations())
+        open_copy = bob.doc("notes")
+        await shows(open_copy, "old")
+        old = list(open_copy.document.operations())
         async with here.client(1, folder, 3) as laptop:
             await shows(laptop.doc("notes"), "old")
-            await here.tasks.stop(down := here.tasks.places[3])
+            down = here.tasks.places[3]
+            await here.tasks.stop(down)
             typed(laptop.doc("notes"), " offline")
+
         await ann.delete_document("notes")
         with pytest.raises(DocumentDeleted, match="open it again"):
-            await shows(held, "never")
+            await shows(open_copy, "never")
         with pytest.raises(DocumentDeleted):
-            typed(held, "more")
+            typed(open_copy, "more")
         await write(bob, "notes", "new")
 
         here.tasks.start(down, token=False)
         await here.tasks.http.all_ready(here.tasks.places)
-        for one in here.documents().values():
+        for service in here.documents().values():
             await until(
-                lambda m=one.member: m.store.find("notes").view() == {"body": "new"},
+                lambda member=service.member: member.store.find("notes").view() == {"body": "new"},
                 what="new",
                 timeout_s=30,
             )
-            assert await one.submit("notes", old) == []
+            assert await service.submit("notes", old) == []
+
         await here.restart()
         async with here.client(1, folder) as laptop:
             with pytest.raises(DocumentDeleted):
@@ -126,7 +131,8 @@ async def test_drafts_of_a_new_document_merge_when_the_quorum_returns(tmp_path: 
         for place in here.tasks.places[2:]:
             await here.tasks.stop(place)
         async with here.client(0) as ann, here.client(1) as bob:
-            for doc in (docs := [ann.doc("new"), bob.doc("new")]):
+            docs = [ann.doc("new"), bob.doc("new")]
+            for doc in docs:
                 with doc.edit() as edit:
                     edit.increment("count")
             await until(
@@ -149,23 +155,25 @@ async def test_a_chain_of_backups_restores_no_deleted_document(tmp_path: Path) -
         for name in ("gone", "reused"):
             await write(ann, name, "old")
         await asyncio.to_thread(rows, *create)
+
         for name in ("gone", "reused"):
             await write(ann, name, " in the log")
             await ann.delete_document(name)
         await write(ann, "reused", "new")
+
         # These members still send the deleted documents, as if they had answered just before.
         for name in ("late", "late and reused"):
             await write(ann, name, "old")
-        for one in old.documents().values():
-            one.member.follow = lambda *_: None
+        for service in old.documents().values():
+            service.member.follow = lambda *_: None
         for name in ("late", "late and reused"):
             await ann.delete_document(name)
         await driver_of(ann).execute((DocumentCreateRequest("late and reused"),), None)
         (row,) = await asyncio.to_thread(rows, *create)
         assert not row.get("warning")
-    origin = (
-        Sources(TrustedHistory(None), print).assemble([row["file"]], tmp_path / "backup").origin
-    )
+
+    sources = Sources(TrustedHistory(None), print)
+    origin = sources.assemble([row["file"]], tmp_path / "backup").origin
     new = from_backup(tmp_path / "new", tmp_path / "backup", origin)
     new.client = old.keys[0]
     new.operator.clients = old.keys

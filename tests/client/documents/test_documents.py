@@ -38,36 +38,36 @@ async def test_with_too_few_members_an_edit_stays_local_and_says_so(tmp_path: Pa
     """The only member that accepts the edit cannot forward it."""
     async with cluster(tmp_path) as here, here.client(0, None, 2) as ann:
         here.cut({2}, {0, 1, 3})
-        mine = ann.doc("notes")
-        typed(mine, "Hello")
+        notes = ann.doc("notes")
+        typed(notes, "Hello")
         await until(lambda: "notes" in here.documents()[2].member.store, what="the member has it")
         with pytest.raises(errors.NotEnoughReplies, match="1 of 1 members connected"):
-            await mine.safe(timeout_ms=600)
-        assert mine.status == "local"
+            await notes.safe(timeout_ms=600)
+        assert notes.status == "local"
         here.join()
-        await mine.safe()
+        await notes.safe()
 
 
 @pytest.mark.slow
 async def test_what_arrives_during_an_edit_is_applied_after_it(tmp_path: Path) -> None:
     """A SyncClient's loop runs during an edit, as it does here."""
     async with cluster(tmp_path) as here, here.client(0, None) as ann, here.client(1, None) as bob:
-        mine = ann.doc("notes")
-        theirs = bob.doc("notes")
+        notes = ann.doc("notes")
+        bobs_notes = bob.doc("notes")
         for count in (1, 2):  # a new document, and one that exists
-            await mine.synced()
-            with mine.edit() as edit:
+            await notes.synced()
+            with notes.edit() as edit:
                 edit.increment("ann")
-                typed(theirs, f"bob {count}")
-                await theirs.safe()
+                typed(bobs_notes, f"bob {count}")
+                await bobs_notes.safe()
                 await until(
-                    lambda: synchronizer_of(mine).edits._ended._waiters,
+                    lambda: synchronizer_of(notes).edits._ended._waiters,
                     what="something has arrived",
                 )
-                assert f"bob {count}" not in str(mine.view())
-            await asyncio.gather(shows(mine, f"bob {count}"), mine.safe())
-            await theirs.synced()
-            assert theirs.view()["ann"] == count
+                assert f"bob {count}" not in str(notes.view())
+            await asyncio.gather(shows(notes, f"bob {count}"), notes.safe())
+            await bobs_notes.synced()
+            assert bobs_notes.view()["ann"] == count
 
 
 async def test_edits_on_both_sides_of_a_partition_merge_when_it_heals(tmp_path: Path) -> None:
@@ -84,10 +84,11 @@ async def test_edits_on_both_sides_of_a_partition_merge_when_it_heals(tmp_path: 
         typed(right, "right ")
         await asyncio.gather(left.safe(), right.safe())
         assert left.view() != right.view()
+
         here.join()
-        began = time.monotonic()
+        began_s = time.monotonic()
         await asyncio.gather(shows(left, "right"), shows(right, "left"))
-        print(f"level {time.monotonic() - began:.3f} s after the cut healed")
+        print(f"level {time.monotonic() - began_s:.3f} s after the cut healed")
         assert left.view() == right.view()
 
 
@@ -99,8 +100,10 @@ async def test_a_new_client_waits_for_a_member_that_has_the_safe_edit(
     async with cluster(tmp_path) as here:
         here.cut({0, 1}, {2, 3})
         async with here.client(0, None, 0, 1) as ann:
-            typed(mine := ann.doc("notes"), "confirmed")
-        assert mine.status == "safe", "closing waits for it"
+            notes = ann.doc("notes")
+            typed(notes, "confirmed")
+        assert notes.status == "safe", "closing waits for it"
+
         for place in here.tasks.places[:2]:
             await here.tasks.stop(place)
         async with here.client(0) as worker:
@@ -111,6 +114,7 @@ async def test_a_new_client_waits_for_a_member_that_has_the_safe_edit(
             )
             with pytest.raises(errors.TimedOut, match="3 members show the same version"):
                 await doc.synced(timeout_ms=1)
+
             here.tasks.start(here.tasks.places[0], token=False)
             await doc.synced()
             assert doc.view() == {"body": "confirmed"}
@@ -124,18 +128,20 @@ async def test_offline_edits_are_saved_and_sent_when_the_members_return(tmp_path
     async with cluster(tmp_path / "replicas") as here:
         async with here.client(0, folder) as ann:
             await ann.doc("notes").synced()
+
         for place in here.tasks.places:
             await here.tasks.stop(place)
         async with here.client(0, folder) as ann:
             typed(ann.doc("notes"), "written alone")
             assert ann.doc("notes").status == "local"
+
         for place in here.tasks.places:
             here.tasks.start(place, token=False)
         await here.tasks.http.all_ready(here.tasks.places)
         async with here.client(0, folder) as ann, here.client(1) as bob:
-            mine = ann.doc("notes")
-            assert mine.status == "local"
-            await mine.safe()
+            notes = ann.doc("notes")
+            assert notes.status == "local"
+            await notes.safe()
             await shows(bob.doc("notes"), "written alone")
 
 
@@ -143,10 +149,10 @@ async def test_offline_edits_are_saved_and_sent_when_the_members_return(tmp_path
 async def test_safe_edits_survive_a_restart_of_all_members(tmp_path: Path) -> None:
     async with cluster(tmp_path) as here:
         async with here.client(0) as ann:
-            mine = ann.doc("notes")
+            notes = ann.doc("notes")
             for number in range(50):
-                typed(mine, f"{number} ")
-            await mine.safe()
+                typed(notes, f"{number} ")
+            await notes.safe()
         await here.restart()
         async with here.client(1) as bob:
             await shows(bob.doc("notes"), "49 ")
@@ -158,13 +164,17 @@ async def test_a_stream_of_events_ends_when_its_client_may_no_longer_read(tmp_pa
         place = here.tasks.places[1]
         bob = here.keys[1]
         expires = int(time.time() * 1000) + 60_000
-        say = {"Authorization": sign_read_token(here.genesis.hash(), "n", expires, bob).header()}
+        headers = {
+            "Authorization": sign_read_token(here.genesis.hash(), "n", expires, bob).header()
+        }
         url = f"{place.url}/dwcp/v1/docs/events/n"
-        async with here.tasks.http.session.get(url, headers=say) as events:
+        async with here.tasks.http.session.get(url, headers=headers) as events:
             assert events.status == 200
             await here.tasks.set_client("client-1", rights=NO_RIGHTS)
             member = here.documents()[1]
-            await until(lambda: not member.allows(bob.public_key, "n", write=False), what="it")
+            await until(
+                lambda: not member.allows(bob.public_key, "n", write=False), what="the right ends"
+            )
             typed(ann.doc("n"), "secret")
             async with asyncio.timeout(20):
                 async for line in events.content:
@@ -175,23 +185,22 @@ async def test_a_stream_of_events_ends_when_its_client_may_no_longer_read(tmp_pa
 async def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> None:
     """Gossip between members is cut, and all of them still get the edit from the log."""
     async with cluster(tmp_path, "raft") as here, here.client(0) as ann:
-        mine = ann.doc("notes")
-        await mine.synced()
+        notes = ann.doc("notes")
+        await notes.synced()
         here.cut({0}, {1}, {2}, {3})
-        typed(mine, "by the log")
-        await mine.safe()
-        for held in here.documents().values():
+        typed(notes, "by the log")
+        await notes.safe()
+        for service in here.documents().values():
             await until(
-                lambda r=held: r.member.store.find("notes").heads == mine.heads,
+                lambda service=service: service.member.store.find("notes").heads == notes.heads,
                 what="from the log",
             )
-        documents = synchronizer_of(mine)
+
+        documents = synchronizer_of(notes)
         assert documents is not None
         await until(lambda: not is_sending_to_log(documents), what="the log answers", timeout_s=15)
-        assert (
-            documents.sender.log_route.confirmed_count,
-            documents.sender.log_route.missed_count,
-        ) == (1, 0)
+        assert documents.sender.log_route.confirmed_count == 1
+        assert documents.sender.log_route.missed_count == 0
         place = here.tasks.places[0]
         mode = 'dwcp_sync_mode{mode="Datacenter"}'
         assert await here.tasks.http.metric(place, mode) == 1
@@ -219,26 +228,25 @@ async def test_edits_are_gossiped_while_the_log_has_no_quorum(tmp_path: Path) ->
     """Two of four members are left. The log has no quorum, but f+1 members hold the edit."""
     async with cluster(tmp_path, "raft") as here, here.client(0) as ann:
         await here.create("notes")
-        mine = ann.doc("notes")
-        await mine.synced()
+        notes = ann.doc("notes")
+        await notes.synced()
         for place in here.tasks.places[2:]:
             await here.tasks.stop(place)
-        typed(mine, "by gossip")
-        assert mine.status == "local"
-        await mine.safe()
-        documents = synchronizer_of(mine)
+        typed(notes, "by gossip")
+        assert notes.status == "local"
+        await notes.safe()
+        documents = synchronizer_of(notes)
         assert documents is not None
         await until(lambda: not is_sending_to_log(documents), what="the log misses its deadline")
-        assert (
-            documents.sender.log_route.confirmed_count,
-            documents.sender.log_route.missed_count,
-        ) == (0, 1)
+        assert documents.sender.log_route.confirmed_count == 0
+        assert documents.sender.log_route.missed_count == 1
         assert documents.sender.log_route.missed_in_a_row == 1
+
         for _ in range(4):  # more misses make the client avoid the log for longer
             documents.sender.log_route.missed(now_ms())
-        typed(mine, ", at once")
+        typed(notes, ", at once")
         assert not is_sending_to_log(documents), "the log is left alone"
-        await mine.safe()
+        await notes.safe()
 
 
 @pytest.mark.usefixtures("long_log_deadline")
@@ -250,21 +258,24 @@ async def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_p
         here.client(0) as ann,
         here.client(1) as bob,
     ):
-        mine = ann.doc("notes")
-        other = bob.doc("notes")
-        await asyncio.gather(mine.synced(), other.synced())
-        for doc, value in ((mine, "ann"), (other, "bob")):
+        notes = ann.doc("notes")
+        bobs_notes = bob.doc("notes")
+        await asyncio.gather(notes.synced(), bobs_notes.synced())
+        for doc, value in ((notes, "ann"), (bobs_notes, "bob")):
             with doc.edit() as edit:
                 edit.set("title", value)
-        await asyncio.gather(mine.safe(), other.safe())
-        await until(lambda: mine.heads == other.heads, what="equal")
-        documents = synchronizer_of(mine)
+        await asyncio.gather(notes.safe(), bobs_notes.safe())
+        await until(lambda: notes.heads == bobs_notes.heads, what="equal")
+        documents = synchronizer_of(notes)
         assert documents is not None
         await until(lambda: not is_sending_to_log(documents), what="the log answers", timeout_s=15)
         assert documents.sender.log_route.confirmed_count == 1
+
         member = here.documents()[0]
         place = here.tasks.places[0]
-        await until(lambda: member.member.store.find("notes").heads == mine.heads, what="level")
+        await until(
+            lambda: member.member.store.find("notes").heads == notes.heads, what="both edits"
+        )
         before = time.time()
         metric = here.tasks.http.metric
         shown = await member.view(ann.public_key, "notes")
@@ -296,57 +307,67 @@ async def test_a_protocol_switch_during_editing_loses_no_edit(
         here.client(0) as ann,
         here.client(1) as bob,
     ):
-        mine = ann.doc("notes")
-        other = bob.doc("notes")
-        await asyncio.gather(mine.synced(), other.synced())
+        notes = ann.doc("notes")
+        bobs_notes = bob.doc("notes")
+        await asyncio.gather(notes.synced(), bobs_notes.synced())
         genesis = here.genesis
-        then = "pbft" if first == "raft" else "raft"
-        unsigned = AdminOrder(0, then, genesis.members, bytes(64), expires_ms=NEVER_MS)  # type: ignore[arg-type]
+        second = "pbft" if first == "raft" else "raft"
+        unsigned = AdminOrder(0, second, genesis.members, bytes(64), expires_ms=NEVER_MS)  # type: ignore[arg-type]
         signed = here.tasks.operator.admin.sign(unsigned.signing_bytes(scope_of(genesis, genesis)))
         order = msgspec.structs.replace(unsigned, sig=signed)
+
         for number in range(60):
-            typed(mine, f"a{number} ")
-            typed(other, f"b{number} ")
+            typed(notes, f"a{number} ")
+            typed(bobs_notes, f"b{number} ")
             if number == 20:
                 await here.tasks.operator.post(here.tasks.places, msgspec.msgpack.encode(order))
             await asyncio.sleep(0.02)  # simulate typing speed
-        await asyncio.gather(mine.safe(), other.safe())
+        await asyncio.gather(notes.safe(), bobs_notes.safe())
 
         async def switched() -> bool:
             status = await here.tasks.http.status(here.tasks.places[0])
-            return (status["epoch"], status["protocol"]) == (1, then)
+            return (status["epoch"], status["protocol"]) == (1, second)
 
-        await until(switched, what=f"epoch 1 runs {then}")
-        await until(lambda: mine.heads == other.heads, what="both equal")
-        assert len(mine.document.graph) == 120
+        await until(switched, what=f"epoch 1 runs {second}")
+        await until(lambda: notes.heads == bobs_notes.heads, what="both equal")
+        assert len(notes.document.graph) == 120
         expected = sum(len(f"a{n} ") + len(f"b{n} ") for n in range(60))
-        assert len(str(mine.get("body", "text"))) == expected
+        assert len(str(notes.get("body", "text"))) == expected
 
 
 @pytest.mark.thorough
 async def test_an_author_over_its_quota_waits_until_there_is_room(tmp_path: Path) -> None:
     """Members refuse its edits, both directly and from the log. Other authors can continue."""
     async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
-        mine = ann.doc("notes")
-        other = bob.doc("notes")
+        notes = ann.doc("notes")
+        bobs_notes = bob.doc("notes")
         await ann.set_document_settings(DocumentSettings((), author_bytes=3000))
-        typed(mine, "x" * 2000)
-        await mine.safe()
-        for held in here.documents().values():  # one that lags would accept the next edit
-            await until(lambda r=held: r._keys().strategies.version, what="it knows the quota")
-            await until(lambda r=held: r.member.quotas.used(ann.public_key), what="it has the edit")
-        typed(mine, "z" * 2000)
+        typed(notes, "x" * 2000)
+        await notes.safe()
+        for service in here.documents().values():  # one that lags would accept the next edit
+            await until(
+                lambda service=service: service._keys().strategies.version,
+                what="it knows the quota",
+            )
+            await until(
+                lambda service=service: service.member.quotas.used(ann.public_key),
+                what="it has the edit",
+            )
+
+        typed(notes, "z" * 2000)
         await until(
-            lambda: "quota" in synchronizer_of(mine).describe_connections(),
+            lambda: "quota" in synchronizer_of(notes).describe_connections(),
             what="a member refuses it",
         )
         with pytest.raises(errors.NotEnoughReplies, match="quota"):
-            await mine.safe(timeout_ms=1500)
-        assert mine.status == "local"
-        await shows(other, "x")
-        typed(other, "bob")
-        await other.safe()
-        assert "z" not in str(other.view())
+            await notes.safe(timeout_ms=1500)
+        assert notes.status == "local"
+
+        await shows(bobs_notes, "x")
+        typed(bobs_notes, "bob")
+        await bobs_notes.safe()
+        assert "z" not in str(bobs_notes.view())
+
         await ann.set_document_settings(DocumentSettings((), author_bytes=5000))
-        await mine.safe()
-        await shows(other, "z")
+        await notes.safe()
+        await shows(bobs_notes, "z")

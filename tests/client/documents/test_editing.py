@@ -30,23 +30,24 @@ async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluste
 @pytest.mark.thorough
 async def test_two_clients_edit_one_text_and_their_edits_become_safe(here: Cluster) -> None:
     async with here.client(0) as ann, here.client(1) as bob:
-        mine = ann.doc("notes")
-        other = bob.doc("notes")
-        await mine.synced()
-        typed(mine, "Hello ")
-        assert mine.status == "local"
-        await mine.safe()
-        assert mine.status == "safe"
-        await shows(other, "Hello ")
-        typed(other, "world")
-        await shows(mine, "Hello world")
-        await other.safe()
-        assert mine.view() == other.view() == {"body": "Hello world"}
+        anns_copy = ann.doc("notes")
+        bobs_copy = bob.doc("notes")
+        await anns_copy.synced()
+        typed(anns_copy, "Hello ")
+        assert anns_copy.status == "local"
+        await anns_copy.safe()
+        assert anns_copy.status == "safe"
+        await shows(bobs_copy, "Hello ")
+        typed(bobs_copy, "world")
+        await shows(anns_copy, "Hello world")
+        await bobs_copy.safe()
+        assert anns_copy.view() == bobs_copy.view() == {"body": "Hello world"}
 
 
 async def test_a_doc_that_is_opened_again_reports_a_dropped_edit(here: Cluster) -> None:
     async with here.client(0) as ann:
-        typed(first := ann.doc("dropped"), "late")
+        first = ann.doc("dropped")
+        typed(first, "late")
         first._outbox.compacted(Coverage(floors={author_of(ann.public_key): STAMP_MAX}))
         for doc in (ann.doc("dropped"), first):
             with pytest.raises(errors.Indeterminate, match="may be lost"):
@@ -87,14 +88,16 @@ async def test_a_later_run_wins_even_if_it_has_not_synced(here: Cluster) -> None
 async def test_receipts_come_from_all_members_though_one_took_the_edit(here: Cluster) -> None:
     """Members forward edits. A client that reaches f+1 members gets its receipts."""
     async with here.client(0, None, 0, 1) as ann:
-        mine = ann.doc("forwarded")
-        typed(mine, "Hello")
-        await mine.safe()
-        for held in here.documents().values():
-            await until(lambda r=held: "forwarded" in r.member.store, what="gossip")
+        anns_copy = ann.doc("forwarded")
+        typed(anns_copy, "Hello")
+        await anns_copy.safe()
+        for service in here.documents().values():
+            await until(lambda service=service: "forwarded" in service.member.store, what="gossip")
             await until(
-                lambda r=held: r.member.store.document("forwarded").heads == mine.heads,
-                what="level",
+                lambda service=service: (
+                    service.member.store.document("forwarded").heads == anns_copy.heads
+                ),
+                what="the member has all edits",
             )
 
 
@@ -103,11 +106,15 @@ async def test_a_client_that_reaches_one_member_gets_the_other_receipts_through_
     here: Cluster,
 ) -> None:
     async with here.client(0, None, 2) as ann:
-        mine = ann.doc("far")
+        anns_copy = ann.doc("far")
         for number in range(20):
-            typed(mine, f"{number} ")
-        await mine.safe()
-        holders = [r for r in here.documents().values() if r.member.store.find("far").heads]
+            typed(anns_copy, f"{number} ")
+        await anns_copy.safe()
+        holders = [
+            service
+            for service in here.documents().values()
+            if service.member.store.find("far").heads
+        ]
         assert len(holders) > 1, "f is 1"
 
 
@@ -117,29 +124,34 @@ async def test_a_valid_token_reads_a_document_as_json_and_as_events(here: Cluste
         url = here.tasks.places[1].url
         expires = int(time.time() * 1000) + 60_000
         token = sign_read_token(here.genesis.hash(), "served", expires, here.keys[1])
-        say = {"Authorization": token.header()}
-        code, _, _ = await http.call("GET", f"{url}/dwcp/v1/docs/view/served", **say)
+        headers = {"Authorization": token.header()}
+        code, _, _ = await http.call("GET", f"{url}/dwcp/v1/docs/view/served", **headers)
         assert code == 404
-        events = await http.session.get(f"{url}/dwcp/v1/docs/events/served", headers=say)
+
+        events = await http.session.get(f"{url}/dwcp/v1/docs/events/served", headers=headers)
         assert events.status == 200
         typed(ann.doc("served"), "Hello")
         line = b""
         async with asyncio.timeout(10):
             while not line.startswith(b"data: "):
                 line = await events.content.readline()
-        assert json.loads(line[6:])["view"] == {"body": "Hello"}
-        code, body, _ = await http.call("GET", f"{url}/dwcp/v1/docs/view/served", **say)
-        assert (code, json.loads(body)["view"]) == (200, {"body": "Hello"})
+        assert json.loads(line.removeprefix(b"data: "))["view"] == {"body": "Hello"}
+        code, body, _ = await http.call("GET", f"{url}/dwcp/v1/docs/view/served", **headers)
+        assert code == 200
+        assert json.loads(body)["view"] == {"body": "Hello"}
+
         for path, header, expected in (
             ("view/served", {}, 401),
-            ("view/others", say, 401),
+            ("view/others", headers, 401),
             ("view/served", {"Authorization": "DWCP x"}, 401),
-            ("conflicts", say, 401),
+            ("conflicts", headers, 401),
         ):
             code, _, _ = await http.call("GET", f"{url}/dwcp/v1/docs/{path}", **header)
             assert code == expected, path
+
         late = sign_read_token(here.genesis.hash(), "served", expires - 120_000, here.keys[1])
-        say = {"Authorization": late.header()}
-        code, body, _ = await http.call("GET", f"{url}/dwcp/v1/docs/view/served", **say)
-        assert (code, json.loads(body)["error"]) == (401, "token-expired")
+        headers = {"Authorization": late.header()}
+        code, body, _ = await http.call("GET", f"{url}/dwcp/v1/docs/view/served", **headers)
+        assert code == 401
+        assert json.loads(body)["error"] == "token-expired"
         events.close()

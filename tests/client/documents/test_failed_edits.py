@@ -33,8 +33,11 @@ async def test_an_edit_that_finds_the_disk_full_can_be_repeated(
     loopback: Loopback, tmp_path: Path
 ) -> None:
     members = loopback.members
-    async with dwcp.Client.connect(members.genesis, members.client, documents_dir=tmp_path) as one:
-        sell(doc := one.doc("stock"))
+    async with dwcp.Client.connect(
+        members.genesis, members.client, documents_dir=tmp_path
+    ) as client:
+        doc = client.doc("stock")
+        sell(doc)
         database_of(synchronizer_of(doc)._file).execute("PRAGMA max_page_count=1")
         with pytest.raises(dwcp.NotExecuted):
             sell(doc)
@@ -51,4 +54,5 @@ async def test_an_edit_of_a_document_that_is_deleted_meanwhile_fails(client: dwc
     await client.delete_document("stock")
     with pytest.raises(dwcp.DocumentDeleted):
         block.__exit__(None, None, None)
-    assert (client.doc("stock").view(), client.doc("stock").status) == ({}, "safe")
+    assert client.doc("stock").view() == {}
+    assert client.doc("stock").status == "safe"

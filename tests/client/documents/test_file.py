@@ -57,7 +57,7 @@ def test_appended_operations_are_loaded_after_reopening(tmp_path: Path) -> None:
     file.close()
     file = DocumentFile(tmp_path / "documents.db")
     loaded = file.load(rules())
-    assert {d.name: d.view() for d in loaded.store} == {
+    assert {stored.name: stored.view() for stored in loaded.store} == {
         "notes": notes.view(),
         "list": list_.view(),
     }

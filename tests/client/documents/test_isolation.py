@@ -63,9 +63,9 @@ async def test_writes_continue_while_every_member_hangs_in_a_merge(
     limits = NodeLimits(doc_queue_bytes=100_000)
 
     async with cluster(tmp_path, protocol, limits=limits) as here, here.client(0) as ann:
-        mine = ann.doc("notes")
-        await mine.synced()
-        with mine.edit() as edit:
+        anns_notes = ann.doc("notes")
+        await anns_notes.synced()
+        with anns_notes.edit() as edit:
             edit.increment("visits")
         await trap.catches(4)
         for number in range(5):
@@ -73,10 +73,10 @@ async def test_writes_continue_while_every_member_hangs_in_a_merge(
                 DocumentRequest("notes", (bytes(60_000),)), DocumentResponse, 10_000
             )
             await ann.put("key", str(number))
-        assert mine.status == "local"
+        assert anns_notes.status == "local"
         assert all(held.queue.bytes < 200_000 for held in here.documents().values())
         trap.released.set()
-        await mine.safe()
+        await anns_notes.safe()
 
 
 @pytest.mark.slow
@@ -90,15 +90,19 @@ async def test_members_vote_while_they_load_their_documents(tmp_path: Path, trap
             await trap.catches(4)
             await ann.doc("notes").safe()
         for held in here.documents().values():
-            await until(lambda r=held: r.member.store and not r.member.writer.pending, what="saved")
+            await until(
+                lambda service=held: service.member.store and not service.member.writer.pending,
+                what="saved",
+            )
+
         trap.released.clear()
         await here.restart()
         await trap.catches(4)
         async with here.client(1) as bob:
-            other = bob.doc("notes")
+            bobs_notes = bob.doc("notes")
             await bob.put("key", "value")
             trap.released.set()
-            await shows(other, "stored")
+            await shows(bobs_notes, "stored")
 
 
 @pytest.mark.slow
@@ -109,27 +113,31 @@ async def test_a_merge_that_fails_is_counted_and_harms_no_other_edit(
     async with cluster(tmp_path) as here:
         trap.released.set()
         async with here.client(0) as ann:
-            mine = ann.doc("notes")
-            typed(mine, "before ")
-            with mine.edit() as edit:
+            anns_notes = ann.doc("notes")
+            typed(anns_notes, "before ")
+            with anns_notes.edit() as edit:
                 edit.insert("body", 0, "half ")
                 edit.increment("visits")
-            await mine.safe()
+            await anns_notes.safe()
             for held in here.documents().values():
                 await until(
-                    lambda r=held.member: (
-                        r.store.find("notes").heads == mine.heads and not r.writer.pending
+                    lambda member=held.member: (
+                        member.store.find("notes").heads == anns_notes.heads
+                        and not member.writer.pending
                     ),
                     what="saved",
                 )
+
         trap.error = OverflowError("planted")
         await here.restart()
         async with here.client(1) as bob:
-            other = bob.doc("notes")
-            await other.synced()
-            typed(other, "after")
-            await other.safe()
-            assert other.view() == {"body": "before after"}
+            bobs_notes = bob.doc("notes")
+            await bobs_notes.synced()
+            typed(bobs_notes, "after")
+            await bobs_notes.safe()
+            assert bobs_notes.view() == {"body": "before after"}
         for place in here.tasks.places:
-            await until(lambda p=place: here.tasks.http.metric(p, FAILURES), what="it is counted")
+            await until(
+                lambda place=place: here.tasks.http.metric(place, FAILURES), what="it is counted"
+            )
     assert "document-operation-failed" in caplog.messages

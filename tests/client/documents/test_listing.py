@@ -21,9 +21,15 @@ async def test_members_list_what_the_client_may_read(tmp_path: Path) -> None:
             typed(ann.doc(name), "text")
         await ann.doc("only opened").synced()
         await here.tasks.set_client("client-1", rights=ClientRights(read=("documents/a/",)))
-        for one in members.values():
-            await until(lambda m=one: all(n in m.member.store for n in names), what="documents")
-            await until(lambda m=one: not m.allows(bob.public_key, "b", write=False), what="rights")
+        for service in members.values():
+            await until(
+                lambda service=service: all(name in service.member.store for name in names),
+                what="documents",
+            )
+            await until(
+                lambda service=service: not service.allows(bob.public_key, "b", write=False),
+                what="rights",
+            )
 
         with pytest.raises(errors.Refused, match="may not read the document 'b'"):
             await bob.doc("b").synced()
@@ -43,7 +49,10 @@ async def test_members_list_what_the_client_may_read(tmp_path: Path) -> None:
             await ann.list_documents(limit=0)
 
         await here.tasks.set_client("client-1", rights=ClientRights(read=("documents/",)))
-        for one in members.values():
-            await until(lambda m=one: m.allows(bob.public_key, "b", write=False), what="rights")
+        for service in members.values():
+            await until(
+                lambda service=service: service.allows(bob.public_key, "b", write=False),
+                what="rights",
+            )
         await bob.doc("b").synced()
         assert bob.doc("b").heads

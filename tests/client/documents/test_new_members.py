@@ -22,7 +22,8 @@ async def test_removed_members_hand_their_edits_over_and_get_no_new_ones(tmp_pat
         staying = [tasks.running[place.name] for place in tasks.places[2:]]
         raw = await tasks.open_session()
         await here.create("notes")
-        places, new = zip(*[await tasks.invite(raw.records) for _ in leaving], strict=True)
+        invited = [await tasks.invite(raw.records) for _ in leaving]
+        places, new = zip(*invited, strict=True)
         members = (*new, *here.genesis.members[2:])
         order = tasks.operator.order(raw.records, members, is_learning=True)
         await tasks.operator.post(tasks.places, order)
@@ -36,7 +37,8 @@ async def test_removed_members_hand_their_edits_over_and_get_no_new_ones(tmp_pat
             await client.doc("notes").safe()
         await swap(tasks, raw, tasks.places, members)
         await until(
-            lambda: all(one.running.standing.settled for one in staying), what="a ready quorum"
+            lambda: all(replica.running.standing.settled for replica in staying),
+            what="a ready quorum",
         )
 
         records = tuple(raw.records.certified)
@@ -46,10 +48,16 @@ async def test_removed_members_hand_their_edits_over_and_get_no_new_ones(tmp_pat
             assert notes.view() == {}
             typed(notes, "secret")
             await notes.safe()
-            assert not any(one.status().settled for one in staying), "the operator has to wait"
+            assert not any(replica.status().settled for replica in staying), (
+                "the operator has to wait"
+            )
             for documents in old[:2]:
                 documents.member.gossip.exchanges.may_read = lambda _: True
             await shows(notes, "confirmed")
-        await until(lambda: all(one.phase == "Removed" for one in leaving), what="they have left")
-        await until(lambda: all(one.status().settled for one in staying), what="it has settled")
-        assert [len(one.member.store.find("notes").graph) for one in old[:2]] == [1, 1]
+        await until(
+            lambda: all(replica.phase == "Removed" for replica in leaving), what="they have left"
+        )
+        await until(
+            lambda: all(replica.status().settled for replica in staying), what="it has settled"
+        )
+        assert [len(documents.member.store.find("notes").graph) for documents in old[:2]] == [1, 1]

@@ -64,8 +64,10 @@ class TestCel:
         }
 
     def test_results_are_json(self) -> None:
-        one = cel_resolver("one", "{'n': values.size(), 'first': values[0], 'f': 1.5, 'b': true}")
-        assert resolve(one, "x", "y") == {"n": 2, "first": "x", "f": 1.5, "b": True}
+        resolver = cel_resolver(
+            "one", "{'n': values.size(), 'first': values[0], 'f': 1.5, 'b': true}"
+        )
+        assert resolve(resolver, "x", "y") == {"n": 2, "first": "x", "f": 1.5, "b": True}
 
     @pytest.mark.slow
     def test_steps_are_bounded_and_the_same_everywhere(self) -> None:

@@ -28,7 +28,8 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
         (tmp_path / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(old.tasks.genesis))
         old.tasks.operator.admin.save(tmp_path / "admin.key")
         async with old.client(0, folder) as ann:
-            typed(notes := ann.doc("notes"), "kept")
+            notes = ann.doc("notes")
+            typed(notes, "kept")
             with notes.edit() as edit:
                 edit.set("removed", "in the backup")
             await notes.safe()
@@ -46,9 +47,8 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
             edit.remove("removed")
         typed(ann.doc("draft"), "new")
 
-    origin = (
-        Sources(TrustedHistory(None), print).assemble([row["file"]], tmp_path / "backup").origin
-    )
+    sources = Sources(TrustedHistory(None), print)
+    origin = sources.assemble([row["file"]], tmp_path / "backup").origin
     new = from_backup(tmp_path / "new", tmp_path / "backup", origin)
     new.client = old.keys[0]
     new.operator.clients = old.keys
@@ -66,12 +66,15 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
                 assert notes.view() == {"body": "kept offline", "count": 1}
                 heads = notes.heads
                 assert draft.view() == {"body": "new"}
-                await (newer := client.doc("newer")).synced()
+                newer = client.doc("newer")
+                await newer.synced()
                 assert newer.view() == {"offline": 1}
         # If members held that edit in two forms, a compaction would release the second one.
         for service in Cluster(new, new.genesis.record, old.keys).documents().values():
             stored = service.member.store.find("notes")
-            await until(lambda one=stored: one.heads == heads, what="the member has all edits")
+            await until(
+                lambda stored=stored: stored.heads == heads, what="the member has all edits"
+            )
             copy = Document.restore(stored.dump(), stored.rules)
             copy.collect([copy.graph.hashes[copy.graph.floor]])
             assert copy.view() == {"body": "kept offline", "count": 1}

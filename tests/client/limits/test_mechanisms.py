@@ -24,12 +24,15 @@ def test_an_owner_gets_its_burst_and_then_its_rate() -> None:
 def test_nothing_is_too_large_for_an_allowance_and_debt_is_limited() -> None:
     allowance = Allowance[str](per_s=10, burst=5, wait_ms_max=700)
     assert allowance.take("a", 1e9, 0)
-    assert (allowance.wait_ms("a", 0), allowance.wait_ms("a", 700)) == (700, 0)
+    assert allowance.wait_ms("a", 0) == 700
+    assert allowance.wait_ms("a", 700) == 0
 
 
 def test_active_owners_divide_a_shared_allowance() -> None:
     allowance = Allowance[str](per_s=100, burst=2, is_shared=True)
-    taken = Counter(o for now_ms in range(10_000) for o in "aaab" if allowance.take(o, 1, now_ms))
+    taken = Counter(
+        owner for now_ms in range(10_000) for owner in "aaab" if allowance.take(owner, 1, now_ms)
+    )
     assert 499 <= taken["b"] <= taken["a"] <= 503
 
 

@@ -140,10 +140,13 @@ def test_no_socket_stays_open(
         asyncio.Runner(loop_factory=new_loop) as runner,
     ):
         server.settimeout(30)
-        address, accepted = server.getsockname(), threads.submit(accept)
+        address = server.getsockname()
+        accepted = threads.submit(accept)
         try:
             runner.run(connect())
-            assert address not in [one.raddr for one in psutil.Process().net_connections("tcp4")]
+            assert address not in [
+                connection.raddr for connection in psutil.Process().net_connections("tcp4")
+            ]
         finally:
             accepted.result().close()
     assert not caplog.records
@@ -166,7 +169,8 @@ def test_a_reset_on_plain_uvloop_closes_no_file_of_the_application() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         with asyncio.Runner(loop_factory=Resetting) as runner:
             runner.run(connect())
-        reused = os.dup2(server.fileno(), used[0][1])
+        _, descriptor = used[0]
+        reused = os.dup2(server.fileno(), descriptor)
     used.clear()
     gc.collect()
     os.close(reused)  # fails if the collected socket has closed it

@@ -46,7 +46,7 @@ class Service:
 
 
 @dataclass
-class Seen:
+class Reported:
     """What one connection reported."""
 
     connection: Connection
@@ -55,16 +55,16 @@ class Seen:
     visits: int = 0
 
 
-def converse(
+def run_against(
     script: Script,
-    check: Callable[[Seen], Awaitable[None]],
+    check: Callable[[Reported], Awaitable[None]],
     new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop,
 ) -> None:
     """Run `script` for each connection to member 2, and run `check` concurrently."""
 
     async def run() -> None:
         async def serve(request: web.Request) -> web.StreamResponse:
-            seen.visits += 1
+            reported.visits += 1
             socket = web.WebSocketResponse(max_msg_size=2 * MAX_FRAME_BYTES)
             await socket.prepare(request)
             await script(socket)
@@ -81,13 +81,13 @@ def converse(
             url=f"https://127.0.0.1:{runner.addresses[0][1]}",
             certificate=CERTIFICATE,
             answer=lambda hello: client_hello(MEMBERS.genesis.hash(), MEMBERS.client, hello),
-            on_change=lambda _, up: seen.changes.append(up),
-            on_message=lambda _, message: seen.messages.append(message),
+            on_change=lambda _, up: reported.changes.append(up),
+            on_message=lambda _, message: reported.messages.append(message),
         )
-        seen = Seen(connection)
+        reported = Reported(connection)
         task = asyncio.create_task(connection.run(), name="connection")
         try:
-            await check(seen)
+            await check(reported)
         finally:
             task.cancel()
             with suppress(asyncio.CancelledError):
@@ -110,13 +110,13 @@ def test_messages_arrive_and_a_closed_connection_is_reopened() -> None:
         await greet(socket)
         await socket.send_bytes(msgspec.msgpack.encode(BUSY))
 
-    async def check(seen: Seen) -> None:
-        await until(lambda: len(seen.messages) == 3, what="three visits")
-        assert seen.messages == [BUSY] * 3
-        assert seen.changes[:4] == [True, False, True, False]
-        assert not seen.connection.faults
+    async def check(reported: Reported) -> None:
+        await until(lambda: len(reported.messages) == 3, what="three visits")
+        assert reported.messages == [BUSY] * 3
+        assert reported.changes[:4] == [True, False, True, False]
+        assert not reported.connection.faults
 
-    converse(script, check)
+    run_against(script, check)
 
 
 @pytest.mark.thorough
@@ -138,13 +138,13 @@ def test_a_wrong_greeting_is_a_fault(frame: str | bytes, fault: str) -> None:
             await socket.send_bytes(frame)
         await socket.receive()
 
-    async def check(seen: Seen) -> None:
-        await until(lambda: seen.connection.faults, what="the fault is counted")
-        assert seen.connection.faults == {fault: 1}
-        assert fault in seen.connection.problem
-        assert not seen.changes
+    async def check(reported: Reported) -> None:
+        await until(lambda: reported.connection.faults, what="the fault is counted")
+        assert reported.connection.faults == {fault: 1}
+        assert fault in reported.connection.problem
+        assert not reported.changes
 
-    converse(script, check)
+    run_against(script, check)
 
 
 @pytest.mark.thorough
@@ -153,13 +153,13 @@ def test_a_member_that_still_has_its_old_key_is_tried_again_soon() -> None:
         await socket.send_bytes(msgspec.msgpack.encode(ServerHello(bytes(32), bytes(32))))
         await socket.receive()
 
-    async def check(seen: Seen) -> None:
-        faults = seen.connection.faults
+    async def check(reported: Reported) -> None:
+        faults = reported.connection.faults
         # After a lasting fault, each of the three waits would take at least half of the longest.
         limit_s = 1.5 * RECONNECT.longest_ms / 1000
         await until(lambda: faults["another-member"] >= 4, what="four tries", timeout_s=limit_s)
 
-    converse(script, check)
+    run_against(script, check)
 
 
 @pytest.mark.parametrize("frame", [b"", b"rubbish", msgspec.msgpack.encode(["put", 1])])
@@ -169,12 +169,12 @@ def test_an_undecodable_message_ends_the_connection(frame: bytes) -> None:
         await socket.send_bytes(frame)
         await socket.receive()
 
-    async def check(seen: Seen) -> None:
-        await until(lambda: seen.changes == [True, False], what="up, then down")
-        assert seen.connection.faults == {"undecodable": 1}
-        assert not seen.messages
+    async def check(reported: Reported) -> None:
+        await until(lambda: reported.changes == [True, False], what="up, then down")
+        assert reported.connection.faults == {"undecodable": 1}
+        assert not reported.messages
 
-    converse(script, check)
+    run_against(script, check)
 
 
 @pytest.mark.thorough
@@ -191,14 +191,14 @@ def test_frames_for_a_killed_replica_are_dropped(
         assert transport is not None
         transport.abort()
 
-    async def check(seen: Seen) -> None:
+    async def check(reported: Reported) -> None:
         async with asyncio.timeout(20):
-            while seen.changes != [True, False] * 3:
-                seen.connection.send(b"frame")
+            while reported.changes != [True, False] * 3:
+                reported.connection.send(b"frame")
                 await asyncio.sleep(0)
-        assert not seen.connection.faults
+        assert not reported.connection.faults
 
-    converse(script, check, new_loop)
+    run_against(script, check, new_loop)
 
 
 def test_frames_sent_while_disconnected_are_dropped() -> None:
@@ -209,15 +209,15 @@ def test_frames_sent_while_disconnected_are_dropped() -> None:
         while (message := await socket.receive()).type is aiohttp.WSMsgType.BINARY:
             frames.append(message.data)
 
-    async def check(seen: Seen) -> None:
-        seen.connection.send(b"old")
-        await until(lambda: seen.connection.up, what="connected")
-        seen.connection.send(b"new")
-        seen.connection.send(b"newer")
+    async def check(reported: Reported) -> None:
+        reported.connection.send(b"old")
+        await until(lambda: reported.connection.up, what="connected")
+        reported.connection.send(b"new")
+        reported.connection.send(b"newer")
         await until(lambda: len(frames) == 2, what="two frames arrive")
         assert frames == [b"new", b"newer"]
 
-    converse(script, check)
+    run_against(script, check)
 
 
 @pytest.mark.slow
@@ -231,15 +231,15 @@ def test_a_replica_that_reads_nothing_does_not_fill_the_memory() -> None:
         is_paused.set()
         await asyncio.sleep(60)
 
-    async def check(seen: Seen) -> None:
-        await until(lambda: seen.connection.up and is_paused.is_set(), what="connected")
+    async def check(reported: Reported) -> None:
+        await until(lambda: reported.connection.up and is_paused.is_set(), what="connected")
         frame = bytes(1024 * 1024)
         for _ in range(SEND_BUFFER_BYTES_MAX // len(frame) + 16):
-            seen.connection.send(frame)
+            reported.connection.send(frame)
             await asyncio.sleep(0)
-        assert seen.connection.faults["queue-full"] >= 1
+        assert reported.connection.faults["queue-full"] >= 1
 
-    converse(script, check)
+    run_against(script, check)
 
 
 def test_a_connection_ends_if_it_is_cancelled_at_the_moment_of_a_fault() -> None:
@@ -250,19 +250,19 @@ def test_a_connection_ends_if_it_is_cancelled_at_the_moment_of_a_fault() -> None
         await socket.send_bytes(msgspec.msgpack.encode(BUSY))
         await socket.receive()
 
-    async def check(seen: Seen) -> None:
-        (task,) = (t for t in asyncio.all_tasks() if t.get_name() == "connection")
+    async def check(reported: Reported) -> None:
+        (task,) = (task for task in asyncio.all_tasks() if task.get_name() == "connection")
 
         class Fault(list[ReplicaMessage]):
             def append(self, _: ReplicaMessage) -> None:
                 task.cancel()
                 raise ConnectionError("at the same moment")
 
-        seen.messages = Fault()
+        reported.messages = Fault()
         await asyncio.wait([task], timeout=20)
         assert task.cancelled()
 
-    converse(script, check)
+    run_against(script, check)
 
 
 async def test_a_bug_in_the_client_is_raised_and_not_blamed_on_the_replica() -> None:
@@ -301,9 +301,9 @@ def test_a_connection_is_closed_even_if_its_closing_is_cancelled() -> None:
         await greet(socket)
         await asyncio.Event().wait()  # it never answers the close frame
 
-    async def check(seen: Seen) -> None:
-        await until(lambda: seen.connection.up, what="a connection")
-        socket = seen.connection._socket
+    async def check(reported: Reported) -> None:
+        await until(lambda: reported.connection.up, what="a connection")
+        socket = reported.connection._socket
         assert socket is not None
         closing = asyncio.create_task(socket.close())
         await asyncio.sleep(0)
@@ -311,7 +311,7 @@ def test_a_connection_is_closed_even_if_its_closing_is_cancelled() -> None:
         await asyncio.wait([closing])
         assert socket._lost.is_set()
 
-    converse(script, check)
+    run_against(script, check)
 
 
 def test_a_flood_of_pings_is_a_fault() -> None:
@@ -321,10 +321,10 @@ def test_a_flood_of_pings_is_a_fault() -> None:
             await socket.ping()
         await socket.receive()
 
-    async def check(seen: Seen) -> None:
-        await until(lambda: seen.connection.faults["ping-flood"], what="the fault is counted")
+    async def check(reported: Reported) -> None:
+        await until(lambda: reported.connection.faults["ping-flood"], what="the fault is counted")
 
-    converse(script, check)
+    run_against(script, check)
 
 
 def test_a_flood_of_messages_lets_other_work_run_and_loses_none() -> None:
@@ -333,15 +333,15 @@ def test_a_flood_of_messages_lets_other_work_run_and_loses_none() -> None:
         for _ in range(5000):
             await socket.send_bytes(msgspec.msgpack.encode(BUSY))
 
-    async def check(seen: Seen) -> None:
+    async def check(reported: Reported) -> None:
         async with asyncio.timeout(30):
-            while False not in seen.changes:
-                before = len(seen.messages)
+            while False not in reported.changes:
+                before = len(reported.messages)
                 await asyncio.sleep(0)
-                assert len(seen.messages) - before < 1000
-        assert len(seen.messages) == 5000
+                assert len(reported.messages) - before < 1000
+        assert len(reported.messages) == 5000
 
-    converse(script, check)
+    run_against(script, check)
 
 
 def test_a_liar_gets_no_receipts_for_tiny_parts() -> None:
@@ -350,11 +350,13 @@ def test_a_liar_gets_no_receipts_for_tiny_parts() -> None:
         await socket.send_bytes(LAST_PART + msgspec.msgpack.encode(BUSY))
         await socket.receive()
 
-    async def check(seen: Seen) -> None:
-        await until(lambda: seen.connection.faults or seen.messages, what="the part has arrived")
-        assert seen.connection.faults == {"malformed-frame": 1}
+    async def check(reported: Reported) -> None:
+        await until(
+            lambda: reported.connection.faults or reported.messages, what="the part has arrived"
+        )
+        assert reported.connection.faults == {"malformed-frame": 1}
 
-    converse(script, check)
+    run_against(script, check)
 
 
 @pytest.mark.parametrize("url", ["http://[", "http://a:99999", "ftp://a", f"http://{'a' * 64}.b"])
@@ -377,11 +379,11 @@ def test_a_connection_lives_while_bytes_arrive(monkeypatch: pytest.MonkeyPatch) 
             await asyncio.sleep(0.005)
         await asyncio.Event().wait()
 
-    async def check(seen: Seen) -> None:
-        await until(lambda: False in seen.changes, what="the silence ends the connection")
-        assert seen.messages == [BUSY]
+    async def check(reported: Reported) -> None:
+        await until(lambda: False in reported.changes, what="the silence ends the connection")
+        assert reported.messages == [BUSY]
 
-    converse(script, check)
+    run_against(script, check)
 
 
 async def test_a_library_without_parser_errors_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -86,7 +86,11 @@ class Network:
 
     def waiting_sockets(self) -> int:
         sockets = psutil.Process().net_connections("tcp4")
-        states = [each.status for each in sockets if each.raddr == (BLACK_HOLE, self.port)]
+        states = [
+            connection.status
+            for connection in sockets
+            if connection.raddr == (BLACK_HOLE, self.port)
+        ]
         return states.count(psutil.CONN_SYN_SENT)
 
 

@@ -56,16 +56,16 @@ async def test_a_second_answer_ends_the_connection(status: int) -> None:
 
 
 async def test_connections_are_kept_but_not_cookies() -> None:
-    seen = set()
+    requests = set()
 
     async def answer(request: web.BaseRequest) -> web.Response:
-        seen.add((request.transport, request.headers.get("Cookie")))
+        requests.add((request.transport, request.headers.get("Cookie")))
         return web.Response(headers={"Set-Cookie": "a=b"})
 
     async with RawTestServer(answer) as server, open_session() as http:
         for _ in range(3):
             await http.get(f"http://localhost:{server.port}")
-    assert [cookie for _, cookie in seen] == [None]
+    assert [cookie for _, cookie in requests] == [None]
 
 
 async def test_aiohttp_alone_keeps_any_number_of_unasked_answers() -> None:

@@ -162,5 +162,6 @@ async def test_enough_answers_end_the_wait_for_a_member_that_hangs() -> None:
     async with sending([], timeout_s=3600) as hung, sending([head(1), b"x"]) as honest:
         honest.name = "honest"
         clients = [MemberClient(hung.http, "nowhere", ""), hung, honest]
-        answers, problems = await ask_all(clients, lambda one: one.fetch("/", bytes), bool)
-    assert (answers, [*problems]) == ({"honest": b"x"}, ["nowhere"])
+        answers, problems = await ask_all(clients, lambda member: member.fetch("/", bytes), bool)
+    assert answers == {"honest": b"x"}
+    assert [*problems] == ["nowhere"]

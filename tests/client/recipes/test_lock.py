@@ -173,7 +173,7 @@ async def test_an_outage_warns_the_holder_in_time_and_keeps_the_queue(
         # Timers fire in order, so this does not depend on the machine's speed.
         at_expiry: asyncio.Future[list[bool]] = loop.create_future()
         events = (lease.lost, holder.lost, waiter.lost)
-        loop.call_later(2, lambda: at_expiry.set_result([one.is_set() for one in events]))
+        loop.call_later(2, lambda: at_expiry.set_result([event.is_set() for event in events]))
         assert await at_expiry == [True] * 3
         for node in loopback.nodes:
             node.deaf = False
@@ -246,7 +246,8 @@ async def test_observers_follow_the_leader_and_its_value(client: Client) -> None
     leaders = client.election("door").observe()
 
     async def value() -> bytes | None:
-        return None if (leader := await anext(leaders)) is None else leader.value
+        leader = await anext(leaders)
+        return None if leader is None else leader.value
 
     assert await value() is None
     second = client.election("door", "bob")
@@ -271,7 +272,8 @@ async def test_a_blocked_loop_does_not_delay_the_signal(client: Client) -> None:
         later_s = loop.time() + 600
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(loop, "time", lambda: later_s)
-            assert (lock.lost.is_set(), lease.lost.is_set()) == (True, True)
+            assert lock.lost.is_set()
+            assert lease.lost.is_set()
 
 
 def test_a_deadline_in_the_past_sets_the_signal_under_uvloop() -> None:
@@ -290,7 +292,8 @@ async def test_a_shared_lease_is_not_entered_twice(client: Client) -> None:
     first, second = await asyncio.gather(
         lease.__aenter__(), lease.__aenter__(), return_exceptions=True
     )
-    assert (first, type(second)) == (lease, RuntimeError)
+    assert first == lease
+    assert type(second) is RuntimeError
     await lease.__aexit__(None, None, None)
     async with lease:
         assert (await client.leases()).ids == (lease.id,)

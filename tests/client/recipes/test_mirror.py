@@ -27,8 +27,10 @@ async def test_a_mirror_shows_whole_revisions_of_its_prefix(client: Client) -> N
             b"1",
             None,
         )
-        assert (next(iter(second)), mirror.get("c/")) == (b"c/", b"new")
-        assert (len(first), set(first.values())) == (200, {b"0"})
+        assert next(iter(second)) == b"c/"
+        assert mirror.get("c/") == b"new"
+        assert len(first) == 200
+        assert set(first.values()) == {b"0"}
         with pytest.raises(ValueError, match="include the prefix"):
             mirror.get("000")
     with pytest.raises(errors.ClientClosed):

@@ -24,21 +24,21 @@ async def values(client: Client) -> dict[bytes, bytes]:
 @pytest.mark.thorough
 async def test_concurrent_updates_each_take_effect_once(client: Client) -> None:
     written = await asyncio.gather(*(client.update("n", count) for _ in range(5)))
-    assert sorted(one["n"] for one in written) == ["1", "2", "3", "4", "5"]
+    assert sorted(result["n"] for result in written) == ["1", "2", "3", "4", "5"]
 
 
 @pytest.mark.thorough
 async def test_a_change_of_a_key_that_is_only_read_is_a_conflict(client: Client) -> None:
-    seen = []
+    inputs = []
 
     async def interfere(old: dict[str, bytes]) -> dict[str, str]:
-        seen.append(old)
-        await client.put("limit", str(len(seen)))
+        inputs.append(old)
+        await client.put("limit", str(len(inputs)))
         return count(old)
 
     with pytest.raises(errors.Conflict, match="3 attempts"):
         await client.update(["n", "limit"], interfere, attempts=3)
-    assert seen == [{}, {"limit": b"1"}, {"limit": b"2"}]
+    assert inputs == [{}, {"limit": b"1"}, {"limit": b"2"}]
     assert await client.get("n") is None
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 
 import msgspec
 import pytest
@@ -48,7 +47,7 @@ def chain_of(talk: Conversation) -> RecordChain:
 def test_a_genuine_chain_is_accepted(talk: Conversation) -> None:
     chain = chain_of(talk)
     assert [record.epoch for record in chain.records] == [0, 1, 2]
-    assert chain.extend(talk.replicas[1].certified) is None, "what is known is passed over"
+    assert chain.extend(talk.replicas[1].certified) is None, "known records are skipped"
 
 
 def test_a_file_keeps_more_records_than_a_message_may_carry(talk: Conversation) -> None:
@@ -58,22 +57,26 @@ def test_a_file_keeps_more_records_than_a_message_may_carry(talk: Conversation) 
         msgspec.msgpack.decode(msgspec.msgpack.encode(RecordsPage(many)), type=RecordsPage)
 
 
-def changed(one: CertifiedRecord, **fields: object) -> CertifiedRecord:
-    return replace(one, record=replace(one.record, **fields))
+def changed(certified: CertifiedRecord, **fields: object) -> CertifiedRecord:
+    return replace(certified, record=replace(certified.record, **fields))
 
 
 FORGERIES: dict[str, Callable[[CertifiedRecord], CertifiedRecord]] = {
-    "another leader": lambda c: changed(c, leader=(c.record.leader + 1) % 4),
-    "another start": lambda c: changed(c, start_hash=bytes(32)),
-    "fewer members": lambda c: changed(c, members=c.record.members[:1]),
-    "too few votes": lambda c: replace(c, votes=c.votes[:2]),
-    "one vote twice": lambda c: replace(c, votes=(c.votes[0], *c.votes[:2])),
-    "a stranger's vote": lambda c: replace(c, votes=(replace(c.votes[0], member=9), *c.votes[1:])),
-    "a broken signature": lambda c: replace(
-        c, votes=(replace(c.votes[0], sig=bytes(64)), *c.votes[1:])
+    "another leader": lambda genuine: changed(genuine, leader=(genuine.record.leader + 1) % 4),
+    "another start": lambda genuine: changed(genuine, start_hash=bytes(32)),
+    "fewer members": lambda genuine: changed(genuine, members=genuine.record.members[:1]),
+    "too few votes": lambda genuine: replace(genuine, votes=genuine.votes[:2]),
+    "one vote twice": lambda genuine: replace(
+        genuine, votes=(genuine.votes[0], *genuine.votes[:2])
     ),
-    "another view": lambda c: replace(c, view=c.view + 1),
-    "a later epoch": lambda c: changed(c, epoch=5),
+    "a stranger's vote": lambda genuine: replace(
+        genuine, votes=(replace(genuine.votes[0], member=9), *genuine.votes[1:])
+    ),
+    "a broken signature": lambda genuine: replace(
+        genuine, votes=(replace(genuine.votes[0], sig=bytes(64)), *genuine.votes[1:])
+    ),
+    "another view": lambda genuine: replace(genuine, view=genuine.view + 1),
+    "a later epoch": lambda genuine: changed(genuine, epoch=5),
 }
 
 
@@ -115,7 +118,12 @@ def churned(count: int) -> Epochs:
     """A member is replaced in epoch 10, and a client is added in epoch 20."""
     epochs = Epochs()
     for epoch in range(1, count + 1):
-        {10: partial(epochs.replace_member, 0), 20: epochs.add_client}.get(epoch, epochs.next)()
+        if epoch == 10:
+            epochs.replace_member(0)
+        elif epoch == 20:
+            epochs.add_client()
+        else:
+            epochs.next()
     return epochs
 
 
@@ -136,9 +144,9 @@ def test_many_records_are_pruned_together(monkeypatch: pytest.MonkeyPatch) -> No
 def test_a_chain_keeps_changes_of_the_configuration_and_the_recent_records() -> None:
     epochs = churned(700)
     chain = epochs.chain(epochs.certified)
-    assert [one.epoch for one in chain.records] == [0, 10, 20, *range(701 - RECENT_MAX, 701)]
-    assert [one.record.epoch for one in chain.shortest()] == [10, 20, 700]
-    assert [one.record.epoch for one in chain.after(15, 2)] == [20, 701 - RECENT_MAX]
+    assert [record.epoch for record in chain.records] == [0, 10, 20, *range(701 - RECENT_MAX, 701)]
+    assert [certified.record.epoch for certified in chain.shortest()] == [10, 20, 700]
+    assert [certified.record.epoch for certified in chain.after(15, 2)] == [20, 701 - RECENT_MAX]
     newcomer = epochs.chain(read_records(records_file(chain.shortest())))
     assert newcomer.current == chain.current
     # Operations on documents name the epoch in which they were made.
@@ -149,13 +157,13 @@ def test_a_chain_keeps_changes_of_the_configuration_and_the_recent_records() -> 
 
 
 def test_an_anchor_of_a_dropped_record_still_refuses_a_chain_of_stolen_keys() -> None:
-    true = churned(200)
+    genuine = churned(200)
     forged = Epochs()
     while len(forged.certified) < 200:  # the first members' keys deny that one was replaced
         forged.next()
-    anchored = TrustedHistory.of(true.chain(true.certified[:50]))
-    assert true.chain(true.certified).record(50) is None
-    anchored.check_chain(true.chain(true.certified))
+    anchored = TrustedHistory.of(genuine.chain(genuine.certified[:50]))
+    assert genuine.chain(genuine.certified).record(50) is None
+    anchored.check_chain(genuine.chain(genuine.certified))
     with pytest.raises(RefutedError, match="contradicts"):
         anchored.check_chain(forged.chain(forged.certified))
 
@@ -172,14 +180,17 @@ def test_only_a_true_record_fills_a_gap() -> None:
         forked.next(clients=missing.record.clients)
     assert chain.extend([forked.next()]) is not None, "record 30 names another predecessor"
     assert chain.extend([missing]) is None
-    assert [one.epoch for one in chain.records] == [0, 10, 20, 25, 30]
+    assert [record.epoch for record in chain.records] == [0, 10, 20, 25, 30]
 
 
 @pytest.mark.thorough
 def test_a_secret_holds_a_thousand_changes_of_members_and_clients() -> None:
     epochs = Epochs()
     for number in range(1000):
-        epochs.add_client() if number % 10 == 0 else epochs.replace_member(number % 4)
+        if number % 10 == 0:
+            epochs.add_client()
+        else:
+            epochs.replace_member(number % 4)
     file = records_file(epochs.certified)
     assert len(file) < EPOCHS_WARNING_BYTES
     assert read_records(file) == tuple(epochs.certified)
@@ -192,12 +203,14 @@ def test_stolen_old_keys_make_a_chain_that_only_the_anchor_refuses(talk: Convers
     chain = chain_of(talk)
     anchor = sign_anchor(talk.genesis, chain.current, talk.admin)
     assert chain.anchor_fault(anchor) is None
+
     fork = RecordChain(talk.genesis, talk.verifier)
     genuine = talk.replicas[1].certified
     assert fork.extend(genuine[:1]) is None
     fork.add(signed_by_old_keys(talk, fork.current, replace(genuine[1].record, leader=3)))
     assert fork.current != chain.current
     assert fork.anchor_fault(anchor) is not None
+
     forged = replace(anchor, sig=talk.client.sign(anchor.signing_bytes(talk.genesis.hash())))
     assert chain.anchor_fault(forged) is not None, "only the admin signs anchors"
 
@@ -212,7 +225,7 @@ def signed_by_old_keys(
     signed = slot_signing_bytes(
         scope_of(talk.genesis, previous), "slot-commit", previous.epoch, 0, record.hash()
     )
-    votes = tuple(VoteSig(m, talk.signers[m].sign(signed)) for m in range(3))
+    votes = tuple(VoteSig(member, talk.signers[member].sign(signed)) for member in range(3))
     certified = CertifiedRecord(record, 0, votes)
     assert successor_fault(talk.genesis, previous, certified, talk.verifier) is None
     return certified

@@ -64,7 +64,8 @@ def test_a_document_serves_only_its_current_image() -> None:
 
 
 async def test_sources_that_hang_or_lie_do_not_delay_a_download() -> None:
-    hung, liar, honest, spare = sources = range(4)
+    sources = range(4)
+    hung, liar, honest, spare = sources
     asked = dict.fromkeys(sources, 0)
 
     def tell(source: int, ask: ImageRequest) -> None:
@@ -81,7 +82,8 @@ async def test_sources_that_hang_or_lie_do_not_delay_a_download() -> None:
 @pytest.mark.thorough
 async def test_a_liar_that_answers_first_and_sends_slowly_is_overtaken() -> None:
     """Each part arrives in time, but the whole image would take a minute."""
-    liar, _ = sources = range(2)
+    sources = range(2)
+    liar, _ = sources
     endless = bytes(200 * len(served(0, IMAGE).data))
 
     def tell(source: int, ask: ImageRequest) -> None:

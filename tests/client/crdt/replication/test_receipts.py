@@ -27,71 +27,75 @@ def receipt(operation: Operation, signer: int, **changes: object) -> Receipt:
     return msgspec.structs.replace(good, **changes)
 
 
-def outbox() -> Outbox:
+def new_outbox() -> Outbox:
     return Outbox("notes", voters(), Ed25519Verifier())
 
 
 def test_f_plus_one_receipts_make_an_operation_safe() -> None:
-    box = outbox()
+    outbox = new_outbox()
     operation = edited()
-    box.add(operation)
-    assert box.unsafe() == [operation]
-    assert [box.receive(receipt(operation, member)) for member in (5, 0, 2)] == [False, False, True]
-    assert box.unsafe() == []
-    assert not box.receive(receipt(operation, 3))
+    outbox.add(operation)
+    assert outbox.unsafe() == [operation]
+    assert [outbox.receive(receipt(operation, member)) for member in (5, 0, 2)] == [
+        False,
+        False,
+        True,
+    ]
+    assert outbox.unsafe() == []
+    assert not outbox.receive(receipt(operation, 3))
 
 
 def test_one_member_counts_once() -> None:
-    box = outbox()
+    outbox = new_outbox()
     operation = edited()
-    box.add(operation)
+    outbox.add(operation)
     for _ in range(5):
-        assert not box.receive(receipt(operation, 1))
-    assert box.unsafe() == [operation]
+        assert not outbox.receive(receipt(operation, 1))
+    assert outbox.unsafe() == [operation]
 
 
 @pytest.mark.parametrize(
     "changes", [{"sig": bytes(64)}, {"member": 6}, {"member": 7}, {"epoch": 5}, {"document": "x"}]
 )
 def test_an_invalid_receipt_does_not_count(changes: dict[str, object]) -> None:
-    box = outbox()
+    outbox = new_outbox()
     operation = edited()
-    box.add(operation)
+    outbox.add(operation)
     for member in (0, 1):
-        box.receive(receipt(operation, member))
-    assert not box.receive(receipt(operation, 2, **changes))
-    assert box.unsafe() == [operation]
+        outbox.receive(receipt(operation, member))
+    assert not outbox.receive(receipt(operation, 2, **changes))
+    assert outbox.unsafe() == [operation]
 
 
 def test_a_receipt_for_another_operation_does_not_count() -> None:
-    box = outbox()
+    outbox = new_outbox()
     operation = edited()
     other = edited("notes2")
-    box.add(operation)
-    assert not any(box.receive(receipt(other, member)) for member in range(7))
-    assert box.unsafe() == [operation]
+    outbox.add(operation)
+    assert not any(outbox.receive(receipt(other, member)) for member in range(7))
+    assert outbox.unsafe() == [operation]
 
 
 def test_receipts_of_an_earlier_epoch_do_not_count() -> None:
-    box = outbox()
+    outbox = new_outbox()
     operation = edited()
-    box.add(operation)
+    outbox.add(operation)
     for member in (0, 1):
-        box.receive(receipt(operation, member))
-    box.change_epoch(voters(epoch=5))
-    assert not box.receive(receipt(operation, 2))
+        outbox.receive(receipt(operation, member))
+    outbox.change_epoch(voters(epoch=5))
+    assert not outbox.receive(receipt(operation, 2))
     for member in (0, 1, 2):
         fresh = make_receipt("notes", operation.hash(), member, voters(epoch=5), MEMBERS[member])
-        box.receive(fresh)
-    assert box.unsafe() == []
+        outbox.receive(fresh)
+    assert outbox.unsafe() == []
 
 
 def test_the_outbox_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dwcp.crdt.replication.receipts.OUTBOX_MAX", 1)
-    box = outbox()
-    box.add(edited())
+    outbox = new_outbox()
+    outbox.add(edited())
     with pytest.raises(OutboxFull, match="wait for receipts"):
-        box.add(edited("other"))
+        outbox.add(edited("other"))
 
 
 @pytest.mark.parametrize(
@@ -99,8 +103,8 @@ def test_the_outbox_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     [(5, "Byzantine", 2), (6, "Byzantine", 3), (3, "Crash", 2), (5, "Crash", 3)],
 )
 def test_a_safe_operation_outlives_all_that_may_be_down(n: int, trust: str, needed: int) -> None:
-    box = Outbox("notes", replace(voters(n), trust=trust), Ed25519Verifier())
+    outbox = Outbox("notes", replace(voters(n), trust=trust), Ed25519Verifier())
     operation = edited()
-    box.add(operation)
-    made_safe = [box.receive(receipt(operation, member)) for member in range(n)]
+    outbox.add(operation)
+    made_safe = [outbox.receive(receipt(operation, member)) for member in range(n)]
     assert made_safe.index(True) + 1 == needed

@@ -37,8 +37,8 @@ ROUNDS_MAX = 60
 class Pair:
     """Two replicas and the messages between them."""
 
-    def __init__(self, a: Document, b: Document) -> None:
-        self.documents = (a, b)
+    def __init__(self, ann: Document, bob: Document) -> None:
+        self.documents = (ann, bob)
         self.states = (SyncState(), SyncState())
         self.sent: list[tuple[int, SyncMessage]] = []
 
@@ -53,7 +53,8 @@ class Pair:
     def run(self) -> int:
         """Take turns until both are quiet; return the number of messages."""
         for _ in range(ROUNDS_MAX):
-            if not [message for message in (self.turn(0), self.turn(1)) if message is not None]:
+            messages = (self.turn(0), self.turn(1))
+            if all(message is None for message in messages):
                 return len(self.sent)
         raise AssertionError("the two never fall silent")
 
@@ -62,85 +63,87 @@ class Pair:
             state.again()
 
 
-def assert_equal(a: Document, b: Document) -> None:
-    assert a.heads == b.heads
-    assert a.view() == b.view()
+def assert_equal(ann: Document, bob: Document) -> None:
+    assert ann.heads == bob.heads
+    assert ann.view() == bob.view()
 
 
 def branches(common: int, left: int, right: int) -> tuple[Document, Document]:
     """Two replicas with a common history, each with some operations of its own."""
-    a = document()
-    b = document()
+    ann = document()
+    bob = document()
     for _ in range(common):
-        b.receive(typed(a, 0))
+        bob.receive(typed(ann, 0))
     for _ in range(left):
-        typed(a, 1)
+        typed(ann, 1)
     for _ in range(right):
-        typed(b, 2)
-    return a, b
+        typed(bob, 2)
+    return ann, bob
 
 
 @pytest.mark.parametrize(
     ("common", "left", "right"), [(0, 0, 7), (5, 0, 0), (5, 3, 0), (5, 3, 4), (0, 60, 60)]
 )
 def test_two_replicas_converge_and_stop_sending(common: int, left: int, right: int) -> None:
-    a, b = branches(common, left, right)
-    pair = Pair(a, b)
+    ann, bob = branches(common, left, right)
+    pair = Pair(ann, bob)
     assert pair.run() <= 6
-    assert_equal(a, b)
-    assert generate(a, pair.states[0]) is None
-    assert generate(b, pair.states[1]) is None
-    assert all(is_equal(d, s) for d, s in zip(pair.documents, pair.states, strict=True))
+    assert_equal(ann, bob)
+    assert generate(ann, pair.states[0]) is None
+    assert generate(bob, pair.states[1]) is None
+    assert all(
+        is_equal(replica, state) for replica, state in zip(pair.documents, pair.states, strict=True)
+    )
 
 
 def test_two_replicas_converge_in_three_messages() -> None:
     """Request, answer with request, answer: after three messages both have everything."""
-    a, b = branches(20, 10, 10)
-    pair = Pair(a, b)
+    ann, bob = branches(20, 10, 10)
+    pair = Pair(ann, bob)
     for side in (0, 1, 0):
         pair.turn(side)
-    assert_equal(a, b)
+    assert_equal(ann, bob)
 
 
 def test_a_change_is_pushed_at_once() -> None:
-    a, b = branches(3, 0, 0)
-    pair = Pair(a, b)
+    ann, bob = branches(3, 0, 0)
+    pair = Pair(ann, bob)
     pair.run()
-    operation = typed(a, 1)
+    operation = typed(ann, 1)
     message = pair.turn(0)
     assert message is not None
     assert message.operations == (operation,)
-    assert_equal(a, b)
+    assert_equal(ann, bob)
     assert pair.run() <= 5
 
 
 def test_what_a_peer_sent_is_not_sent_back() -> None:
-    a, b = branches(3, 0, 0)
-    pair = Pair(a, b)
+    ann, bob = branches(3, 0, 0)
+    pair = Pair(ann, bob)
     pair.run()
     pair.sent.clear()
-    typed(a, 1)
+    typed(ann, 1)
     pair.run()
     assert [len(message.operations) for side, message in pair.sent if side == 1] in ([], [0])
 
 
 @pytest.mark.thorough
 def test_only_what_differs_is_sent() -> None:
-    a, b = branches(200, 5, 5)
-    pair = Pair(a, b)
+    ann, bob = branches(200, 5, 5)
+    pair = Pair(ann, bob)
     pair.run()
     sent = sum(len(message.operations) for _, message in pair.sent)
     assert sent <= 20, "the filter and the heads keep the shared 200 off the wire"
 
 
 def test_messages_are_bounded() -> None:
-    a = document()
-    b = document()
+    ann = document()
+    bob = document()
     for _ in range(12):
-        typed(a, 0, "y" * 60_000)
-    pair = Pair(a, b)
+        typed(ann, 0, "y" * 60_000)
+    pair = Pair(ann, bob)
     pair.run()
-    assert_equal(a, b)
+    assert_equal(ann, bob)
     sizes = [len(encode_gossip(message)) for _, message in pair.sent]
     assert len(sizes) >= 4
     assert max(sizes) < MESSAGE_BYTES + 100_000
@@ -149,36 +152,36 @@ def test_messages_are_bounded() -> None:
 @pytest.mark.thorough
 def test_a_receiver_is_silent_until_a_stream_ends() -> None:
     """Sending a summary after each message would rebuild the whole filter each time."""
-    a = document()
-    b = document()
+    ann = document()
+    bob = document()
     for _ in range(12):
-        typed(a, 0, "y" * 60_000)
-    pair = Pair(a, b)
+        typed(ann, 0, "y" * 60_000)
+    pair = Pair(ann, bob)
     pair.turn(1)
     streamed = []
     while (message := pair.turn(0)) is not None:
         streamed.append(message)
         if message.summary is None:
-            assert generate(b, pair.states[1]) is None
+            assert generate(bob, pair.states[1]) is None
     assert len(streamed) >= 3
     assert [message.summary is None for message in streamed][-2:] == [True, False]
-    assert generate(b, pair.states[1]) is not None
+    assert generate(bob, pair.states[1]) is not None
 
 
 @pytest.mark.thorough
 def test_an_interrupted_transfer_resumes_on_a_new_connection() -> None:
-    a = document()
-    b = document()
+    ann = document()
+    bob = document()
     for _ in range(12):
-        typed(a, 0, "y" * 60_000)
-    first = Pair(a, b)
+        typed(ann, 0, "y" * 60_000)
+    first = Pair(ann, bob)
     for side in (1, 0, 0):
         first.turn(side)
-    received_count = len(b.graph)
+    received_count = len(bob.graph)
     assert 0 < received_count < 12
-    second = Pair(a, b)
+    second = Pair(ann, bob)
     second.run()
-    assert_equal(a, b)
+    assert_equal(ann, bob)
     assert sum(len(message.operations) for _, message in second.sent) == 12 - received_count
 
 
@@ -186,8 +189,8 @@ def test_an_interrupted_transfer_resumes_on_a_new_connection() -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_the_next_round_recovers_lost_messages(seed: int) -> None:
     random = Random(seed)
-    a, b = branches(10, 40, 40)
-    pair = Pair(a, b)
+    ann, bob = branches(10, 40, 40)
+    pair = Pair(ann, bob)
     for _ in range(40):
         for side in (0, 1):
             message = generate(pair.documents[side], pair.states[side])
@@ -195,19 +198,19 @@ def test_the_next_round_recovers_lost_messages(seed: int) -> None:
                 receive(pair.documents[1 - side], pair.states[1 - side], message)
         pair.again()
     pair.run()
-    assert_equal(a, b)
+    assert_equal(ann, bob)
 
 
 def test_replicas_that_cannot_converge_stop_sending() -> None:
     """Operations of an unknown epoch are held, without a flood of messages."""
-    a = document(members=Members(newest=1))
-    b = document(members=Members(newest=0))
-    with a.edit(signers(8)[0], epoch=1) as transaction:
+    ann = document(members=Members(newest=1))
+    bob = document(members=Members(newest=0))
+    with ann.edit(signers(8)[0], epoch=1) as transaction:
         transaction.set("key", 1)
-    pair = Pair(a, b)
+    pair = Pair(ann, bob)
     assert pair.run() <= 6
-    assert len(b.held) == 1
-    assert not b.graph.hashes
+    assert len(bob.held) == 1
+    assert not bob.graph.hashes
 
 
 class TestLiars:
@@ -219,14 +222,14 @@ class TestLiars:
         return SyncMessage(replica.name, msgspec.structs.replace(message.summary, **changes))
 
     def test_a_liars_full_filter_does_not_affect_honest_peers(self) -> None:
-        a, b = branches(5, 3, 3)
+        ann, bob = branches(5, 3, 3)
         full = BloomFilter(b"\xff" * 100, 1, 0)
         liar = SyncState()
-        receive(a, liar, self.summary(b, filter=full, heads=(b"u" * 32,)))
-        generate(a, liar)
-        honest = Pair(a, b)
+        receive(ann, liar, self.summary(bob, filter=full, heads=(b"u" * 32,)))
+        generate(ann, liar)
+        honest = Pair(ann, bob)
         honest.run()
-        assert_equal(a, b)
+        assert_equal(ann, bob)
 
     @pytest.mark.parametrize(
         "changes",
@@ -239,17 +242,17 @@ class TestLiars:
         ],
     )
     def test_a_false_summary_does_not_change_the_document(self, changes: dict[str, object]) -> None:
-        a, _ = branches(5, 3, 0)
-        before = (a.heads, a.view())
+        ann, _ = branches(5, 3, 0)
+        before = (ann.heads, ann.view())
         state = SyncState()
         for _ in range(3):
-            receive(a, state, self.summary(a, **changes))
-            while (message := generate(a, state)) is not None and message.operations:
+            receive(ann, state, self.summary(ann, **changes))
+            while (message := generate(ann, state)) is not None and message.operations:
                 pass
-        assert (a.heads, a.view()) == before
-        assert len(state.queue) <= len(a.graph)
+        assert (ann.heads, ann.view()) == before
+        assert len(state.queue) <= len(ann.graph)
         assert len(state.their_unknown) <= 1024
-        assert generate(a, state) is None, "one lie, one answer"
+        assert generate(ann, state) is None, "one lie, one answer"
 
     def test_a_damaged_message_raises_only_decode_error(self) -> None:
         random = Random(7)
@@ -267,22 +270,22 @@ class TestLiars:
     @pytest.mark.thorough
     def test_operations_without_predecessors_wait_within_a_limit(self) -> None:
         """A liar withholds the first operation and sends the rest. Memory use stays bounded."""
-        a = document()
-        b = document()
-        operations = [typed(a, 0) for _ in range(HELD_PER_AUTHOR_MAX + 50)]
+        ann = document()
+        bob = document()
+        operations = [typed(ann, 0) for _ in range(HELD_PER_AUTHOR_MAX + 50)]
         state = SyncState()
-        receive(b, state, SyncMessage(b.name, None, tuple(operations[1:])))
-        assert len(b.held) == HELD_PER_AUTHOR_MAX
-        assert b.refused["held-full"] == 49
-        Pair(a, b).run()
-        assert_equal(a, b)
-        assert not len(b.held)
+        receive(bob, state, SyncMessage(bob.name, None, tuple(operations[1:])))
+        assert len(bob.held) == HELD_PER_AUTHOR_MAX
+        assert bob.refused["held-full"] == 49
+        Pair(ann, bob).run()
+        assert_equal(ann, bob)
+        assert not len(bob.held)
 
     @pytest.mark.thorough
     def test_a_thousand_invented_predecessors_do_not_hide_a_real_one(self) -> None:
-        """Requests by hash are divided among the authors. Otherwise b would never ask."""
+        """Requests by hash are divided among the authors. Otherwise Bob would never ask."""
         honest = document()
-        b = document()
+        bob = document()
         first = typed(honest, 1)
         second = typed(honest, 1)
         for number in range(HELD_PER_AUTHOR_MAX):
@@ -291,41 +294,41 @@ class TestLiars:
             data = msgspec.msgpack.encode(body)
             signer = signers(8)[2]
             sig = signer.sign(operation_signing_bytes(GENESIS, data))
-            assert b.receive(Operation(signer.public_key, data, sig)).outcome == "held"
-        b.receive(second)
-        message = generate(b, SyncState())
+            assert bob.receive(Operation(signer.public_key, data, sig)).outcome == "held"
+        bob.receive(second)
+        message = generate(bob, SyncState())
         assert message is not None
         assert message.summary is not None
         assert len(message.summary.need) == MAX_NEEDED
         assert first.hash() in message.summary.need
 
     def test_a_message_of_another_document_is_refused(self) -> None:
-        a = document("one")
-        b = document("two")
-        typed(a, 0)
-        message = SyncMessage("one", None, tuple(a.operations()))
-        assert receive(b, SyncState(), message).refused == ("document",)
-        assert b.refused["document"] == 1
+        ann = document("one")
+        bob = document("two")
+        typed(ann, 0)
+        message = SyncMessage("one", None, tuple(ann.operations()))
+        assert receive(bob, SyncState(), message).refused == ("document",)
+        assert bob.refused["document"] == 1
 
 
 def test_honest_replicas_converge_despite_selective_sending() -> None:
     """A liar sends a different half to each of two honest replicas, which then sync."""
     liar = document()
-    a = document()
-    b = document()
+    ann = document()
+    bob = document()
     first = [typed(liar, 0) for _ in range(5)]
     fork = document()
     for operation in first[:2]:
         fork.receive(operation)
     second = [typed(fork, 0, "fork") for _ in range(5)]
     for operation in first:
-        a.receive(operation)
+        ann.receive(operation)
     for operation in (*first[:2], *second):
-        b.receive(operation)
-    Pair(a, b).run()
-    assert_equal(a, b)
-    assert len(a.graph.equivocations) == 3
-    assert a.graph.equivocations.keys() == b.graph.equivocations.keys()
+        bob.receive(operation)
+    Pair(ann, bob).run()
+    assert_equal(ann, bob)
+    assert len(ann.graph.equivocations) == 3
+    assert ann.graph.equivocations.keys() == bob.graph.equivocations.keys()
 
 
 @pytest.mark.thorough
@@ -334,9 +337,9 @@ def test_replicas_converge_if_new_operations_do_not_fit_into_one_filter(
 ) -> None:
     """If new operations don't fit in one filter, it covers the newest, and all still arrive."""
     monkeypatch.setattr("dwcp.crdt.replication.sync.ENTRIES_MAX", 16)
-    a, b = branches(10, 100, 100)
-    Pair(a, b).run()
-    assert_equal(a, b)
+    ann, bob = branches(10, 100, 100)
+    Pair(ann, bob).run()
+    assert_equal(ann, bob)
 
 
 @pytest.mark.thorough
@@ -345,51 +348,51 @@ def test_a_long_common_history_is_not_sent_on_first_contact(
 ) -> None:
     """The history doesn't fit in one filter, but its older part is identified by its heads."""
     monkeypatch.setattr("dwcp.crdt.replication.sync.ENTRIES_MAX", 32)
-    a, b = branches(300, 5, 5)
-    pair = Pair(a, b)
+    ann, bob = branches(300, 5, 5)
+    pair = Pair(ann, bob)
     pair.run()
-    assert_equal(a, b)
+    assert_equal(ann, bob)
     assert sum(len(message.operations) for _, message in pair.sent) < 60
 
 
 @pytest.mark.parametrize("followers", [0, 3])
 def test_an_operation_hidden_by_a_false_positive_is_requested_by_hash(followers: int) -> None:
-    """After a false positive in a's filter, b withholds an operation and a requests it by hash.
+    """After a false positive in Ann's filter, Bob withholds an operation, and Ann asks for it.
 
-    b does not know a's epoch and cannot accept a's operations, so it depends on a's filter.
+    Bob does not know Ann's epoch and cannot accept her operations, so he depends on her filter.
     """
-    a = document(members=Members(newest=1))
-    b = document(members=Members(newest=0))
+    ann = document(members=Members(newest=1))
+    bob = document(members=Members(newest=0))
     for _ in range(5):
-        b.receive(typed(a, 0))
+        bob.receive(typed(ann, 0))
     for _ in range(12):
-        typed(a, 1, epoch=1)
-    first = generate(a, SyncState())
+        typed(ann, 1, epoch=1)
+    first = generate(ann, SyncState())
     assert first is not None
     assert first.summary is not None
     for number in range(10_000):
-        trial = Document.restore(b.dump(), rules(Members(newest=0)))
+        trial = Document.restore(bob.dump(), rules(Members(newest=0)))
         hidden = typed(trial, 2, f"try {number}")
         if may_hold(first.summary.filter, hidden.hash()):
             break
     else:
         raise AssertionError("no collision found")
     later = [typed(trial, 2) for _ in range(followers)]
-    pair = Pair(a, trial)
+    pair = Pair(ann, trial)
     pair.turn(0)
     message = pair.turn(1)
     assert message is not None
     assert hidden not in message.operations
     pair.run()
-    assert all(operation.hash() in a.graph for operation in (hidden, *later))
+    assert all(operation.hash() in ann.graph for operation in (hidden, *later))
 
 
 @pytest.mark.thorough
 def test_a_summary_is_short_when_one_side_only_lags() -> None:
-    a, b = branches(500, 0, 0)
-    pair = Pair(a, b)
+    ann, bob = branches(500, 0, 0)
+    pair = Pair(ann, bob)
     pair.run()
-    typed(a, 1)
+    typed(ann, 1)
     message = pair.turn(0)
     assert message is not None
     assert isinstance(message.summary, Summary)
