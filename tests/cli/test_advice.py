@@ -184,7 +184,9 @@ def parse(line: str, *, is_complete: bool = True) -> str:
         values, extra, _ = command.make_parser(click.Context(command)).parse_args(words)
         given = {name for name, value in values.items() if isinstance(value, str | tuple) and value}
         assert not extra, f"too many arguments: {line}"
-        assert {p.name for p in command.params if p.required} <= given, f"incomplete: {line}"
+        assert {parameter.name for parameter in command.params if parameter.required} <= given, (
+            f"incomplete: {line}"
+        )
     else:
         options = {"--help", *(name for option in command.params for name in option.opts)}
         assert {word for word in words if word.startswith("-")} <= options, line
@@ -347,9 +349,16 @@ def test_every_command_says_the_same_without_a_cluster() -> None:
         "Error: no cluster in gone: create one with `dwcp up --create --data gone`, or name the "
         "right directory\n"
     )
-    results = {shlex.join(w): run(*w, "--data", "gone") for w in (["up"], *examples_with_data())}
+    results = {
+        shlex.join(arguments): run(*arguments, "--data", "gone")
+        for arguments in (["up"], *examples_with_data())
+    }
     assert len(results) > 30
-    wrong = {k: r.output for k, r in results.items() if (r.exit_code, r.stderr) != (3, message)}
+    wrong = {
+        line: result.output
+        for line, result in results.items()
+        if (result.exit_code, result.stderr) != (3, message)
+    }
     assert not wrong
     assert not Path("gone").exists()
 

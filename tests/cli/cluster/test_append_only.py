@@ -26,7 +26,8 @@ REFUSED = '"log/" is append-only'
 def manifest(folder: Path, *prefixes: str) -> str:
     spec = {"trust": "Crash", "replicas": 1, "appendOnly": prefixes}
     head = {"apiVersion": "dwcp.dev/v1alpha1", "kind": "DWCPCluster", "metadata": {"name": "log"}}
-    (file := folder / "cluster.yaml").write_text(json.dumps(head | {"spec": spec}))
+    file = folder / "cluster.yaml"
+    file.write_text(json.dumps(head | {"spec": spec}))
     return str(file)
 
 

@@ -34,6 +34,7 @@ def put(key: bytes, **more: Any) -> PutRequest:
 
 
 def columns(rows: list[dict[str, Any]], *names: str) -> list[tuple[Any, ...]]:
+    """The named fields of each row after the summary."""
     return [tuple(row.get(name) for name in names) for row in rows[1:]]
 
 
@@ -72,14 +73,18 @@ def test_an_archive_tells_the_story(tmp_path: Path) -> None:
         (5, None, "rights", None, "ok", "bob may do nothing"),
         (5, "bob", "put", "c/1", "permission_denied", None),
     ]
-    assert (rows[1]["user"], rows[6]["owner"]) == ("eve", "ann")
-    assert (rows[7]["time"], rows[7]["approvers"]) == ("2026-01-01T00:00:10.000Z", ["the admin"])
-    assert (rows[0]["verdict"], rows[0]["upTo"], rows[0]["warnings"]) == ("proven", 5, [])
+    assert rows[1]["user"] == "eve"
+    assert rows[6]["owner"] == "ann"
+    assert rows[7]["time"] == "2026-01-01T00:00:10.000Z"
+    assert rows[7]["approvers"] == ["the admin"]
+    assert rows[0]["verdict"] == "proven"
+    assert rows[0]["upTo"] == 5
+    assert rows[0]["warnings"] == []
     assert "edits of documents" in rows[0]["notRecorded"]
 
 
 def test_filters(tmp_path: Path) -> None:
-    words = story(tmp_path)
+    arguments = story(tmp_path)
     for options, revisions in {
         "--key a/1": [2, 3, 5],
         "--key a0": [],
@@ -92,7 +97,7 @@ def test_filters(tmp_path: Path) -> None:
         "--since 2026-01-01T01:00:07+01:00 --until 2026-01-01T00:00:10": [3, 4, 4],
         "--since 2026-01-02": [],
     }.items():
-        rows = audited(*words, *options.split())[1:]
+        rows = audited(*arguments, *options.split())[1:]
         assert [row["revision"] for row in rows] == revisions, options
 
 
@@ -118,19 +123,21 @@ def test_two_clusters_can_share_a_location(tmp_path: Path) -> None:
     new.write(put(b"new"))
     old.archive(tmp_path)
     assert "has no receipt" in audit(tmp_path, "--genesis", new.hash.hex(), code=1).stderr
-    words = new.archived(tmp_path)
-    assert columns(audited(*words), "key") == [("new",)]
+    arguments = new.archived(tmp_path)
+    assert columns(audited(*arguments), "key") == [("new",)]
     assert columns(audited(tmp_path, "--genesis", old.hash.hex(), code=8), "key") == [("old",)]
-    audit(*words, "--genesis", old.hash.hex(), code=3)
+    audit(*arguments, "--genesis", old.hash.hex(), code=3)
     shutil.copy(tmp_path / receipt_name(old.hash), tmp_path / receipt_name(new.hash))
-    assert "belongs to the cluster" in audit(*words, code=1).stderr
+    assert "belongs to the cluster" in audit(*arguments, code=1).stderr
 
 
 def test_changes_of_sites_name_their_approvers(tmp_path: Path) -> None:
     ledger = ArchivingLedger()
     policy = policy_of(NAMES)
     members = zip(NAMES, ledger.record.members, strict=True)
-    first, *rest = (list_of(policy, site, SiteMember(one, bytes(64))) for site, one in members)
+    first, *rest = (
+        list_of(policy, site, SiteMember(member, bytes(64))) for site, member in members
+    )
     reader = replace(first.clients[0], rights=ClientRights(read=("k/",)))
     limited = replace(first, clients=(reader, *first.clients[1:]))
     signed = {"policy": bytes(32), "current": bytes(32), "expires_ms": 0}
@@ -142,9 +149,9 @@ def test_changes_of_sites_name_their_approvers(tmp_path: Path) -> None:
     ):
         clients = sites.record_fields()["clients"]
         ledger.switch(encoded_sites=msgspec.msgpack.encode(sites), clients=clients)
-    ledger.switch(
-        encoded_sites=b"", clients=ArchivingLedger().record.clients
-    )  # so that ann can archive
+    # Go back to the first clients, so that ann can archive.
+    ledger.switch(encoded_sites=b"", clients=ArchivingLedger().record.clients)
+
     rows = audited(*ledger.archived(tmp_path))
     assert columns(rows, "operation", "approvers")[:5] == [
         ("policy", ["the admin"]),
@@ -163,14 +170,14 @@ def test_a_gap_names_the_flooder_and_the_other_rows_stay_proven(tmp_path: Path) 
     ledger.archive(tmp_path)
     ledger.write(put(b"k"))
     ledger.write(DeleteRangeRequest(b"k"), *[put(b"flood" * 2000)] * 20, client="bob")
-    words = ledger.archived(tmp_path)
-    rows = audited(*words, "--key", "k")
+    arguments = ledger.archived(tmp_path)
+    rows = audited(*arguments, "--key", "k")
     assert columns(rows, "client", "operation") == [("bob", "put"), ("ann", "put")]
-    last_lost = audited(*words, "--prefix", "flood")[1]["revision"] - 1
+    last_lost = audited(*arguments, "--prefix", "flood")[1]["revision"] - 1
     assert rows[0]["warnings"] == [
         f"gap: changes by bob are missing between revisions 2 and {last_lost}"
     ]
-    assert "has gaps at other times" in audit(*words, "--from-revision", 24).stderr
+    assert "has gaps at other times" in audit(*arguments, "--from-revision", 24).stderr
 
 
 @pytest.mark.thorough
@@ -196,31 +203,32 @@ def test_a_question_reads_few_parts_and_a_year_reads_each_once(tmp_path: Path, d
 def test_keys_and_users_cannot_forge_lines_or_columns(tmp_path: Path) -> None:
     ledger = ArchivingLedger()
     texts = ("a\n9 b", "\r\x1b[2K", "\x85", "\u2028", "\u202e", "a  ok", "-", "'-'", "\\xff")
-    for name in (names := [b"\xff", *map(str.encode, texts)]):
+    names = [b"\xff", *map(str.encode, texts)]
+    for name in names:
         ledger.write(put(name), user=name)
-    words = ledger.archived(tmp_path)
-    _, *lines = audit(*words).stdout.splitlines()
+    arguments = ledger.archived(tmp_path)
+    _, *lines = audit(*arguments).stdout.splitlines()
     assert len(lines) == len({line.partition(" put ")[2] for line in lines}) == len(names)
     assert all(map(str.isprintable, lines))
     assert lines[6].count("'a  ok'") == lines[7].count("'-'") == 2
-    assert len(set(columns(audited(*words), "key"))) == len(names)
+    assert len(set(columns(audited(*arguments), "key"))) == len(names)
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("count", [20, pytest.param(500, marks=pytest.mark.slow)])
 def test_a_mutated_archive_is_refused_or_gives_the_same_rows(tmp_path: Path, count: int) -> None:
-    words = story(tmp_path)
-    expected = audit(*words).stdout
+    arguments = story(tmp_path)
+    expected = audit(*arguments).stdout
     refused = 0
     for seed in range(count):
         random = Random(seed)
         file = random.choice(sorted(tmp_path.rglob("*.dwcpaudit")))
         genuine = file.read_bytes()
         mutated = bytearray(genuine)
-        at = random.randrange(len(genuine))
-        mutated[at] ^= 1 << random.randrange(8)
-        file.write_bytes(mutated if seed % 4 else genuine[:at])
-        done = audit(*words, code=None)
+        offset = random.randrange(len(genuine))
+        mutated[offset] ^= 1 << random.randrange(8)
+        file.write_bytes(mutated if seed % 4 else genuine[:offset])
+        done = audit(*arguments, code=None)
         assert done.stdout == expected or done.stderr.startswith(("Error: ", "Refuted: ")), seed
         refused += done.exit_code
         file.write_bytes(genuine)
@@ -242,19 +250,27 @@ def replaced(folder: Path, times: int) -> ArchivingLedger:
 def forgeries(part: Part) -> list[Part]:
     """The part with a changed, a removed and an added row, and with two rows in another order."""
     *others, first, second = msgspec.msgpack.decode(part.records)
-    swapped = [[first[0], second[1]], [second[0], first[1]]]
-    endings = ([first, [first[0], second[1]]], [first], [first, second, second], swapped)
+    first_key, first_value = first
+    second_key, second_value = second
+    changed = [first, [first_key, second_value]]
+    removed = [first]
+    added = [first, second, second]
+    swapped = [[first_key, second_value], [second_key, first_value]]
+    endings = (changed, removed, added, swapped)
     return [replace(part, records=msgspec.msgpack.encode(others + rows)) for rows in endings]
 
 
 @pytest.mark.thorough
 def test_all_retired_keys_cannot_prove_a_forged_row(tmp_path: Path) -> None:
     folder = tmp_path / "true"
-    true = replaced(folder, 2)
-    archive = true.archive(folder)
-    words = true.archived(folder)
-    summary, *rows = audited(*words, "--key", "payroll")
-    assert (summary["verdict"], summary["warnings"], len(rows)) == ("proven", [], 6)
+    genuine = replaced(folder, 2)
+    archive = genuine.archive(folder)
+    arguments = genuine.archived(folder)
+    summary, *rows = audited(*arguments, "--key", "payroll")
+    assert summary["verdict"] == "proven"
+    assert summary["warnings"] == []
+    assert len(rows) == 6
+
     # With the same id, these histories begin exactly like the true one.
     stolen = shutil.copytree(folder, tmp_path / "stolen")
     founders = replaced(stolen, 0)
@@ -262,46 +278,47 @@ def test_all_retired_keys_cannot_prove_a_forged_row(tmp_path: Path) -> None:
     fork = replaced(stolen, 1)
     fork.replace_all_members("thief")
     fork.archive(stolen)
+
     location = Location(str(folder), None)
     (root,) = archive.trees
     for part in map(msgspec.msgpack.encode, forgeries(location.part(root))):
         location.write_part(root, part)
-        location.write_receipt(true.hash, true.receipt())
-        assert "is not the part that the members vouch for" in audit(*words, code=1).stderr
+        location.write_receipt(genuine.hash, genuine.receipt())
+        assert "is not the part that the members vouch for" in audit(*arguments, code=1).stderr
         tree = replace(root, hash=part_hash(part))
         location.write_part(tree, part)
         results = msgspec.msgpack.encode([ArchiveCommitted(replace(archive, trees=(tree,)))])
         for receipt, verdict, code in (
             (founders.receipt(results=results), "Unproven: ", 8),
             (successors.receipt(results=results), "Unproven: ", 8),
-            (successors.receipt(results=results, index=len(true.entries)), "Refuted: ", 1),
+            (successors.receipt(results=results, index=len(genuine.entries)), "Refuted: ", 1),
             (fork.receipt(results=results), "Refuted: ", 1),
-            (true.receipt().replace(root.hash, tree.hash), "Refuted: ", 1),
+            (genuine.receipt().replace(root.hash, tree.hash), "Refuted: ", 1),
         ):
-            location.write_receipt(true.hash, receipt)
-            assert audit(*words, code=code).stderr.startswith(verdict)
+            location.write_receipt(genuine.hash, receipt)
+            assert audit(*arguments, code=code).stderr.startswith(verdict)
 
 
 @pytest.mark.thorough
 def test_missing_and_swapped_parts_are_refuted(tmp_path: Path) -> None:
-    words = replaced(tmp_path, 2).archived(tmp_path)
+    arguments = replaced(tmp_path, 2).archived(tmp_path)
     files = sorted(tmp_path.glob("parts/*/*"))
     assert len(files) == 3
     for number, file in enumerate(files):
         genuine = file.read_bytes()
         shutil.copy(files[number - 1], file)
-        assert f"Refuted: {file} is not the part" in audit(*words, code=1).stderr
+        assert f"Refuted: {file} is not the part" in audit(*arguments, code=1).stderr
         file.unlink()
-        assert f"Refuted: {file} is missing" in audit(*words, code=1).stderr
+        assert f"Refuted: {file} is missing" in audit(*arguments, code=1).stderr
         file.write_bytes(genuine)
 
 
 def test_the_receipt_of_a_write_is_not_that_of_an_archive(tmp_path: Path) -> None:
     ledger = ArchivingLedger()
-    words = ledger.archived(tmp_path)
+    arguments = ledger.archived(tmp_path)
     ledger.write(put(b"k"))
     (tmp_path / receipt_name(ledger.hash)).write_bytes(ledger.receipt())
-    assert audit(*words, code=1).stderr.startswith("Refuted: ")
+    assert audit(*arguments, code=1).stderr.startswith("Refuted: ")
 
 
 @pytest.mark.slow

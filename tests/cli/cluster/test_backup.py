@@ -43,7 +43,8 @@ _MAIN = "from dwcp_cli import main; main()"
 
 def dwcp(*words: object, code: int = 0) -> str:
     """Run a command. A new process is slow, so only starts and custom state machines get one."""
-    if not {"up", "restore", "recover"} & {*words[:2]} and "PYTHONPATH" not in os.environ:
+    starts_a_cluster = {"up", "restore", "recover"} & set(words[:2])
+    if not starts_a_cluster and "PYTHONPATH" not in os.environ:
         result = CliRunner().invoke(group.dwcp, list(map(str, words)), catch_exceptions=False)
         assert result.exit_code == code, (words, result.output)
         return result.stdout + result.stderr
@@ -66,7 +67,7 @@ def manifest(path: Path, **spec: Any) -> Path:
 
 def pids(data: Path) -> dict[str, int]:
     members = json.loads(dwcp("status", "--data", data, "-o", "json"))["members"]
-    return {m["name"]: m["pid"] for m in members if m["pid"] is not None}
+    return {member["name"]: member["pid"] for member in members if member["pid"] is not None}
 
 
 @pytest.mark.slow
@@ -107,7 +108,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
             f"http://127.0.0.1:{port}/v3/watch", json.dumps(resumed).encode(), 30
         ) as watch:
             answers = (json.loads(line)["result"] for line in watch)
-            cancelled = next(one for one in answers if one.get("canceled"))
+            cancelled = next(answer for answer in answers if answer.get("canceled"))
         assert 10**12 < int(cancelled["compact_revision"]) < 10**14
 
         _lose_two(new)
@@ -176,7 +177,8 @@ def test_the_data_survives_an_entry_that_never_ends(
             client.command(b"harmless")
             with pytest.raises(errors.Indeterminate):
                 client.command(b"loop", timeout_ms=1000)
-        for pid in (json.loads((old / "supervisor.json").read_text())["pid"], *running.values()):
+        supervisor = json.loads((old / "supervisor.json").read_text())["pid"]
+        for pid in (supervisor, *running.values()):
             os.kill(pid, signal.SIGKILL)
         before = contents(old / "members")
 
@@ -197,6 +199,7 @@ def test_the_data_survives_an_entry_that_never_ends(
         assert "timed out after 3 s. The old cluster's data is unchanged" in output
         assert "Loss" not in output, "a timeout must not make an entry count as stuck"
         assert contents(old / "members") == before
+
         output = dwcp("recover", "--data", old, "--entry-timeout", 1, "--timeout", 200, "--yes")
         assert f"commands from entry {stuck}" in output
         metadata = yaml.safe_load((old / "manifest.yaml").read_text())["metadata"]

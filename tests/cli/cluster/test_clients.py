@@ -44,8 +44,8 @@ def test_applying_the_manifest_again_keeps_an_added_client(shared: Local, tmp_pa
 
 
 def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path: Path) -> None:
-    def client(*words: str) -> str:
-        return shared.here(f"admin client {words[0]}", *words[1:])
+    def client(action: str, *arguments: str) -> str:
+        return shared.here(f"admin client {action}", *arguments)
 
     def write(files: Path, key: str) -> str:
         return asyncio.run(put(files, key))
@@ -56,7 +56,7 @@ def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path
         ["default", "yes", "yes", "all", "keys", "all", "keys"],
         ["web", "no", "no", "nothing", "the", "prefix", "'web/'"],
     ]
-    assert [one["rights"] for one in json.loads(client("list", "-o", "json"))] == [
+    assert [entry["rights"] for entry in json.loads(client("list", "-o", "json"))] == [
         {"admin": True, "audit": True, "read": [""], "write": [""]},
         {"admin": False, "audit": False, "read": [], "write": ["web/"]},
     ]
@@ -125,8 +125,8 @@ def test_the_request_timeout_of_an_existing_cluster_can_be_raised(
     cluster.wait(
         "an epoch for it", lambda: epochs.exists() and bool(read_records(epochs.read_bytes()))
     )
-    (one,) = read_records(epochs.read_bytes())
-    assert one.record.settings.request_timeout_ms == 5000
+    (certified,) = read_records(epochs.read_bytes())
+    assert certified.record.settings.request_timeout_ms == 5000
     assert "v" in cluster.here("get", "k")
 
 

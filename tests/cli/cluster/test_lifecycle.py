@@ -144,7 +144,8 @@ def test_status_asks_the_members_if_the_supervisor_is_gone(tmp_path: Path) -> No
     (tmp_path / "cluster.json").write_text(json.dumps({"format": STATE_FORMAT}))
     os.utime(tmp_path / "status.json", (1, 1))
     result = CliRunner().invoke(status, ["--data", str(tmp_path)])
-    assert (result.exit_code, "cluster.json is damaged" in result.stderr) == (3, True)
+    assert result.exit_code == 3
+    assert "cluster.json is damaged" in result.stderr
 
 
 # A process started in the background inherits an ignored SIGINT.

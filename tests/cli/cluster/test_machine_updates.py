@@ -79,7 +79,8 @@ def test_answers_survive_wrong_code_an_update_a_restore_and_a_recovery(
         assert sum(pid != before[name] for name, pid in local.pids().items()) == 1
 
         install(tmp_path / "code", 1, 2)
-        (chain := tmp_path / "chain").mkdir()
+        chain = tmp_path / "chain"
+        chain.mkdir()
         local.ok("backup create", "--to", str(chain))
         before_update = datetime.now(UTC).isoformat()
 
@@ -115,11 +116,14 @@ def test_a_site_that_gets_the_code_late_keeps_its_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with local_sites(tmp_path) as sites:
-        *early, late = everybody = [sites.add(name) for name in NAMES]
+        everybody = [sites.add(name) for name in NAMES]
+        *early, late = everybody
         prefixes = [{"prefix": "machine/", "quota": "8Mi", "write": NAMES}]
         first, second = (
-            policy_of(everybody, n, machine=machine(n), prefixes=prefixes, mode="Internet")
-            for n in (1, 2)
+            policy_of(
+                everybody, version, machine=machine(version), prefixes=prefixes, mode="Internet"
+            )
+            for version in (1, 2)
         )
         for site in everybody:
             monkeypatch.setenv("PYTHONPATH", install(tmp_path / site.name, 1))
@@ -138,4 +142,5 @@ def test_a_site_that_gets_the_code_late_keeps_its_member(
         install(tmp_path / late.name, 1, 2)
         agree([late], second)
         late.settle()
-        assert (versions_so_far(late), late.names()) == (b"122", names)
+        assert versions_so_far(late) == b"122"
+        assert late.names() == names

@@ -44,19 +44,19 @@ class Load:
 
     async def run(self) -> None:
         async with Client.from_directory(self.root) as client:
-            await asyncio.gather(*(self._write(client, n) for n in range(WRITERS)))
+            await asyncio.gather(*(self._write(client, writer) for writer in range(WRITERS)))
 
-    async def _write(self, client: Client, n: int) -> None:
+    async def _write(self, client: Client, writer: int) -> None:
         while not self.stop.is_set():
-            await client.put(f"{self.prefix}{n}", str(self.counts[n] + 1))
-            self.counts[n] += 1
+            await client.put(f"{self.prefix}{writer}", str(self.counts[writer] + 1))
+            self.counts[writer] += 1
             await asyncio.sleep(REST_S)
 
     async def check(self) -> None:
         """A new client reads the last acknowledged value, which was written exactly once."""
         async with Client.from_directory(self.root) as client:
-            for n, count in enumerate(self.counts):
-                kv = await client.get(f"{self.prefix}{n}")
+            for writer, count in enumerate(self.counts):
+                kv = await client.get(f"{self.prefix}{writer}")
                 assert kv is not None
                 assert (kv.value, kv.version) == (str(count).encode(), count)
 
@@ -88,6 +88,7 @@ def test_members_restart_one_at_a_time_and_the_leader_last(shared: Local) -> Non
     assert "All 4 members were restarted" in out
     after = shared.pids()
     assert all(after[name] not in (None, pid) for name, pid in before.items())
+
     log = shared.log()[earlier:].splitlines()
     events = [line.split(" ", 1)[1] for line in log]
     order = re.findall(r"(\S+) is restarted: .*; (\S+) leads", "\n".join(log))
@@ -102,22 +103,22 @@ def test_members_restart_one_at_a_time_and_the_leader_last(shared: Local) -> Non
 
 
 def test_a_member_is_replaced_and_another_changes_its_key_under_load(shared: Local) -> None:
-    first = shared.names()
+    names_before = shared.names()
     epoch = shared.status()["epoch"]
     with loaded(shared, "replacement"):
-        shared.here("admin replace", first[1])
-        assert shared.names() == [first[0], "quickstart-4", first[2], first[3]]
+        shared.here("admin replace", names_before[1])
+        assert shared.names() == [names_before[0], "quickstart-4", names_before[2], names_before[3]]
         assert shared.status()["epoch"] == epoch + 1
     assert "quickstart-4" in shared.here("links")
     shared.wait("the old one to end", lambda: shared.status()["learners"] == [])
-    shared.wait("its retirement", (shared.root / "members" / first[1] / "former").exists)
-    assert not (shared.root / "members" / first[1] / "identity.key").exists()
+    shared.wait("its retirement", (shared.root / "members" / names_before[1] / "former").exists)
+    assert not (shared.root / "members" / names_before[1] / "identity.key").exists()
 
     second = shared.names()
-    key = shared.root / "members" / first[2] / "identity.key"
+    key = shared.root / "members" / names_before[2] / "identity.key"
     before = key.read_bytes()
     with loaded(shared, "rotation"):
-        shared.here("admin rotate-key", first[2])
+        shared.here("admin rotate-key", names_before[2])
         shared.wait("the next epoch", lambda: shared.status()["epoch"] == epoch + 2)
         assert shared.names() == second
     shared.wait(
@@ -149,7 +150,7 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
         sig = key.sign(order.signing_bytes(scope_of(genesis, genesis)))
         body = msgspec.msgpack.encode(msgspec.structs.replace(order, sig=sig))
         async with http_session() as http:
-            probes = {one.name: Probe.of(http, one, pinned) for one in genesis.members}
+            probes = {member.name: Probe.of(http, member, pinned) for member in genesis.members}
             await post_to_all(probes, "/dwcp/v1/orders", body)
 
     asyncio.run(add_client())
@@ -180,13 +181,15 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
 @pytest.mark.slow
 def test_a_running_member_that_loses_its_volume_is_replaced(cluster: Local) -> None:
     cluster.start()
-    first = cluster.names()
+    names_before = cluster.names()
     cluster.ok("put", "k", "v")
-    process = psutil.Process(cluster.pids()[first[0]])
+    process = psutil.Process(cluster.pids()[names_before[0]])
     process.suspend()  # it may still be writing
-    (cluster.root / "members" / first[0]).rename(cluster.root / "lost")
+    (cluster.root / "members" / names_before[0]).rename(cluster.root / "lost")
     process.kill()
-    cluster.wait("another member", lambda: [*cluster.pids()] == ["quickstart-4", *first[1:]], 60)
+    cluster.wait(
+        "another member", lambda: [*cluster.pids()] == ["quickstart-4", *names_before[1:]], 60
+    )
     cluster.wait("all ready", lambda: cluster.condition("Degraded")["status"] == "False")
     assert "v" in cluster.ok("get", "k").split()
 
@@ -195,15 +198,15 @@ def test_a_running_member_that_loses_its_volume_is_replaced(cluster: Local) -> N
 def test_scaling_to_seven_members_and_back_loses_no_write(cluster: Local, tmp_path: Path) -> None:
     """`dwcp up -f` with another spec.replicas; nothing is lost."""
     cluster.start()
-    first = cluster.names()
+    names_before = cluster.names()
     seven = tmp_path / "seven.yaml"
     seven.write_text(MANIFEST.read_text().replace("replicas: 4", "replicas: 7"))
     with loaded(cluster):
         output = cluster.here("up", "-f", str(seven))
         assert "quickstart-6 to copy the state" in output, "progress is shown"
-        assert cluster.names() == [*first, "quickstart-4", "quickstart-5", "quickstart-6"]
+        assert cluster.names() == [*names_before, "quickstart-4", "quickstart-5", "quickstart-6"]
         cluster.here("up", "-f", str(MANIFEST))
-        assert cluster.names() == first
+        assert cluster.names() == names_before
     assert "is not a member" in cluster.refused("admin replace", "quickstart-6")
 
 
@@ -234,8 +237,7 @@ def test_a_change_of_members_is_refused_without_a_quorum(cluster: Local) -> None
                 assert pid is not None
                 psutil.Process(pid).resume()
     assert done.returncode == 1
-    # two members are running; once they notice the others are gone, they report that they cannot
-    # vote
+    # The two running members stop voting once they notice that the others are gone.
     assert re.search("[012] of 4 members are reachable, 3 are needed", done.stderr)
     assert cluster.status()["learners"] == []
 
@@ -243,7 +245,7 @@ def test_a_change_of_members_is_refused_without_a_quorum(cluster: Local) -> None
 @pytest.mark.slow
 def test_two_replacements_at_once_both_happen(cluster: Local) -> None:
     cluster.start()
-    first = cluster.names()
+    names_before = cluster.names()
     with ThreadPoolExecutor(2) as pool:
-        list(pool.map(lambda name: cluster.ok("admin replace", name), first[1:3]))
-    assert {*cluster.names()} == {first[0], first[3], "quickstart-4", "quickstart-5"}
+        list(pool.map(lambda name: cluster.ok("admin replace", name), names_before[1:3]))
+    assert {*cluster.names()} == {names_before[0], names_before[3], "quickstart-4", "quickstart-5"}

@@ -29,8 +29,10 @@ def manifest(directory: Path, mode: str) -> str:
 def test_a_new_cluster_chooses_raft_on_a_local_network(cluster: Local) -> None:
     def chosen() -> bool:
         status = cluster.status()
-        true = {c["type"] for c in status["conditions"] if c["status"] == "True"}
-        settled = status["mode"] == "Datacenter" and "Progressing" not in true
+        true_types = {
+            condition["type"] for condition in status["conditions"] if condition["status"] == "True"
+        }
+        settled = status["mode"] == "Datacenter" and "Progressing" not in true_types
         return settled and "below 4 ms" in status["modeReason"]
 
     began = time.monotonic()

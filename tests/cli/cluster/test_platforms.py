@@ -98,4 +98,5 @@ def test_a_command_that_needs_linux_says_so(command: str, tmp_path: Path) -> Non
     local = Local(tmp_path)
     local.command[:0] = imitating("darwin")
     done = local.dwcp(command)
-    assert (done.returncode, "Linux" in done.stderr) == (2, True), done.stderr
+    assert done.returncode == 2, done.stderr
+    assert "Linux" in done.stderr, done.stderr

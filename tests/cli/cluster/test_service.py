@@ -22,16 +22,17 @@ UNIT = QUICKSTART.with_name("dwcp.service")
 
 
 def unit_in(home: Path) -> str:
-    own = {"/opt/dwcp": sys.prefix, "/var/lib/dwcp": home}
-    paths = rf"({'|'.join(own)})(\S*)"
-    return re.sub(paths, lambda path: f'"{own[path[1]]}{path[2]}"', UNIT.read_text())
+    replacements = {"/opt/dwcp": sys.prefix, "/var/lib/dwcp": home}
+    paths = rf"({'|'.join(replacements)})(\S*)"
+    return re.sub(paths, lambda match: f'"{replacements[match[1]]}{match[2]}"', UNIT.read_text())
 
 
 @pytest.mark.slow
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         packages.install(["systemd"])
-    (file := tmp_path / UNIT.name).write_text(unit_in(tmp_path))
+    file = tmp_path / UNIT.name
+    file.write_text(unit_in(tmp_path))
     command = ["systemd-analyze", "verify", str(file)]
     assert UNIT.name not in subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
 

@@ -43,24 +43,25 @@ async def under_load(site: Site, change: Callable[[], object]) -> str:
 
 
 def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
-    paris, *others = four = [sites.add(name) for name in NAMES]
+    four = [sites.add(name) for name in NAMES]
+    paris, *others = four
     policy = policy_of(four)
     lines = [site.line for site in others]
     assert "apply the same spec.policy" in paris.refused("put", "a", "b", code=3)
-    for fields, words in (
+    for fields, message in (
         ({"sites": [paris.line | {"key": "ab" * 32}, *lines]}, "another key for paris"),
         ({"sites": [paris.line | {"address": "a:1"}, *lines]}, "another address for paris"),
         ({"founder": "paris"}, "has no cluster"),
     ):
-        assert words in paris.refused("up", "-f", paris.manifest(policy=policy | fields))
-    for spec, words in (
+        assert message in paris.refused("up", "-f", paris.manifest(policy=policy | fields))
+    for spec, message in (
         ({"policy": policy | {"sites": [paris.line | {"members": 4}, *lines]}}, "paris (4 of 7"),
         ({"policy": policy_of(four[:3])}, "set `allowVeto`"),
         ({"policy": policy | {"alowVeto": True}}, "did you mean allowVeto"),
         ({"policy": policy, "mode": "Internet"}, "spec.mode is refused with spec.policy"),
         ({"policy": policy, "storage": {"size": "256Mi"}}, "use 640Mi"),
     ):
-        assert words in paris.refused("up", "-f", paris.manifest(**spec), code=2)
+        assert message in paris.refused("up", "-f", paris.manifest(**spec), code=2)
     assert "belongs to the site paris" in paris.refused("up", "-f", others[0].manifest())
     assert paris.line["key"] in paris.status()["policy"]["line"]
     assert not (paris.root / "members").exists()
@@ -91,6 +92,7 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
     assert "no client may administer" in paris.refused("compact", "1")
     assert json.loads(paris.here("admin verify-chain", "-o", "json"))[-1]["admin"] == "-"
     assert "without a site: default" in paris.refused("admin client revoke", "default.paris")
+
     backup = json.loads(perth.here("backup create", "--to", str(tmp_path), "-o", "json"))
     perth.here("admin client export", "default", str(tmp_path / "evicted"))
     member = psutil.Process(perth.pids()["ledger-perth-0"])
@@ -99,21 +101,24 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
         policy = policy_of([paris, ohio, tokyo], 2, allowVeto=True)
         for site in (paris, ohio):
             site.apply(policy=policy)
-        words = "version 2: approved by ohio and paris, one more needed"
+        message = "version 2: approved by ohio and paris, one more needed"
 
         def is_pending() -> bool:
             shown = tokyo.status()["policy"]
-            return shown.get("pending") == words and "without perth" in shown["changes"]
+            return shown.get("pending") == message and "without perth" in shown["changes"]
 
-        tokyo.wait(words, is_pending)
+        tokyo.wait(message, is_pending)
         agree([tokyo], policy)
     finally:
         member.resume()
+
     assert tokyo.condition("SitesIndependent")["reason"] == "SiteHasVeto"
     perth.wait("it knows", lambda: perth.status()["summary"] == "Evicted")
     assert "its site perth was evicted" in Local(tmp_path / "evicted").refused("get", "shared/a")
     assert "admin client export" in tokyo.refused("admin anchor")
-    tokyo.here("put", "shared/a", "again", "--receipt", receipt := str(tmp_path / "receipt"))
+
+    receipt = str(tmp_path / "receipt")
+    tokyo.here("put", "shared/a", "again", "--receipt", receipt)
     tokyo.here("admin client export", "default", str(tmp_path / "client"))
     assert "default.tokyo" in ohio.here("verify", receipt)
     tokyo.wait("it is ready", lambda: tokyo.condition("Ready")["status"] == "True")
@@ -127,7 +132,7 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
 def check_that_three_sites_are_left(view: Local) -> None:
     def is_shown() -> bool:
         status = view.status()
-        shown = {(one["type"], one["status"]) for one in status["conditions"]}
+        shown = {(condition["type"], condition["status"]) for condition in status["conditions"]}
         assert [site["name"] for site in status["sites"]] == ["ohio", "paris", "tokyo"]
         is_healthy = status["summary"] == "Healthy"
         return is_healthy and {("Degraded", "False"), ("QuorumAtRisk", "True")} <= shown
@@ -149,7 +154,8 @@ def check_that_an_old_backup_is_refused(site: Site, old: Tree) -> None:
 
 @pytest.mark.slow
 def test_the_founding_waits_until_mistakes_are_corrected(sites: Sites) -> None:
-    paris, ohio, _ = three = [sites.add(name) for name in NAMES[:3]]
+    three = [sites.add(name) for name in NAMES[:3]]
+    paris, ohio, _ = three
     policy = policy_of(three, allowVeto=True)
     assert "ohio does not answer at" in paris.apply(policy=policy)
     ohio.apply(policy=policy | {"sites": [paris.line | {"key": "ab" * 32}, *policy["sites"][1:]]})
@@ -171,6 +177,7 @@ def test_a_site_manages_its_own_members_and_clients(sites: Sites, tmp_path: Path
     assert "web.paris" in paris.here("admin client list")
     paris.here("admin client rotate-key", "web")
     assert "web" not in paris.here("admin client revoke", "web")
+
     assert "ledger-paris-1" in paris.here("admin rotate-key", "ledger-paris-0")
     assert "its own site" in paris.refused("admin replace", "ledger-ohio-0")
     for command in (
@@ -180,10 +187,12 @@ def test_a_site_manages_its_own_members_and_clients(sites: Sites, tmp_path: Path
         "scale --replicas 7",
     ):
         assert "spec.policy" in paris.refused(command)
+
     psutil.Process(ohio.pids()["ledger-ohio-0"]).kill()
     shutil.move(ohio.root / "members" / "ledger-ohio-0", tmp_path / "lost")
     paris.wait("it is replaced", lambda: "ledger-ohio-1" in paris.names(), 90)
     paris.settle()
+
     backup = json.loads(paris.here("backup create", "--to", str(tmp_path), "-o", "json"))
     assert (backup["documents"], backup.get("warning")) == (1, None)
     paris.here("backup verify", backup["file"])
@@ -235,11 +244,13 @@ def test_sites_join_grow_and_get_new_keys(sites: Sites) -> None:
     perth.here("up", "--gateway", perth.gateway)
     for path in ("health", "console/"):
         urllib.request.urlopen(f"http://127.0.0.1:{perth.gateway}/{path}", timeout=30).close()
+
     lima = sites.add("lima")
     lima.line["members"] = paris.line["members"] = 2
     agree([paris, ohio, perth, lima], policy_of([*four, lima], 3))
     tokyo.wait("outvoted", lambda: "with lima" in tokyo.condition("Degraded")["message"])
     assert len(tokyo.names()) == 7
+
     paris.line["members"] = 1
     agree(four, policy_of(four, 4))
     lima.wait("it knows", lambda: lima.status()["summary"] == "Evicted")

@@ -21,19 +21,20 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 def test_the_mode_is_changed_and_rolled_back_under_load(shared: Local) -> None:
     status = shared.status()
     assert status["mode"] == "Internet"
-    asyncio.run(under_load(shared))
+    asyncio.run(switch_under_load(shared))
     assert f'"epoch": {status["epoch"] + 2}' in shared.here("admin anchor")
     shared.wait("the supervisor sees it", lambda: shared.status()["epoch"] == status["epoch"] + 2)
 
 
-async def under_load(cluster: Local) -> None:
+async def switch_under_load(cluster: Local) -> None:
     async with Client.from_directory(Path(cluster.root)) as client:
         load = Steady(client, 16, "test")
         load.begin()
         for mode in ("Datacenter", "Internet"):
             began_s = time.monotonic()
             output = await asyncio.to_thread(cluster.ok, "mode", mode)
-            print(f"`dwcp mode {mode}` took {(taken_s := time.monotonic() - began_s):.2f} s")
+            taken_s = time.monotonic() - began_s
+            print(f"`dwcp mode {mode}` took {taken_s:.2f} s")
             record_speed(taken_s, "seconds for the whole command")
             assert f"{mode}: set by spec.mode" in output
             assert (await asyncio.to_thread(cluster.status))["mode"] == mode
@@ -58,12 +59,12 @@ def test_a_hung_member_stops_no_writes_when_an_epoch_ends(
     hung = psutil.Process(cluster.status()["members"][number]["pid"])
     hung.suspend()
     try:
-        asyncio.run(one_hung(cluster))
+        asyncio.run(switch_with_a_hung_member(cluster))
     finally:
         hung.resume()
 
 
-async def one_hung(cluster: Local) -> None:
+async def switch_with_a_hung_member(cluster: Local) -> None:
     async with Client.from_directory(Path(cluster.root)) as client:
         await client.put("another", "primary")
         load = Steady(client, 4, "hung", REST_S)

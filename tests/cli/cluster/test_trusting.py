@@ -52,7 +52,9 @@ async def under_load(cluster: Local) -> None:
         load = Steady(client, 8, "trusting", REST_S)
         load.begin()
         status = await asyncio.to_thread(cluster.status)
-        pid = next(m["pid"] for m in status["members"] if m["name"] == status["leader"])
+        pid = next(
+            member["pid"] for member in status["members"] if member["name"] == status["leader"]
+        )
         answered = load.operations
         os.kill(pid, signal.SIGKILL)
         await asyncio.to_thread(cluster.ok, "put", "still", "writing")
@@ -65,7 +67,8 @@ async def under_load(cluster: Local) -> None:
         assert not load.errors
         assert await load.lost_and_repeated() == (0, 0)
     status = await asyncio.to_thread(cluster.status)
-    assert (status["mode"], len(status["members"])) == ("Internet", 5)
+    assert status["mode"] == "Internet"
+    assert len(status["members"]) == 5
 
 
 def test_a_single_member_grows_to_three(cluster: Local, tmp_path: Path) -> None:

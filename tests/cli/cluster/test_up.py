@@ -51,6 +51,10 @@ def alive(pid: int) -> bool:
         return False
 
 
+def supervisor_pid(cluster: Local) -> int:
+    return json.loads((cluster.root / "supervisor.json").read_text())["pid"]
+
+
 def assert_change_is_refused(cluster: Local, tmp_path: Path) -> None:
     other = tmp_path / "other.yaml"
     other.write_text(MANIFEST.read_text().replace("replicas: 4", "replicas: 3\n  trust: Crash"))
@@ -68,9 +72,10 @@ def test_status_shows_every_member(shared: Local) -> None:
     shared.wait("all ready", is_ready)  # on a busy machine, a member can miss one round
     assert {"cluster", "mode", "epoch", "term", "leader", "conditions", "members"} <= tree.keys()
     assert (tree["cluster"], tree["mode"]) == ("quickstart", "Internet")
-    assert tree["leader"] in {m["name"] for m in tree["members"]}
-    assert all(m.keys() >= MEMBER_KEYS for m in tree["members"])
-    assert [m["role"] for m in tree["members"]].count("leader") == 1
+    assert tree["leader"] in {member["name"] for member in tree["members"]}
+    assert all(member.keys() >= MEMBER_KEYS for member in tree["members"])
+    assert [member["role"] for member in tree["members"]].count("leader") == 1
+
     headings, *rows = shared.here("status").split("\n\n")[1].splitlines()
     assert [row.split()[0] for row in rows] == shared.names()
     assert {row.index("https://") for row in rows} == {headings.index("ENDPOINT")}
@@ -106,16 +111,16 @@ def test_down_and_up_again_keeps_the_data(shared: Local, tmp_path: Path) -> None
     shared.here("put", "kept", "blue")
     pids = [pid for pid in shared.pids().values() if pid is not None]
     genesis = (shared.root / "genesis.msgpack").read_bytes()
-    began = time.monotonic()
+    began_s = time.monotonic()
     try:
         stopped = shared.here("down")
-        record_speed(time.monotonic() - began, "seconds for `dwcp down`")
+        record_speed(time.monotonic() - began_s, "seconds for `dwcp down`")
         assert len(pids) == 4
         assert all(f"(pid {pid}) stopped" in stopped for pid in pids)
         assert not any(alive(pid) for pid in pids)
         assert_change_is_refused(shared, tmp_path)
         assert "nothing runs" in shared.here("down")
-        assert {m["role"] for m in shared.status()["members"]} == {"stopped"}
+        assert {member["role"] for member in shared.status()["members"]} == {"stopped"}
         assert "dwcp up" in shared.refused("restart")
         assert "all keys" in shared.here("admin client list"), "it needs no running member"
     finally:
@@ -143,9 +148,11 @@ def test_up_needs_no_manifest_and_keeps_a_gateway_running(cluster: Local, tmp_pa
     assert f"http://127.0.0.1:{port}" in out
     assert not is_free(port)
     cluster.wait("the gateway answers", answers)
+
     gateway = json.loads((cluster.root / "gateway.json").read_text())
     os.kill(gateway["pid"], signal.SIGKILL)
     cluster.wait("the gateway is started again", answers)
+
     cluster.here("down")
     assert is_free(port)
     again = ["env", "-u", "DWCP_GATEWAY", *cluster.command, "up", "--detach"]
@@ -162,22 +169,21 @@ def test_a_killed_member_restarts_and_members_outlive_a_killed_supervisor(cluste
     cluster.here("put", "still", "writing")
 
     def back() -> bool:
-        member = next(m for m in cluster.status()["members"] if m["name"] == victim)
+        member = next(member for member in cluster.status()["members"] if member["name"] == victim)
         return bool(member["ready"]) and member["pid"] not in (None, pid)
 
     cluster.wait(f"{victim} ready again", back)
     assert f"{victim} stopped (signal 9)" in cluster.log()
 
     before = cluster.pids()
-    supervisor = json.loads((cluster.root / "supervisor.json").read_text())["pid"]
-    os.kill(supervisor, signal.SIGKILL)
+    os.kill(supervisor_pid(cluster), signal.SIGKILL)
     cluster.wait(
         "no supervisor", lambda: cluster.condition("Progressing")["reason"] == "NotSupervised"
     )
     cluster.ok("up", "--detach")
     assert cluster.pids() == before, "members run on, none is started twice"
 
-    os.kill(json.loads((cluster.root / "supervisor.json").read_text())["pid"], signal.SIGKILL)
+    os.kill(supervisor_pid(cluster), signal.SIGKILL)
     assert "stopped" in cluster.here("down")
     assert not any(alive(pid) for pid in before.values()), "`down` needs no supervisor"
 
@@ -217,6 +223,7 @@ def test_a_partly_signed_genesis_is_completed_and_not_created_again(cluster: Loc
     """One member has signed and the operator has lost its record, so the member's copy is used."""
     cluster.start()
     cluster.here("down")
+
     complete = (cluster.root / "genesis.msgpack").read_bytes()
     for path in ("genesis.msgpack", "genesis-record.msgpack", "verified.json"):
         (cluster.root / path).unlink()
@@ -232,6 +239,7 @@ def test_a_partly_signed_genesis_is_completed_and_not_created_again(cluster: Loc
         shutil.rmtree(stored.parent / "wal")
         (stored.parent / "wal").mkdir()
         (stored.parent / "log-opened").unlink()
+
     cluster.ok("up", "--detach")
     again = msgspec.msgpack.decode(
         (cluster.root / "genesis.msgpack").read_bytes(), type=SignedGenesis
@@ -306,11 +314,14 @@ def test_a_failed_start_shows_the_logs(cluster: Local, monkeypatch: pytest.Monke
     cluster.here("down")
     for i in (1, 2):
         (cluster.root / "members" / f"quickstart-{i}" / "identity.key").unlink()
+
     # The steps of `dwcp up --detach`, but the timeout starts after the members have failed.
-    layout, lock = prepare(cluster.root, open_layout(cluster.root)[2])
+    _, _, manifest = open_layout(cluster.root)
+    layout, lock = prepare(cluster.root, manifest)
     supervisor = control.start_detached(layout, lock)
     lock.release()
     cluster.wait("two members fail", lambda: cluster.log().count("(exit code 78)") >= 2)
+
     monkeypatch.setattr(control, "PROGRESS_S", 0)
     progress: list[str] = []
     with pytest.raises(StartFailedError, match="was not available within 1 s") as failed:
@@ -347,9 +358,11 @@ def test_members_outlive_failed_rounds_and_a_failed_supervisor(cluster: Local) -
 
     cluster.start()
     before = cluster.pids()
-    layout = open_layout(cluster.root)[0]
-    os.kill(first := json.loads(layout.supervisor_file.read_text())["pid"], signal.SIGKILL)
-    cluster.wait("no supervisor", lambda: not alive(first))
+    layout, _, _ = open_layout(cluster.root)
+    old_pid = supervisor_pid(cluster)
+    os.kill(old_pid, signal.SIGKILL)
+    cluster.wait("no supervisor", lambda: not alive(old_pid))
+
     with pytest.raises(Fatal):
         asyncio.run(Supervisor(layout, emit=lines.append, on_status=fail).run())
     assert sum("a round failed" in line for line in lines) == 2, "\n".join(lines)
@@ -378,10 +391,12 @@ def test_the_only_member_may_retire_before_the_supervisor_sees_the_new_epoch(
         QUICKSTART.read_text().replace("replicas: 4", "replicas: 1\n  trust: Crash")
     )
     cluster.start(manifest)
-    layout = open_layout(cluster.root)[0]
-    os.kill(first := json.loads(layout.supervisor_file.read_text())["pid"], signal.SIGSTOP)
+    layout, _, _ = open_layout(cluster.root)
+    old_pid = supervisor_pid(cluster)
+    os.kill(old_pid, signal.SIGSTOP)
     save(layout, ReplaceMembers(("quickstart-0",)))
-    os.kill(first, signal.SIGKILL)
-    cluster.wait("no supervisor", lambda: not alive(first))
+    os.kill(old_pid, signal.SIGKILL)
+    cluster.wait("no supervisor", lambda: not alive(old_pid))
+
     supervisor = Supervisor(layout, emit=look_away, on_status=stop_when_replaced)
     asyncio.run(asyncio.wait_for(supervisor.run(), 60))

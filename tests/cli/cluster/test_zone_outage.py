@@ -20,22 +20,27 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize(
-    ("n", "mode", "next_mode"), [(6, "Datacenter", "Internet"), (9, "Internet", "Datacenter")]
+    ("replicas", "mode", "next_mode"),
+    [(6, "Datacenter", "Internet"), (9, "Internet", "Datacenter")],
 )
 def test_everything_works_without_one_zone(
-    cluster: Local, tmp_path: Path, n: int, mode: str, next_mode: str
+    cluster: Local, tmp_path: Path, replicas: int, mode: str, next_mode: str
 ) -> None:
     manifest = yaml.safe_load(QUICKSTART.read_text())
     file = tmp_path / "zones.yaml"
-    file.write_text(yaml.safe_dump(manifest | {"spec": {"replicas": n, "mode": mode}}))
+    file.write_text(yaml.safe_dump(manifest | {"spec": {"replicas": replicas, "mode": mode}}))
     cluster.start(file)
     status = cluster.status()
     names = cluster.names()
     pids = cluster.pids()
-    assert status["tolerates"] == f"{n // 3} down, {n // 3 - 1} lying"
-    zone = (2 * names)[names.index(status["leader"]) :][: n // 3]
-    frozen = [pid for name in zone if (pid := pids[name])]
-    assert len(frozen) == n // 3
+    zone_size = replicas // 3
+    assert status["tolerates"] == f"{zone_size} down, {zone_size - 1} lying"
+
+    leader = names.index(status["leader"])
+    from_the_leader = names[leader:] + names[:leader]
+    zone = from_the_leader[:zone_size]
+    frozen = [pids[name] for name in zone if pids[name]]
+    assert len(frozen) == zone_size
     try:
         asyncio.run(freeze_and_use(cluster, frozen))
         backup = cluster.dwcp("backup create", "--to", str(tmp_path))

@@ -32,10 +32,11 @@ def interrupt(wait: Callable[[], object], *words: str) -> str:
         try:
             wait()
             process.send_signal(signal.SIGINT)
-            errors = process.communicate(timeout=60)[1]
+            _, errors = process.communicate(timeout=60)
         finally:
             process.kill()
-    assert (process.returncode, "Traceback" in errors) == (130, False), errors
+    assert process.returncode == 130, errors
+    assert "Traceback" not in errors, errors
     return errors
 
 
@@ -58,14 +59,14 @@ def test_an_interrupted_migration_says_that_the_copy_is_incomplete() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_interrupted_changes_are_completed_or_undone(cluster: Local, tmp_path: Path) -> None:
-    def when(holds: Callable[[], bool], *words: str) -> str:
+    def interrupt_when(holds: Callable[[], bool], *words: str) -> str:
         return interrupt(lambda: cluster.wait(words[0], holds), *words, "--data", str(cluster.root))
 
-    when((cluster.root / "logs").exists, "up", "-f", str(MANIFEST), "--detach")
+    interrupt_when((cluster.root / "logs").exists, "up", "-f", str(MANIFEST), "--detach")
     assert json.loads(cluster.ok("down", "-o", "json")) == {"stopped": False}
     assert yaml.safe_load(cluster.ok("up", "--detach", "-o", "yaml"))["replicas"] == 4
 
-    assert "continues" in when(lambda: "is restarted" in cluster.log(), "restart")
+    assert "continues" in interrupt_when(lambda: "is restarted" in cluster.log(), "restart")
     followed = cluster.dwcp("up", "-f", str(MANIFEST), "-o", "json")
     assert json.loads(followed.stdout)["upgrade"]["updated"] == 4
     assert re.search(r"\d of 4 members done, about \d+ s left", followed.stderr)

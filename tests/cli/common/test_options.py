@@ -24,13 +24,17 @@ def parameters(command: click.Command) -> Iterator[click.Parameter]:
 
 
 def test_every_parameter_that_is_a_duration_takes_a_unit() -> None:
-    named = r"(.*_)?(s|ms|seconds|minutes|hours|days|timeout|ttl|interval)"
-    every = [*parameters(dwcp), *parameters(plugin)]
-    durations = [one for one in every if re.fullmatch(named, one.name or "")]
+    pattern = r"(.*_)?(s|ms|seconds|minutes|hours|days|timeout|ttl|interval)"
+    all_parameters = [*parameters(dwcp), *parameters(plugin)]
+    durations = [
+        parameter for parameter in all_parameters if re.fullmatch(pattern, parameter.name or "")
+    ]
     # A point in time has a unit in its name too. It is written as a date, or as an age.
     durations = [parameter for parameter in durations if parameter.metavar != "TIME"]
     assert len(durations) > 30
-    assert [one.opts for one in durations if not isinstance(one.type, Duration)] == []
+    assert [
+        parameter.opts for parameter in durations if not isinstance(parameter.type, Duration)
+    ] == []
 
 
 @pytest.mark.parametrize(

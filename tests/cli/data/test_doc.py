@@ -97,9 +97,9 @@ def test_two_sessions_edit_one_text_while_two_replicas_are_cut_off(
 
     apart = [*product(left, right), *product(right, left)]
     links.slow_down(apart, CUT)
-    began = time.monotonic()
+    cut_at_s = time.monotonic()
     turn = 0
-    while turn < 2 or time.monotonic() - began < cut_s:
+    while turn < 2 or time.monotonic() - cut_at_s < cut_s:
         assert sessions.doc("ann", "edit", "--append", f"body= a{turn}", *near).strip() == "safe"
         assert sessions.doc("bob", "edit", "--append", f"body= b{turn}", *far).strip() == "safe"
         turn += 1
@@ -133,20 +133,23 @@ def test_an_offline_edit_causes_a_conflict_that_a_user_settles(
     status = sessions.doc("ann", "edit", "--set", 'title="two"', "--offline")
     assert status.strip() == "local"
     sessions.doc("bob", "edit", "--set", 'title="three"')
+
     until_sync(lambda: '"Manual"' in sessions.doc("ann", "conflicts"), what="the strategy")
     conflict = json.loads(sessions.doc("ann", "conflicts"))
     assert conflict["path"] == "title"
-    assert {one["value"] for one in conflict["values"]} == {"two", "three"}
+    assert {entry["value"] for entry in conflict["values"]} == {"two", "three"}
     assert (conflict["base"], conflict["strategy"]) == ("one", "Manual")
     history = json.loads(sessions.doc("ann", "history"))
-    assert [one["path"] for one in history["waiting"]] == [["title"]]
+    assert [entry["path"] for entry in history["waiting"]] == [["title"]]
     assert history["strategies"]["Manual"]["waiting"] == 1
+
     sessions.doc("bob", "get")
     sessions.doc("bob", "settle", "title", '"both"')
     assert sessions.doc("ann", "get", "-o", "yaml") == "---\ntitle: both\n"
     assert not sessions.doc("ann", "conflicts")
     watched = sessions.doc("ann", "watch", "--count", "1")
     assert json.loads(watched.splitlines()[-1]) == {"title": "both"}
+
     assert "plan" in json.loads(shared.here("doc list", "-o", "json"))
     assert shared.here("doc list", "pl") == "plan\n"
     for command in ("get", "conflicts", "history"):
@@ -155,11 +158,13 @@ def test_an_offline_edit_causes_a_conflict_that_a_user_settles(
     assert "add --documents DIR" in shared.refused(*offline, code=2)
     assert "no local copy" in shared.refused(*offline, "--documents", str(tmp_path / "new"))
     assert not list(tmp_path.glob("bob/documents*"))
+
     sessions.doc("ann", "edit", "--set", "title=unquoted", code=2)
     assert sessions.doc("ann", "edit", "--clear").strip() == "safe"
     assert json.loads(sessions.doc("ann", "get", "--offline")) == {}
     sessions.doc("ann", "edit", "--delete", "body:0:5", code=1)
     assert sessions.doc("ann", "token").startswith("Authorization: DWCP ")
+
     assert sessions.doc("bob", "delete") == "deleted\n"
     assert "was deleted" in sessions.doc("ann", "get", code=1)
     assert "no document" in sessions.doc("ann", "delete", code=1)

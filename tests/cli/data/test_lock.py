@@ -36,7 +36,7 @@ async def client(tmp_path: Path) -> AsyncIterator[Client]:
 async def start(tmp_path: Path, client: Client) -> AsyncIterator[Start]:
     started: list[Process] = []
 
-    async def one(*words: str) -> Process:
+    async def start_lock(*words: str) -> Process:
         command = (sys.executable, "-m", "dwcp_cli", "lock", "--data", tmp_path, "door", *words)
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         started.append(
@@ -44,7 +44,7 @@ async def start(tmp_path: Path, client: Client) -> AsyncIterator[Start]:
         )
         return started[-1]
 
-    yield one
+    yield start_lock
     for process in started:
         with suppress(ProcessLookupError):
             process.kill()
@@ -70,7 +70,8 @@ async def test_it_holds_the_lock_until_it_is_stopped(start: Start, client: Clien
         await anext(joined)
     waiter.terminate()
     impatient = await start("--wait", "0", "--", "true")
-    assert (await waiter.wait(), await impatient.wait()) == (128 + signal.SIGTERM, 6)
+    assert await waiter.wait() == 128 + signal.SIGTERM
+    assert await impatient.wait() == 6
     assert [kv.key.decode() for kv in await client.get(prefix="door/")] == [key]
     holder.terminate()
     assert await holder.wait() == 0
@@ -89,15 +90,18 @@ async def test_the_command_gets_the_token_and_signals_and_gives_the_exit_code(
     holder.terminate()
     assert await holder.wait() == 42
     missing = await start("--", "./no-such-program")
-    assert b"cannot run ./no-such-program" in (await missing.communicate())[1]
-    assert (missing.returncode, (await client.leases()).ids) == (127, ())
+    _, errors = await missing.communicate()
+    assert b"cannot run ./no-such-program" in errors
+    assert missing.returncode == 127
+    assert (await client.leases()).ids == ()
 
 
 async def test_a_lost_lock_ends_the_command_and_its_children(start: Start, client: Client) -> None:
     holder = await start("--", "sh", "-c", "trap '' TERM; sleep 100 & echo $!; wait")
     child = psutil.Process(int(await line_of(holder)))
     await client.delete(prefix="door/")
-    assert b"the lock 'door' was lost" in (await holder.communicate())[1]
+    _, errors = await holder.communicate()
+    assert b"the lock 'door' was lost" in errors
     assert holder.returncode == 7
     await until(lambda: has_ended(child), what="the child has ended")
 

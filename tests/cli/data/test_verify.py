@@ -73,7 +73,8 @@ def test_a_full_disk_is_reported_truly(shared: Local, blocks: int, code: int, wo
     put = ["put", f"full/{blocks}", "x" * 100_000, "--receipt=r", f"--data={shared.root}"]
     limited = ["bash", "-c", f'ulimit -f {blocks}; exec "$@"', "-", *shared.command, *put]
     done = subprocess.run(limited, capture_output=True, text=True, check=False)
-    assert (done.returncode, words in done.stderr) == (code, True), done.stderr
+    assert done.returncode == code, done.stderr
+    assert words in done.stderr, done.stderr
     assert shared.here("del", f"full/{blocks}") == f"{int(code == 5)}\n"
 
 

@@ -45,8 +45,10 @@ GENESIS = EpochRecord(
     protocol="pbft",
     trust="Byzantine",
     members=tuple(
-        Member(f"court-{i}", s.public_key, s.public_key, "127.0.0.1:1", "https://127.0.0.1:9")
-        for i, s in enumerate(SIGNERS)
+        Member(
+            f"court-{i}", signer.public_key, signer.public_key, "127.0.0.1:1", "https://127.0.0.1:9"
+        )
+        for i, signer in enumerate(SIGNERS)
     ),
     clients=(),
     admin=ADMIN.public_key,
@@ -121,11 +123,13 @@ def later_lie(record: EpochRecord, by: int) -> Equivocation:
         EntryHeader(record.epoch, 1, 1, digest(batch), record.start_hash, bytes(64))
         for batch in "ab"
     ]
-    one, other = (
-        msgspec.structs.replace(h, sig=SIGNERS[by].sign(h.signing_bytes(scope_of(GENESIS, record))))
-        for h in unsigned
+    first, second = (
+        msgspec.structs.replace(
+            header, sig=SIGNERS[by].sign(header.signing_bytes(scope_of(GENESIS, record)))
+        )
+        for header in unsigned
     )
-    return Equivocation(one, other)
+    return Equivocation(first, second)
 
 
 def verify_later_lie(

@@ -19,13 +19,13 @@ def test_the_example_ranks_every_protocol_and_leader() -> None:
     result = CliRunner().invoke(predict, ["-f", str(EXAMPLE), "-o", "json"])
     assert result.exit_code == 0, result.output
     rows = json.loads(result.stdout)["predictions"]
-    assert [(r["protocol"], r["leader"]) for r in rows if r["protocol"] == "pbft"] != []
-    assert {(r["protocol"], r["leader"]) for r in rows} == {
+    assert [(row["protocol"], row["leader"]) for row in rows if row["protocol"] == "pbft"] != []
+    assert {(row["protocol"], row["leader"]) for row in rows} == {
         (protocol, leader) for protocol in ("pbft", "raft") for leader in range(4)
     }
-    answers = [r["answer_ms"] for r in rows if r["protocol"] == "pbft"]
+    answers = [row["answer_ms"] for row in rows if row["protocol"] == "pbft"]
     assert answers == sorted(answers)
-    assert answers[0] < min(r["answer_ms"] for r in rows if r["protocol"] == "raft")
+    assert answers[0] < min(row["answer_ms"] for row in rows if row["protocol"] == "raft")
 
 
 def test_the_table_names_sites() -> None:
@@ -41,9 +41,9 @@ def test_predictions_are_within_15_percent_of_the_simulated_engine() -> None:
     assert result.exit_code == 0, result.output
     rows = json.loads(result.stdout)["predictions"]
     assert len(rows) == 8
-    off = [abs(row["answer_ms"] - row["measured_ms"]) / row["measured_ms"] for row in rows]
-    print(f"off by {max(off):.1%} at most")
-    assert max(off) < 0.15
+    errors = [abs(row["answer_ms"] - row["measured_ms"]) / row["measured_ms"] for row in rows]
+    print(f"off by {max(errors):.1%} at most")
+    assert max(errors) < 0.15
     shown = CliRunner().invoke(sim, ["predict", "-f", str(EXAMPLE)]).stdout
     assert "MEASURED MS" in shown.splitlines()[0]
 
@@ -57,7 +57,7 @@ def test_measuring_needs_a_client_site(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         (FOUR, "the delay between a and b is missing: write it under one_way_ms"),
         ("members: [a, a, a]\n", "3 members is not possible with Byzantine trust: use 4 to 13"),
@@ -69,13 +69,13 @@ def test_measuring_needs_a_client_site(tmp_path: Path) -> None:
     ],
 )
 def test_an_invalid_file_of_sites_is_refused_with_the_fix(
-    tmp_path: Path, text: str, words: str
+    tmp_path: Path, text: str, message: str
 ) -> None:
     file = tmp_path / "sites.yaml"
     file.write_text(text)
     result = CliRunner().invoke(predict, ["-f", str(file)])
     assert result.exit_code == 2
-    assert words in result.output
+    assert message in result.output
     assert "Traceback" not in result.output
 
 
@@ -89,4 +89,4 @@ def test_crash_trust_predicts_only_raft(tmp_path: Path) -> None:
     file = tmp_path / "sites.yaml"
     file.write_text("members: [a, a, a]\ntrust: Crash\n")
     result = CliRunner().invoke(predict, ["-f", str(file), "-o", "json"])
-    assert {r["protocol"] for r in json.loads(result.stdout)["predictions"]} == {"raft"}
+    assert {row["protocol"] for row in json.loads(result.stdout)["predictions"]} == {"raft"}

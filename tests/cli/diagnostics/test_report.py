@@ -71,9 +71,9 @@ def test_a_liars_log_cannot_prevent_the_report_or_control_the_terminal(tmp_path:
 
 
 def test_logs_are_merged_by_time_and_tracebacks_stay_with_their_line() -> None:
-    one = '{"ts": "1", "event": "a"}\n{"ts": "4", "event": "d"}\nTraceback\n'
-    other = '{"ts": "2", "event": "b"}\n{"ts": "5", "event": "e"}\n'
-    lines = merge_logs({"x": one, "y": other}).splitlines()
+    first_log = '{"ts": "1", "event": "a"}\n{"ts": "4", "event": "d"}\nTraceback\n'
+    second_log = '{"ts": "2", "event": "b"}\n{"ts": "5", "event": "e"}\n'
+    lines = merge_logs({"x": first_log, "y": second_log}).splitlines()
     assert [line[:1] for line in lines] == ["x", "y", "x", "x", "y"]
     assert lines[3] == "x Traceback"
 

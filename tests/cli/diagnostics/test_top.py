@@ -39,7 +39,7 @@ STATUS = {
 }
 
 
-class Showing(LocalSource):
+class FixedStatus(LocalSource):
     def __init__(self, data: Path, status: dict[str, Any]) -> None:
         super().__init__(data, lambda: status)
 
@@ -47,7 +47,7 @@ class Showing(LocalSource):
 @pytest.mark.thorough
 async def test_top_shows_members_events_and_problems(tmp_path: Path) -> None:
     (tmp_path / "supervisor.log").write_text("demo-1 stopped\n")
-    app = Top(Showing(tmp_path, STATUS))
+    app = Top(FixedStatus(tmp_path, STATUS))
     async with app.run_test() as pilot:
         summary = str(app.query_one("#summary", Static).render())
         for words in ("default/demo", "1 member down", "0.4 ms", "not ready: demo-1"):
@@ -65,7 +65,7 @@ async def test_top_shows_members_events_and_problems(tmp_path: Path) -> None:
 async def test_top_shows_the_sites(tmp_path: Path) -> None:
     site = SiteStatus(name="ohio", address="[::1]:7000", joined=True, problem="ohio says [/x]")
     (tmp_path / "supervisor.log").touch()
-    app = Top(Showing(tmp_path, STATUS | {"sites": [site.model_dump(by_alias=True)]}))
+    app = Top(FixedStatus(tmp_path, STATUS | {"sites": [site.model_dump(by_alias=True)]}))
     async with app.run_test():
         shown = str(app.query_one("#sites", Static).render())
     for words in ("TO OHIO", "[::1]:7000", "ohio says [/x]"):
@@ -78,7 +78,7 @@ async def test_a_members_text_is_not_read_as_markup(tmp_path: Path) -> None:
     condition = {"type": "Degraded", "status": "True", "message": "demo-0: [/x]"}
     status = STATUS | {"members": [liar], "conditions": [condition]}
     (tmp_path / "supervisor.log").touch()
-    app = Top(Showing(tmp_path, status))
+    app = Top(FixedStatus(tmp_path, status))
     async with app.run_test() as pilot:
         await pilot.pause()
         assert "demo-0: [/x]" in str(app.query_one("#summary", Static).render())
@@ -91,7 +91,7 @@ async def test_a_status_that_the_operator_no_longer_updates_is_not_healthy(tmp_p
     raw = {"metadata": {"name": "demo", "namespace": "shop"}, "status": old}
     status = resource_status(raw, now_s=1_800_000_000)
     (tmp_path / "supervisor.log").touch()
-    app = Top(Showing(tmp_path, status))
+    app = Top(FixedStatus(tmp_path, status))
     async with app.run_test():
         summary = str(app.query_one("#summary", Static).render())
     assert "Healthy" not in summary

@@ -182,11 +182,11 @@ def test_status_shows_suspicions(kubernetes: Kubernetes) -> None:
         ("mode demo Internet --timeout 1", 1),
     ],
 )
-@pytest.mark.parametrize(("seen", "is_stale"), [("11:59:30", False), ("11:58:00", True)])
+@pytest.mark.parametrize(("last_seen", "is_stale"), [("11:59:30", False), ("11:58:00", True)])
 def test_a_status_is_stale_by_the_api_servers_clock(
-    kubernetes: Kubernetes, line: str, code_if_stale: int, seen: str, is_stale: bool
+    kubernetes: Kubernetes, line: str, code_if_stale: int, last_seen: str, is_stale: bool
 ) -> None:
-    raw = demo(lastSeen=f"2020-01-01T{seen}Z", mode="Internet", conditions=[AVAILABLE])
+    raw = demo(lastSeen=f"2020-01-01T{last_seen}Z", mode="Internet", conditions=[AVAILABLE])
     raw["spec"]["mode"] = "Internet"
     raw["status"]["modeReason"] = "Internet: set in the spec"
     kubernetes.answers["get"] = [(0, raw)]

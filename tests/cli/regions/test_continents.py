@@ -40,7 +40,7 @@ def sites(tmp_path: Path, network: Internet) -> Iterator[list[Site]]:
 def policy_for(sites: list[Site]) -> Tree:
     names = ("dwcp-bench/", "documents/")
     return policy_of(
-        sites, prefixes=[{"prefix": n, "quota": "32Mi", "write": NAMES} for n in names]
+        sites, prefixes=[{"prefix": name, "quota": "32Mi", "write": NAMES} for name in names]
     )
 
 
@@ -48,9 +48,11 @@ def test_a_blocked_peer_port_is_named_before_founding(sites: list[Site], network
     host = network.hosts[NAMES.index("perth")]
     host.blocked_ports = set(range(7001, 7020))
     printed = [site.apply(policy=policy_for(sites)) for site in sites]
-    words = f"perth cannot be reached on its peer port at {host.ip}:7001: open it in the firewall"
-    assert printed[-1].count(words) == 1
-    sites[0].wait(words, lambda: all(words in site.status()["policy"]["pending"] for site in sites))
+    advice = f"perth cannot be reached on its peer port at {host.ip}:7001: open it in the firewall"
+    assert printed[-1].count(advice) == 1
+    sites[0].wait(
+        advice, lambda: all(advice in site.status()["policy"]["pending"] for site in sites)
+    )
     assert not any((site.root / "genesis.msgpack").exists() for site in sites)
     host.blocked_ports = set()
     for site in sites:
@@ -86,7 +88,7 @@ def test_a_document_merges_soon_after_a_partition(sites: list[Site], network: In
     def wait_for(*texts: str) -> None:
         sites[0].wait(
             f"all show {texts}",
-            lambda: all(t in v.read_text() for t in texts for v in views.values()),
+            lambda: all(text in view.read_text() for text in texts for view in views.values()),
         )
 
     merges_s = []
@@ -105,7 +107,8 @@ def test_a_document_merges_soon_after_a_partition(sites: list[Site], network: In
                 str(site.root),
             ]
             with view.open("w") as file:
-                stack.callback(stack.enter_context(subprocess.Popen(command, stdout=file)).kill)
+                reader = stack.enter_context(subprocess.Popen(command, stdout=file))
+                stack.callback(reader.kill)
         wait_for("start")
         for length_s in PARTITIONS_S:
             network.cut_off = {0, 1}
