@@ -65,7 +65,7 @@ def test_clients_are_added_rekeyed_and_revoked(cluster: Cluster, image: str) -> 
     cluster.put("with", "the key of today")
 
 
-def wait_clients(cluster: Cluster, are_so: Callable[[Keys], bool]) -> Keys:
+def wait_clients(cluster: Cluster, matches: Callable[[Keys], bool]) -> Keys:
     """Wait until an epoch has matching clients and the operator is done. Returns keys by name."""
     clients: Keys = {}
 
@@ -75,11 +75,11 @@ def wait_clients(cluster: Cluster, are_so: Callable[[Keys], bool]) -> Keys:
         clients.clear()
         listed = read_records(records)[-1].record.clients if records else ()
         clients.update({client.name: client.key for client in listed})
-        if not clients or not are_so(clients):
+        if not clients or not matches(clients):
             return f"an epoch with such clients, not {sorted(clients)}"
-        # the first client's Secret may show the epoch before or after the other Secrets do
+        # The first client's Secret may show the epoch before or after the other Secrets do.
         secrets = cluster.sandbox.get("secrets", cluster.where)["items"]
-        names = {s["metadata"]["name"] for s in secrets}
+        names = {secret["metadata"]["name"] for secret in secrets}
         web = f"{cluster.name}-client-web"
         return "" if (web in names) == ("web" in clients) else f"the change of {web}"
 
@@ -88,8 +88,10 @@ def wait_clients(cluster: Cluster, are_so: Callable[[Keys], bool]) -> Keys:
 
 
 def rights_are(cluster: Cluster, rights: str) -> str:
-    held = {client["name"]: client["rights"] for client in cluster.status().get("clients", [])}
-    return "" if held.get("web") == rights else f"{rights}, not {held}"
+    rights_by_client = {
+        client["name"]: client["rights"] for client in cluster.status().get("clients", [])
+    }
+    return "" if rights_by_client.get("web") == rights else f"{rights}, not {rights_by_client}"
 
 
 def start_web(cluster: Cluster, image: str) -> None:

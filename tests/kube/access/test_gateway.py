@@ -72,7 +72,7 @@ def cluster(make: Make, image: str) -> Cluster:
     return cluster
 
 
-def user(cluster: Cluster, key: str, *value: str, kind: str = "known") -> str:
+def call_gateway(cluster: Cluster, key: str, *value: str, kind: str = "known") -> str:
     """Write the value, if given, and read the key as JSON through the gateways' Service."""
     where = f"guarded-gateway.{cluster.namespace}.svc:2379"
     return cluster.sandbox.kubectl(
@@ -109,9 +109,9 @@ def test_users_of_the_gateway_have_the_rights_of_its_client(cluster: Cluster) ->
         return "" if gateway.get("ready") == 2 else f"two gateways: {gateway}"
 
     cluster.sandbox.wait_until(missing, 40)
-    assert user(cluster, "web/a", "1") == "1"
-    assert user(cluster, "colour") == "PERMISSION_DENIED"
-    assert user(cluster, "web/a", kind="stranger") == "UNAVAILABLE"
+    assert call_gateway(cluster, "web/a", "1") == "1"
+    assert call_gateway(cluster, "colour") == "PERMISSION_DENIED"
+    assert call_gateway(cluster, "web/a", kind="stranger") == "UNAVAILABLE"
 
 
 def test_a_client_outside_connects_through_a_node_port(cluster: Cluster, tmp_path: Path) -> None:
@@ -119,15 +119,15 @@ def test_a_client_outside_connects_through_a_node_port(cluster: Cluster, tmp_pat
     name = "etcd.example.com"
     node = sandbox.nodes[0].address(IPV4)
     service = ("service", "guarded-gateway", cluster.where)
-    asked = {"type": "NodePort", "certificateNames": [name, node], "annotations": {"team": "a"}}
-    cluster.patch(gateway={"service": asked})
+    node_port = {"type": "NodePort", "certificateNames": [name, node], "annotations": {"team": "a"}}
+    cluster.patch(gateway={"service": node_port})
     port = gateway_field(cluster, "nodePort")
     outsider = Outsider(cluster, tmp_path)
     assert sandbox.get(*service)["metadata"]["annotations"]["team"] == "a"
     for covered in (name, node, f"guarded-gateway.{cluster.namespace}.svc.{DNS_DOMAIN}"):
         outsider.wait_for(node, port, covered)
     members = outsider.wait_for(node, port, name)
-    assert [url for one in members for url in one.get("clientURLs", ())] == [
+    assert [url for member in members for url in member.get("clientURLs", ())] == [
         f"https://{name}:{port}"
     ]
     with pytest.raises(ssl.SSLCertVerificationError):
@@ -139,7 +139,8 @@ def test_a_client_outside_connects_through_a_node_port(cluster: Cluster, tmp_pat
     cluster.patch(gateway={"service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ranges}})
     sandbox.wait(*service, "--for=jsonpath={.spec.type}=LoadBalancer")
     spec = sandbox.get(*service)["spec"]
-    assert (spec["ports"][0]["nodePort"], spec["loadBalancerSourceRanges"]) == (port, ranges)
+    assert spec["ports"][0]["nodePort"] == port
+    assert spec["loadBalancerSourceRanges"] == ranges
     assigned = json.dumps({"status": {"loadBalancer": {"ingress": [{"hostname": "lb.example"}]}}})
     sandbox.kubectl("patch", *service, "--subresource=status", f"--patch={assigned}")
     assert gateway_field(cluster, "externalEndpoints") == ["https://lb.example:2379"]
@@ -164,23 +165,23 @@ def test_users_with_passwords_have_the_rights_of_their_own_clients(cluster: Clus
     cluster.patch(gateway={"users": {"secretName": "people", "clients": ["default"]}})
 
     def missing() -> str:
-        answer = user(cluster, "colour", "red", kind="ann:secret")
+        answer = call_gateway(cluster, "colour", "red", kind="ann:secret")
         return "" if answer == "red" else f"ann to write as default: {answer}"
 
-    def wrong() -> str:
-        answer = user(cluster, "colour", kind="ann:guess")
+    def wrong_password_refused() -> str:
+        answer = call_gateway(cluster, "colour", kind="ann:guess")
         return "" if answer == "INVALID_ARGUMENT" else f"a wrong password to be refused: {answer}"
 
-    def old() -> str:
+    def old_gateways_gone() -> str:
         selector = f"--selector=dwcp.dev/gateway={cluster.name}"
         pods = cluster.sandbox.get("pods", cluster.where, selector)["items"]
         versions = {pod["metadata"]["labels"]["pod-template-hash"] for pod in pods}
         return "" if len(versions) == 1 else "the end of the old gateways"
 
     cluster.sandbox.wait_until(missing, 60)
-    cluster.sandbox.wait_until(old, 90)
-    cluster.sandbox.wait_until(wrong, 60)
-    assert user(cluster, "colour") == "PERMISSION_DENIED", "nobody else may"
+    cluster.sandbox.wait_until(old_gateways_gone, 90)
+    cluster.sandbox.wait_until(wrong_password_refused, 60)
+    assert call_gateway(cluster, "colour") == "PERMISSION_DENIED", "other users act as web"
 
 
 def test_document_strategies_of_the_resource_are_applied(cluster: Cluster) -> None:
@@ -196,13 +197,13 @@ def test_document_strategies_of_the_resource_are_applied(cluster: Cluster) -> No
 def test_rights_and_gateways_are_removed_with_the_spec(cluster: Cluster, sandbox: Sandbox) -> None:
     cluster.patch(clients=default_and_web(read=["web/"]))
 
-    def still() -> str:
-        answer = user(cluster, "web/b", "2")  # succeeds until the change is applied
+    def right_revoked() -> str:
+        answer = call_gateway(cluster, "web/b", "2")  # succeeds until the change is applied
         return "" if answer == "PERMISSION_DENIED" else f"the right to be gone: {answer}"
 
-    sandbox.wait_until(still, 30)
-    assert user(cluster, "web/a", "2") == "PERMISSION_DENIED"
-    assert user(cluster, "web/a") == "1"
+    sandbox.wait_until(right_revoked, 30)
+    assert call_gateway(cluster, "web/a", "2") == "PERMISSION_DENIED"
+    assert call_gateway(cluster, "web/a") == "1"
     secret = sandbox.get("secret", "guarded-gateway-tls", cluster.where)
     assert b"BEGIN CERTIFICATE" in base64.b64decode(secret["data"]["tls.crt"])
     cluster.patch(gateway=None)
@@ -210,7 +211,7 @@ def test_rights_and_gateways_are_removed_with_the_spec(cluster: Cluster, sandbox
     def left() -> str:
         kinds = "deployment,service,secret,poddisruptionbudget"
         items = sandbox.get(kinds, cluster.where)["items"]
-        names = [one["metadata"]["name"] for one in items]
+        names = [item["metadata"]["name"] for item in items]
         remaining = [name for name in names if name.startswith("guarded-gateway")]
         return f"the end of {remaining}" if remaining else ""
 

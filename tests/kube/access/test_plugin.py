@@ -47,7 +47,8 @@ def test_keys_status_and_logs(admin: User, cluster: Cluster) -> None:
     done = [(row["client"], row["operation"]) for row in rows]
     assert done == [("default", "put"), ("default", "delete")]
     status = json.loads(admin.run("status demo -o json"))
-    assert (status["namespace"], status["ready"]) == (cluster.namespace, "4/4")
+    assert status["namespace"] == cluster.namespace
+    assert status["ready"] == "4/4"
     assert "no DWCPCluster demo" in admin.run("-n default status demo", code=3)
     assert "elsewhere" in admin.run("status demo --context elsewhere", code=3)
     lines = admin.run("logs demo --tail 2").splitlines()
@@ -111,7 +112,8 @@ def test_long_commands_outlive_the_restart_of_members(admin: User, cluster: Clus
         watch.process.send_signal(signal.SIGINT)
         assert watch.process.wait(30) == 0
         status.process.kill()
-    assert (gateway.process.returncode, logs.process.returncode) == (0, 128 + signal.SIGTERM)
+    assert gateway.process.returncode == 0
+    assert logs.process.returncode == 128 + signal.SIGTERM
     cluster.sandbox.wait_until(admin.leftovers)
 
 
@@ -121,20 +123,23 @@ def test_the_console_needs_its_key_and_shows_the_members(admin: User, cluster: C
         address = re.search(r"127.0.0.1:(\d+)(\S+)", console.wait_for("\n"))
         assert address is not None
         port = int(address[1])
+        page_path = address[2]
         where = f"?cluster={cluster.namespace}/demo"
-        assert address[2].endswith(where)
-        assert admin.http(port, f"/console/api/keys{where}")[0].status == 404
-        assert admin.http(port, address[2])[0].status == 200
+        assert page_path.endswith(where)
+        without_key, _ = admin.http(port, f"/console/api/keys{where}")
+        assert without_key.status == 404
+        with_key, _ = admin.http(port, page_path)
+        assert with_key.status == 200
 
         def ask(path: str, body: object = None) -> str:
-            response, text = admin.http(port, address[2].replace("?", f"api/{path}?"), body)
+            response, text = admin.http(port, page_path.replace("?", f"api/{path}?"), body)
             assert response.status == 200, text
             return text
 
         def missing() -> str:
             text = ask("overview")
-            seen = json.loads(text.partition(":")[2] or "{}") if text.startswith("data") else {}
-            return "" if seen and seen["overview"]["agreed"]["leader"] else text
+            update = json.loads(text.partition(":")[2] or "{}") if text.startswith("data") else {}
+            return "" if update and update["overview"]["agreed"]["leader"] else text
 
         assert [row["name"] for row in json.loads(ask("clusters"))] == [where.partition("=")[2]]
         assert base64.b64encode(b"shown").decode() in ask("keys")
@@ -173,7 +178,7 @@ def test_top_shows_the_speed_and_events(admin: User, cluster: Cluster) -> None:
 def test_a_report_contains_no_secret(admin: User, cluster: Cluster, tmp_path: Path) -> None:
     admin.run(f"report demo --to '{tmp_path}/r.tar.gz'")
     with tarfile.open(tmp_path / "r.tar.gz") as archive:
-        files = {Path(one.name).name: archive.extractfile(one).read() for one in archive}
+        files = {Path(entry.name).name: archive.extractfile(entry).read() for entry in archive}
     for name in ("resource.json", "objects.txt", "pods.json", "members.log"):
         assert b"demo-3" in files[name], name
     everything = b"".join(files.values())

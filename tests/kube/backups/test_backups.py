@@ -81,5 +81,6 @@ def served(cluster: Cluster) -> str:
     """Wait condition: the Pod that serves the backup is gone after all members have restored it."""
     selector = f"--selector=dwcp.dev/restore={cluster.name}"
     return ", ".join(
-        p["metadata"]["name"] for p in cluster.sandbox.get("pods", selector, cluster.where)["items"]
+        pod["metadata"]["name"]
+        for pod in cluster.sandbox.get("pods", selector, cluster.where)["items"]
     )

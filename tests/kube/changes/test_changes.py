@@ -51,7 +51,7 @@ def wait_rolled(cluster: Cluster, before: dict[str, str], timeout_s: float = 120
 
     def missing() -> str:
         status = cluster.status()
-        conditions = {c["type"]: c["status"] for c in status["conditions"]}
+        conditions = {condition["type"]: condition["status"] for condition in status["conditions"]}
         available.append(conditions["Available"] == "True")
         now = uids(cluster)
         same = [name for name in before if now.get(name) in (before[name], None)]
@@ -126,8 +126,13 @@ def test_members_run_with_the_template_and_kubectl_chooses_their_container(
         assert pod["metadata"]["annotations"]["example.com/cost"] == "a, b"
         assert pod["spec"]["serviceAccountName"] == "mesh"
         assert pod["spec"]["affinity"].keys() == {"nodeAffinity", "podAntiAffinity"}
-        assert [c["maxSkew"] for c in pod["spec"]["topologySpreadConstraints"]] == [2, 1]
-        assert [c["name"] for c in pod["status"]["containerStatuses"]] == ["agent", "replica"]
+        assert [
+            constraint["maxSkew"] for constraint in pod["spec"]["topologySpreadConstraints"]
+        ] == [2, 1]
+        assert [container["name"] for container in pod["status"]["containerStatuses"]] == [
+            "agent",
+            "replica",
+        ]
     code = "import os; print(os.environ['TEAM'], open('/mnt/shared/file').read(), os.getgroups())"
     output = cluster.sandbox.kubectl(
         "exec", "changing-0", cluster.where, "--", "python", "-c", code
@@ -187,7 +192,7 @@ def test_a_bad_image_stops_at_one_member_and_is_rolled_back(cluster: Cluster, im
     after = uids(cluster)
     assert len([name for name in before if before[name] != after[name]]) == 1
     assert "RolledBack" in cluster.events()
-    images = {p["spec"]["containers"][0]["image"] for p in cluster.pods().values()}
+    images = {pod["spec"]["containers"][0]["image"] for pod in cluster.pods().values()}
     assert images == {image}
     cluster.patch(image=image)
     cluster.wait_condition("Degraded", "AllMembersReady")

@@ -33,14 +33,14 @@ KINDS = (
 )
 
 
-def left(sandbox: Sandbox, namespace: str, name: str) -> dict[str, list[str]]:
+def remaining_objects(sandbox: Sandbox, namespace: str, name: str) -> dict[str, list[str]]:
     """A cluster's objects, by kind. A client's pod belongs to the user."""
     by_kind: dict[str, list[str]] = {}
     items: list[dict[str, Any]] = sandbox.get(",".join(KINDS), f"--namespace={namespace}")["items"]
     for item in items:
-        own = item["metadata"]["name"]
-        if own.startswith(name) and own != f"{name}-app":
-            by_kind.setdefault(item["kind"], []).append(own)
+        item_name = item["metadata"]["name"]
+        if item_name.startswith(name) and item_name != f"{name}-app":
+            by_kind.setdefault(item["kind"], []).append(item_name)
     return by_kind
 
 
@@ -62,7 +62,7 @@ def wait_only_retained(cluster: Cluster, cluster_id: str) -> None:
     }
 
     def missing() -> str:
-        remaining = left(cluster.sandbox, cluster.namespace, name)
+        remaining = remaining_objects(cluster.sandbox, cluster.namespace, name)
         return "" if remaining == retained else f"only {retained}, not {remaining}"
 
     cluster.sandbox.wait_until(missing, 60)
@@ -97,11 +97,12 @@ def test_copied_volumes_wait_and_are_recovered_into_a_new_cluster(
     source.wait_all_ready()
     source.start_client(image)
     source.put("secret", "old")
-    last = revision(source)
+    last_revision = revision(source)
     before = source.status()
     source.wait_all_ready()
+
     saved = velero.back_up(source)
-    velero.restore(sandbox, [one for one in saved if one["kind"] != "DWCPCluster"], elsewhere)
+    velero.restore(sandbox, [item for item in saved if item["kind"] != "DWCPCluster"], elsewhere)
     copy = Cluster(sandbox, elsewhere, "same")
     sandbox.wait("pods", "--all", "--for=jsonpath={.status.phase}=Running", copy.where)
 
@@ -110,12 +111,13 @@ def test_copied_volumes_wait_and_are_recovered_into_a_new_cluster(
         return "; ".join(f"a refusal, not {log}" for log in logs if "restored from" not in log)
 
     sandbox.wait_until(refusal, 60)
-    velero.restore(sandbox, [one for one in saved if one["kind"] == "DWCPCluster"], elsewhere)
+    velero.restore(sandbox, [item for item in saved if item["kind"] == "DWCPCluster"], elsewhere)
     answer(copy, "To recover")
     copy.wait_available(120)
     copy.start_client(image)
     assert copy.get("secret") == "old"
-    assert revision(copy) > last + 10**9
+    assert revision(copy) > last_revision + 10**9
+
     after = copy.status()
     assert after["genesisHash"] != before["genesisHash"]
     assert after["adminKey"]["publicKey"] != before["adminKey"]["publicKey"]

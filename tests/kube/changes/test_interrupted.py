@@ -74,7 +74,9 @@ def test_pending_pods_and_a_killed_operator_only_delay_scaling_up(
 
 
 def pending(cluster: Cluster, count: int) -> str:
-    unscheduled = [n for n, p in cluster.pods().items() if p["status"].get("phase") == "Pending"]
+    unscheduled = [
+        name for name, pod in cluster.pods().items() if pod["status"].get("phase") == "Pending"
+    ]
     return "" if len(unscheduled) == count else f"{count} pending Pods, not {unscheduled}"
 
 

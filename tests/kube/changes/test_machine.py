@@ -120,7 +120,8 @@ def test_balances_match_the_answers_after_an_update_a_restart_a_replacement_and_
         source.wait_members(["source-0", "source-1", "source-2", "source-4"], WAIT_S)
     fees = [before - after - AMOUNT for before, after in pairwise(left)]
     print(f"moves by fee: {dict(Counter(fees))}")
-    assert (fees, {*fees}) == (sorted(fees), {0, 1}), "the fee starts at one point"
+    assert fees == sorted(fees), "the fee starts at one point"
+    assert set(fees) == {0, 1}
     expected = [left[-1], AMOUNT * len(fees), sum(fees)]
     assert result_of(start_in_pod(source, BALANCES)) == expected
 

@@ -36,6 +36,7 @@ def test_a_cluster_scales_to_seven_and_back_under_load(cluster: Cluster) -> None
     assert load.result.lost == 0
     reliability.note("scaled from 4 to 7 members under load", load.result, f"{seconds:.0f} s")
     assert cluster.condition("Available")["status"] == "True"
+
     with Load(cluster) as load:
         cluster.scale(4)
         seconds = cluster.wait_members(named(*range(4)), 90)
@@ -55,7 +56,7 @@ def test_a_lost_member_is_replaced_under_another_name(cluster: Cluster, sandbox:
     assert load.result is not None
     assert load.result.lost == 0
     reliability.note("volume lost, member replaced, under load", load.result, f"{seconds:.0f} s")
-    names = {c["metadata"]["name"] for c in sandbox.get("pvc", cluster.where)["items"]}
+    names = {item["metadata"]["name"] for item in sandbox.get("pvc", cluster.where)["items"]}
     assert claim not in names  # and never recreated
     assert "MembersOrdered" in cluster.events()
 
@@ -77,11 +78,11 @@ def test_every_member_gets_a_new_key_under_load(cluster: Cluster, sandbox: Sandb
         progressing = cluster.condition("Progressing")
         return "" if progressing["status"] != "True" else f"the end of: {progressing['message']}"
 
-    began = time.monotonic()
+    began_s = time.monotonic()
     with Load(cluster) as load:
         cluster.annotate("dwcp.dev/rotate-keys=once")
         sandbox.wait_until(lacking, 90)
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - began_s
     assert load.result is not None
     assert load.result.lost == 0
     assert set(cluster.pods()) == pods, "nobody is replaced"
@@ -98,6 +99,7 @@ def test_a_cluster_is_adopted_after_its_members_and_keys_have_changed(
     names = status["membership"]["names"]
     cluster_id = status["clusterId"]
     assert names == named(0, 1, 7, 3)
+
     sandbox.kubectl("delete", "dwcpcluster", cluster.name, cluster.where)
     sandbox.kubectl("delete", "pod", f"{cluster.name}-app", cluster.where)
     sandbox.wait_until(lambda: ", ".join(cluster.pods()), 60)

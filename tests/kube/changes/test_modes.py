@@ -75,7 +75,7 @@ def test_jitter_around_the_threshold_causes_at_most_one_switch(cluster: Cluster)
         wait_until(observe, timeout_s=JITTER_S + 30, interval_s=5)
     assert load.result is not None
     switches = cluster.status()["epoch"] - epoch
-    seen = f"switches: {switches}; members reported up to {max(reported_ms)} ms"
-    reliability.note("10 minutes of 2 to 6 ms between members", load.result, seen)
+    details = f"switches: {switches}; members reported up to {max(reported_ms)} ms"
+    reliability.note("10 minutes of 2 to 6 ms between members", load.result, details)
     assert load.result.lost == 0
     record_speed(load.result.pause_ms, "the longest pause in ms")

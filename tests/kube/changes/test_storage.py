@@ -21,19 +21,21 @@ def test_another_storage_class_replaces_every_member_under_load(
     cluster = make("moved", storage={"storageClassName": storage.CLASS_NAME})
     cluster.wait_all_ready()
     cluster.start_client(image)
-    began = time.monotonic()
+    began_s = time.monotonic()
     with Load(cluster) as load:
         cluster.patch(storage={"storageClassName": disks.CLASS_NAME})
         sandbox.wait_until(lambda: lacking(cluster), 180)
     assert load.result is not None
     assert load.result.lost == 0
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - began_s
     reliability.note("moved to another StorageClass under load", load.result, f"{seconds:.0f} s")
     tag = cluster.status()["clusterId"][:8]
-    claims = {c["metadata"]["name"]: c for c in sandbox.get("pvc", cluster.where)["items"]}
+    claims = {
+        claim["metadata"]["name"]: claim for claim in sandbox.get("pvc", cluster.where)["items"]
+    }
     for i in (4, 5, 6, 7):
         assert claims[f"moved-{i}-{tag}"]["spec"]["storageClassName"] == disks.CLASS_NAME
-    assert f"moved-0-{tag}" in claims, "what was left is kept"
+    assert f"moved-0-{tag}" in claims, "the claims of former members are kept"
 
 
 def lacking(cluster: Cluster) -> str:

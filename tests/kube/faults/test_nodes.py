@@ -25,21 +25,23 @@ def test_a_member_whose_node_is_gone_is_replaced(
     cluster = make("spread", replaceAfter="30s", storage=local, podTemplate=pool.template())
     cluster.wait_all_ready(90)
     cluster.start_client(image)
-    places = {name: str(pod["spec"]["nodeName"]) for name, pod in cluster.pods().items()}
-    assert len(set(places.values())) == NODES, "spread over the nodes"
-    victim = next(name for name in places if places[name] not in busy(sandbox, cluster))
-    expected = ["spread-4" if name == victim else name for name in sorted(places)]
+    node_of = {name: str(pod["spec"]["nodeName"]) for name, pod in cluster.pods().items()}
+    assert len(set(node_of.values())) == NODES, "spread over the nodes"
+    victim = next(name for name in node_of if node_of[name] not in busy(sandbox, cluster))
+    expected = ["spread-4" if name == victim else name for name in sorted(node_of)]
+
     with Load(cluster) as load:
-        sandbox.stop_node(places[victim])
-        began = time.monotonic()
+        sandbox.stop_node(node_of[victim])
+        began_s = time.monotonic()
         sandbox.wait_until(lambda: lacking(cluster, expected), 180)
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - began_s
     assert load.result is not None
     assert load.result.lost == 0
     reliability.note(
         "node gone, member replaced after 30 s, under load", load.result, f"{seconds:.0f} s in all"
     )
-    sandbox.start_node(places[victim])
+
+    sandbox.start_node(node_of[victim])
     sandbox.wait_until(lambda: f"the end of {victim}" if victim in cluster.pods() else "", 60)
     assert lacking(cluster, expected) == ""
 
@@ -52,9 +54,13 @@ def test_members_can_be_forbidden_to_share_a_node(sandbox: Sandbox, make: Make) 
 
     def undecided() -> str:
         conditions = (
-            c for pod in apart.pods().values() for c in pod["status"].get("conditions", ())
+            condition
+            for pod in apart.pods().values()
+            for condition in pod["status"].get("conditions", ())
         )
-        states = sorted(c["status"] for c in conditions if c["type"] == "PodScheduled")
+        states = sorted(
+            condition["status"] for condition in conditions if condition["type"] == "PodScheduled"
+        )
         return "" if states == ["False"] * 3 + ["True"] else f"one Pod on the node, not {states}"
 
     sandbox.wait_until(undecided, 60)
@@ -72,7 +78,7 @@ def busy(sandbox: Sandbox, cluster: Cluster) -> set[str]:
 def lacking(cluster: Cluster, names: list[str]) -> str:
     """Wait condition: exactly these replicas are members and vote."""
     status = cluster.status()
-    now = status["membership"]["names"]
-    if now != names:
-        return f"members {names}, not {now}; joining {status['membership'].get('joining')}"
+    current = status["membership"]["names"]
+    if current != names:
+        return f"members {names}, not {current}; joining {status['membership'].get('joining')}"
     return "" if status.get("ready") == "4/4" else f"all ready, not {status.get('ready')}"

@@ -59,8 +59,8 @@ def test_a_restart_of_the_operator_restarts_no_pod(sandbox: Sandbox, cluster: Cl
     sandbox.wait_until(lambda: "" if holder(sandbox) else "a leader", 30)
     delete_and_wait(cluster, "steady-3")
     after = cluster.containers()
-    assert {k: v for k, v in after.items() if k != "steady-3"} == {
-        k: v for k, v in before.items() if k != "steady-3"
+    assert {name: container for name, container in after.items() if name != "steady-3"} == {
+        name: container for name, container in before.items() if name != "steady-3"
     }
 
 
@@ -109,10 +109,10 @@ def test_of_two_operators_one_acts_and_the_other_takes_over(
     sandbox: Sandbox, cluster: Cluster, two_operators: None
 ) -> None:
     pods = sandbox.get("pods", WHERE, f"--selector=app.kubernetes.io/instance={RELEASE}")["items"]
-    running = [p for p in pods if "deletionTimestamp" not in p["metadata"]]
+    running = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
     assert len(running) == 2
     sandbox.wait_until(lambda: "" if holder(sandbox) else "a leader", 30)
-    names = [p["metadata"]["name"] for p in running]
+    names = [pod["metadata"]["name"] for pod in running]
     leading = [name for name in names if leads(sandbox, name)]
     first = holder(sandbox).split("_")[0]
     assert leading == [first]
@@ -127,7 +127,11 @@ def test_a_frozen_operator_that_lost_its_lease_exits_without_acting(
     """Its lease expires while it is frozen and another takes over. It must not act on resuming."""
     sandbox.wait_until(lambda: "" if holder(sandbox) else "a leader", 30)
     first = holder(sandbox)
-    frozen = next(p for p in victims.operators() if p.environ().get("DWCP_IDENTITY") == first)
+    frozen = next(
+        process
+        for process in victims.operators()
+        if process.environ().get("DWCP_IDENTITY") == first
+    )
     frozen.suspend()
     try:
         sandbox.wait_until(lambda: "" if holder(sandbox) != first else "another leader", 40)

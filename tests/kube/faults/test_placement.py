@@ -30,22 +30,22 @@ POLL_S = 1
 
 def settled(cluster: Cluster, count: int, without: str = "") -> dict[str, str]:
     """Each member's node, once this many vote and no other Pod is left."""
-    places: dict[str, str] = {}
+    node_of: dict[str, str] = {}
 
     def missing() -> str:
         status = cluster.status()
-        places.clear()
-        places.update({name: p["spec"].get("nodeName") for name, p in cluster.pods().items()})
+        node_of.clear()
+        node_of.update({name: pod["spec"].get("nodeName") for name, pod in cluster.pods().items()})
         names = {member["name"] for member in status.get("members", ())}
-        is_done = status.get("ready") == f"{count}/{count}" and names == places.keys() - {without}
-        return "" if is_done and without not in places else f"{count} members: {places}, {status}"
+        is_done = status.get("ready") == f"{count}/{count}" and names == node_of.keys() - {without}
+        return "" if is_done and without not in node_of else f"{count} members: {node_of}, {status}"
 
     wait_until(missing, timeout_s=300, interval_s=POLL_S)
-    return places
+    return node_of
 
 
-def counts(places: dict[str, str]) -> list[int]:
-    return sorted(Counter(places.values()).values())
+def members_per_node(node_of: dict[str, str]) -> list[int]:
+    return sorted(Counter(node_of.values()).values())
 
 
 def wait_named(cluster: Cluster, *words: str) -> None:
@@ -64,30 +64,38 @@ def test_the_spread_survives_replacements_and_scaling(
     even = [size // width] * width
     spec = {"mode": "Auto", "replicas": size, "storage": LOCAL, "podTemplate": pool.template(nodes)}
     if kind == "zones":
-        zones = [{"name": n.zone, "nodeSelector": {ZONE_LABEL: n.zone}} for n in sandbox.nodes[1:4]]
+        zones = [
+            {"name": node.zone, "nodeSelector": {ZONE_LABEL: node.zone}}
+            for node in sandbox.nodes[1:4]
+        ]
         cluster = make(kind, placement={"zones": zones}, **spec)
     else:
         sandbox.kubectl("label", "nodes", *nodes, f"{ZONE_LABEL}-")
         cluster = make(kind, **spec)
     founders = settled(cluster, size)
-    assert counts(founders) == even
+    assert members_per_node(founders) == even
+
     what = f"{size} members in {width} {kind}: all replaced, 9 and back, {kind} stopped in turn"
     with under_load(cluster, image, what):
         for name in founders:
             cluster.annotate(f"dwcp.dev/remove-members={name}")
-            assert counts(settled(cluster, size, without=name)) == even
+            assert members_per_node(settled(cluster, size, without=name)) == even
+
         cluster.scale(9)
-        assert counts(settled(cluster, 9)) == sorted(len(range(i, 9, width)) for i in range(width))
+        assert members_per_node(settled(cluster, 9)) == sorted(
+            len(range(i, 9, width)) for i in range(width)
+        )
         cluster.scale(size)
-        places = settled(cluster, size)
-        assert counts(places) == even
+        node_of = settled(cluster, size)
+        assert members_per_node(node_of) == even
+
         for node in nodes:
             sandbox.stop_node(node)
-            lost = (name for name in places if places[name] == node)
+            lost = (name for name in node_of if node_of[name] == node)
             wait_named(cluster, *(f"{name} (node {node} is not ready)" for name in lost))
             cluster.put("without", node)
             sandbox.start_node(node)
-            assert settled(cluster, size) == places
+            assert settled(cluster, size) == node_of
             if kind == "nodes":  # a kubelet that starts gives its node the zone again
                 sandbox.kubectl("label", "node", node, f"{ZONE_LABEL}-")
     assert "SpreadLost" not in cluster.events()
@@ -99,11 +107,11 @@ def test_a_lost_spread_is_restored_when_there_is_room(
     cluster = make("room", storage=LOCAL, podTemplate=pool.template(pool.names()[:4]))
     node = settled(cluster, 4)["room-1"]
     volumes = sandbox.get("pv", f"--selector={storage.LABEL}={node}")["items"]
-    free = (one["metadata"]["name"] for one in volumes if "claimRef" not in one["spec"])
+    free = (volume["metadata"]["name"] for volume in volumes if "claimRef" not in volume["spec"])
     sandbox.kubectl("delete", "pv", *free)
     try:
         cluster.annotate("dwcp.dev/remove-members=room-1")
-        assert counts(settled(cluster, 4, without="room-1")) == [1, 1, 2]
+        assert members_per_node(settled(cluster, 4, without="room-1")) == [1, 1, 2]
         assert "SpreadLost" in cluster.events()
     finally:
         sandbox.apply(storage.manifest(sandbox.nodes, product.VOLUMES))
@@ -112,20 +120,20 @@ def test_a_lost_spread_is_restored_when_there_is_room(
         timeout_s=300,
         interval_s=POLL_S,
     )
-    assert counts(settled(cluster, 4)) == [1, 1, 1, 1]
+    assert members_per_node(settled(cluster, 4)) == [1, 1, 1, 1]
 
 
 def test_a_rebooted_node_keeps_its_member(sandbox: Sandbox, pool: Pool, make: Make) -> None:
     """There is a spare node, so a replacement would succeed."""
     cluster = make("reboot", storage=LOCAL, podTemplate=pool.template())
-    places = settled(cluster, 4)
-    node = places["reboot-1"]
+    node_of = settled(cluster, 4)
+    node = node_of["reboot-1"]
     sandbox.kubectl("drain", node)
     sandbox.stop_node(node)
     wait_named(cluster, f"reboot-1 (node {node} is cordoned or being drained)")
     sandbox.start_node(node)
     sandbox.kubectl("uncordon", node)
-    assert settled(cluster, 4) == places
+    assert settled(cluster, 4) == node_of
 
     # A slow reboot without a drain. A graceful shutdown ends the Pod, and the next one is Pending.
     sandbox.stop_node(node)
@@ -134,7 +142,7 @@ def test_a_rebooted_node_keeps_its_member(sandbox: Sandbox, pool: Pool, make: Ma
     cluster.wait_condition("Degraded", "Unschedulable")
     time.sleep(STRANDED_MS / 1000)  # no event marks that nothing has happened
     sandbox.start_node(node)
-    assert settled(cluster, 4) == places
+    assert settled(cluster, 4) == node_of
     assert "MemberInvited" not in cluster.events()
 
 
@@ -156,5 +164,5 @@ def test_all_nodes_of_a_pool_are_drained_and_removed(
                 sandbox.start_node(removed)
             removed = node
         new = settled(cluster, 4, without=list(old)[-1])
-    assert counts(new) == [1, 1, 1, 1]
+    assert members_per_node(new) == [1, 1, 1, 1]
     assert sorted(new) == [f"pool-{number}" for number in range(4, 8)], "one replacement each"

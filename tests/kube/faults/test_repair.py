@@ -73,10 +73,10 @@ def owned(cluster: Cluster, kinds: str = KINDS) -> dict[str, dict[str, Any]]:
     return {f"{item['kind']}/{item['metadata']['name']}": item for item in items}
 
 
-def repaired(cluster: Cluster, missing: Callable[[], str]) -> None:
-    began = time.monotonic()
+def wait_for_repair(cluster: Cluster, missing: Callable[[], str]) -> None:
+    began_s = time.monotonic()
     cluster.sandbox.wait_until(missing, 70)
-    elapsed_s = time.monotonic() - began
+    elapsed_s = time.monotonic() - began_s
     print(f"repaired after {elapsed_s:.1f} s")
     record_speed(elapsed_s, "seconds for the repair")
 
@@ -89,11 +89,11 @@ def delete_and_expect(cluster: Cluster, kind: str) -> None:
 
     def missing() -> str:
         after = owned(cluster, kind)
-        uids = {name: one["metadata"]["uid"] for name, one in after.items()}
+        uids = {name: item["metadata"]["uid"] for name, item in after.items()}
         old = {name: before[name]["metadata"]["uid"] for name in names}
         return ", ".join(name for name in names if uids.get(name, old[name]) == old[name])
 
-    repaired(cluster, missing)
+    wait_for_repair(cluster, missing)
 
 
 def test_deleted_objects_are_back_within_seconds(cluster: Cluster) -> None:
@@ -119,7 +119,7 @@ def test_edited_objects_are_right_again_within_seconds(cluster: Cluster) -> None
         assert "patched\n" in cluster.sandbox.kubectl(
             "patch", name, "--type=merge", patch, cluster.where
         )
-        repaired(
+        wait_for_repair(
             cluster,
             lambda: "" if cluster.sandbox.get(name, cluster.where)["spec"] == spec else name,
         )
@@ -135,12 +135,16 @@ def test_removed_labels_are_back_within_seconds_and_no_member_is_replaced(cluste
 
     def labels() -> dict[str, object]:
         items = owned(cluster, kinds).items()
-        return {n: o["metadata"]["labels"] for n, o in items if "Pod/mended-gateway" not in n}
+        return {
+            name: item["metadata"]["labels"]
+            for name, item in items
+            if "Pod/mended-gateway" not in name
+        }
 
     before = labels()
     for label in ("app.kubernetes.io/managed-by", "dwcp.dev/cluster"):
         cluster.sandbox.kubectl("label", *before, f"{label}-", cluster.where)
-        repaired(cluster, lambda: "" if labels() == before else "labels")
+        wait_for_repair(cluster, lambda: "" if labels() == before else "labels")
     wait_healthy(cluster)
     assert cluster.containers() == pods
 
@@ -150,7 +154,9 @@ def test_the_status_is_not_healthy_while_a_repair_is_refused(cluster: Cluster) -
     sandbox.kubectl("create", "quota", "none", "--hard=services=0", cluster.where)
     sandbox.wait("quota/none", "--for=jsonpath={.status.hard.services}=0", cluster.where)
     sandbox.kubectl("delete", "service", "mended", cluster.where)
-    repaired(cluster, lambda: "a summary" if cluster.status()["summary"] == "Healthy" else "")
+    wait_for_repair(
+        cluster, lambda: "a summary" if cluster.status()["summary"] == "Healthy" else ""
+    )
     cluster.wait_condition("Degraded", "ActionFailed")
     assert "quota" in cluster.condition("Degraded")["message"]
     sandbox.kubectl("delete", "quota", "none", cluster.where)
@@ -184,8 +190,8 @@ def test_unrelated_pods_cost_the_operator_no_memory(sandbox: Sandbox) -> None:
         return operator.memory_info().rss / 1024**2
 
     def create(numbers: range) -> None:
-        words = ("create", "--namespace=crowd", "--validate=false", "--filename=-")
-        sandbox.kubectl(*words, stdin=unrelated_pods(numbers), timeout_s=300)
+        arguments = ("create", "--namespace=crowd", "--validate=false", "--filename=-")
+        sandbox.kubectl(*arguments, stdin=unrelated_pods(numbers), timeout_s=300)
 
     sandbox.kubectl("create", "namespace", "crowd")
     sandbox.wait("serviceaccount/default", "--for=create", "--namespace=crowd")

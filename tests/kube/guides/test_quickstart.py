@@ -41,16 +41,16 @@ def readme(
 
 @pytest.fixture(scope="module")
 def cluster(sandbox: Sandbox, namespace: str, image: str, readme: pages.Page) -> Cluster:
-    began = time.monotonic()
+    began_s = time.monotonic()
     readme.run("kubectl apply -f examples/quickstart.yaml")
     cluster = Cluster(sandbox, namespace, "quickstart")
     cluster.wait_available(60)
-    took_s = time.monotonic() - began
+    took_s = time.monotonic() - began_s
     record_speed(took_s, "seconds until it is available")
     cluster.wait_all_ready()
     cluster.start_client(image)
     cluster.wait_mode("Datacenter", 60)
-    took_s = time.monotonic() - began
+    took_s = time.monotonic() - began_s
     record_speed(took_s, "seconds until Raft runs")
     return cluster
 
@@ -78,10 +78,10 @@ def test_the_mode_follows_the_resource(cluster: Cluster) -> None:
     took_s = []
     with Load(cluster) as load:
         for mode in ("Internet", "Datacenter") * MODE_CHANGES + ("Auto",):
-            began = time.monotonic()
+            began_s = time.monotonic()
             cluster.patch(mode=mode)
             cluster.wait_mode("Datacenter" if mode == "Auto" else mode, 30)
-            took_s.append(time.monotonic() - began)
+            took_s.append(time.monotonic() - began_s)
     assert load.result is not None
     slowest = f"the slowest change took {max(took_s):.1f} s"
     reliability.note(
@@ -94,15 +94,17 @@ def test_the_mode_follows_the_resource(cluster: Cluster) -> None:
 def test_all_conditions_are_of_this_generation(cluster: Cluster) -> None:
     raw = cluster.raw()
     generation = raw["metadata"]["generation"]
-    conditions = {c["type"]: c for c in raw["status"]["conditions"]}
-    assert {c["observedGeneration"] for c in conditions.values()} == {generation}
+    conditions = {condition["type"]: condition for condition in raw["status"]["conditions"]}
+    assert {condition["observedGeneration"] for condition in conditions.values()} == {generation}
     nodes = {pod["spec"]["nodeName"] for pod in cluster.pods().values()}
     is_spread = len(nodes) == len(raw["status"]["members"])
     # Four members need four zones, and the sandbox has at most three.
     wanted = HEALTHY | {"ZonesSpread": "False", "NodesSpread": str(is_spread)}
-    assert {kind: c["status"] for kind, c in conditions.items()} == wanted
+    assert {kind: condition["status"] for kind, condition in conditions.items()} == wanted
     assert "finalizers" not in raw["metadata"]
-    assert not [a for a in raw["metadata"].get("annotations", {}) if "kopf" in a]
+    assert not [
+        annotation for annotation in raw["metadata"].get("annotations", {}) if "kopf" in annotation
+    ]
 
 
 def test_a_client_pod_writes_and_reads(cluster: Cluster) -> None:
@@ -132,10 +134,10 @@ def test_a_killed_leader_is_replaced_and_comes_back(cluster: Cluster) -> None:
     before = cluster.status()
     leader = before["leader"]
     term = before["term"]
-    began = time.monotonic()
+    began_s = time.monotonic()
     victims.replica(cluster.namespace, leader).kill()
     cluster.sandbox.wait_until(lambda: cluster.lead_changed(term), 30)
-    took_s = time.monotonic() - began
+    took_s = time.monotonic() - began_s
     record_speed(took_s, "seconds until a new term")
     cluster.put("colour", "green")
     assert cluster.get("colour") == "green"
@@ -157,10 +159,10 @@ def test_a_deleted_pod_comes_back_on_its_volume_and_catches_up(cluster: Cluster)
     term = before["term"]
     claim = volume_of(cluster, leader)
     uid = cluster.pods()[leader]["metadata"]["uid"]
-    began = time.monotonic()
+    began_s = time.monotonic()
     cluster.sandbox.kubectl("delete", "pod", leader, cluster.where, "--wait=false")
     cluster.sandbox.wait_until(lambda: cluster.lead_changed(term), 30)
-    took_s = time.monotonic() - began
+    took_s = time.monotonic() - began_s
     record_speed(took_s, "seconds until a new term")
     cluster.put("colour", "red")
     cluster.wait_all_ready(60)
@@ -177,12 +179,13 @@ def test_a_recreated_pod_mounts_no_token_and_its_secret_is_deleted(cluster: Clus
     without = [
         name
         for name, pod in cluster.pods().items()
-        if all(v["name"] != "token" for v in pod["spec"]["volumes"])
+        if all(volume["name"] != "token" for volume in pod["spec"]["volumes"])
     ]
     assert without
     tag = cluster.status()["clusterId"][:8]
     secrets = {
-        s["metadata"]["name"] for s in cluster.sandbox.get("secrets", cluster.where)["items"]
+        secret["metadata"]["name"]
+        for secret in cluster.sandbox.get("secrets", cluster.where)["items"]
     }
     for name in cluster.pods():
         assert (f"{name}-{tag}-token" in secrets) == (name not in without)
@@ -263,6 +266,7 @@ def test_the_console_allows_what_kubernetes_allows(
     assert (backup["spec"]["cluster"], backup["spec"]["claim"]) == (cluster.name, "backups")
     apply(preview(page, "Set the mode", "Internet"))
     cluster.wait_mode("Internet", 30)
+
     dialog = preview(page, "Scale", "7")
     expect(dialog).to_contain_text("inviting quickstart-6")
     sandbox.kubectl("delete", "rolebinding", "change", cluster.where)
@@ -277,10 +281,12 @@ def test_the_console_allows_what_kubernetes_allows(
     expect(page.get_by_role("region", name="History").get_by_role("listitem")).to_have_count(1)
     page.get_by_role("link", name="Overview").click()
     expect(page.get_by_role("region", name="Health")).to_contain_text("PBFT")
+
     sandbox.kubectl("delete", "rolebinding", "data", cluster.where)
     wait_for(403, "keys")
     sandbox.kubectl("delete", "rolebinding", "view", cluster.where)
     expect(page.get_by_role("alert")).to_contain_text("forbidden")
+
     cookies = page.context.cookies()
     page.get_by_role("button", name="Sign out").click()
     expect(page.get_by_role("heading", name="Sign in")).to_be_visible()

@@ -25,12 +25,18 @@ def test_helm_lint_passes(sandbox: Sandbox) -> None:
     sandbox.helm("lint", "--strict", *sorted(path.parent for path in CHARTS.glob("*/Chart.yaml")))
 
 
-@pytest.mark.parametrize("path", sorted(SNAPSHOTS.glob("*.yaml")), ids=lambda p: p.stem)
+@pytest.mark.parametrize("path", sorted(SNAPSHOTS.glob("*.yaml")), ids=lambda path: path.stem)
 def test_templates_render_as_reviewed(sandbox: Sandbox, path: Path, rewrite: bool) -> None:
     """The first line of a snapshot names the chart and the values to set."""
     first = path.read_text().splitlines()[0]
     chart, *values = first.removeprefix("# ").split()
-    words = ["template", "trial", CHARTS / chart, "-n=somewhere", *(f"--set={v}" for v in values)]
+    words = [
+        "template",
+        "trial",
+        CHARTS / chart,
+        "-n=somewhere",
+        *(f"--set={value}" for value in values),
+    ]
     rendered = f"{first}\n{sandbox.helm(*words)}"
     rendered = rendered.replace(f'{version("dwcp")}"', 'VERSION"')
     if rewrite:

@@ -40,17 +40,17 @@ def source(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     if os.geteuid() != 0 and os.environ.get("CI") != "true":
         pytest.skip("needs root")
     sandbox = Sandbox(Path(f"{default_state()}-6"), stack=request.param)
-    failed = request.session.testsfailed
+    failures_before = request.session.testsfailed
     try:
         product.up(sandbox)
         service = {"type": "NodePort", "certificateNames": node_addresses(sandbox)}
         yield create(sandbox, "source", gateway={"replicas": 1, "service": service})
     except BaseException:
-        failed = -1
+        failures_before = -1  # so that the logs are saved
         raise
     finally:
         try:
-            if request.session.testsfailed != failed:
+            if request.session.testsfailed != failures_before:
                 logs = Path(os.environ.get("DWCP_KUBE_LOGS", "/tmp/dwcp-kube-logs"))
                 sandbox.logs_on_failure(logs / request.param)
         finally:
@@ -66,24 +66,24 @@ def test_every_service_and_port_answers_in_each_family(source: Cluster) -> None:
     ours = sandbox.get("pods,services", source.where, selector)["items"]
     ours += sandbox.get("pods,services", f"--namespace={SYSTEM}")["items"]
     assert len(ours) >= 10, "four members, a gateway, the operator, and their Services"
-    places = []
-    for one in ours:
-        if one["kind"] == "Pod":
-            addresses = [entry["ip"] for entry in one["status"]["podIPs"]]
-            ports = [port["containerPort"] for port in one["spec"]["containers"][0]["ports"]]
+    endpoints = []
+    for item in ours:
+        if item["kind"] == "Pod":
+            addresses = [entry["ip"] for entry in item["status"]["podIPs"]]
+            ports = [port["containerPort"] for port in item["spec"]["containers"][0]["ports"]]
             assert [ip_address(address).version for address in addresses] == versions
         else:
-            addresses = [address for address in one["spec"]["clusterIPs"] if address != "None"]
-            ports = [port["port"] for port in one["spec"]["ports"]]
-            assert one["spec"]["ipFamilies"] == [f"IPv{version}" for version in versions]
-        places += [(address, port) for address in addresses for port in ports]
+            addresses = [address for address in item["spec"]["clusterIPs"] if address != "None"]
+            ports = [port["port"] for port in item["spec"]["ports"]]
+            assert item["spec"]["ipFamilies"] == [f"IPv{version}" for version in versions]
+        endpoints += [(address, port) for address in addresses for port in ports]
 
     def closed() -> str:
-        for place in places:
+        for endpoint in endpoints:
             try:
-                sandbox.connect(*place).close()
+                sandbox.connect(*endpoint).close()
             except OSError as error:
-                return f"an answer at {place}: {error}"
+                return f"an answer at {endpoint}: {error}"
         return ""
 
     sandbox.wait_until(closed, 60)

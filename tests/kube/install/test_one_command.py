@@ -54,7 +54,7 @@ def test_helm_uninstall_keeps_clusters_and_the_release_file_installs_everything(
     sandbox.helm("uninstall", RELEASE, f"--namespace={SYSTEM}", "--cascade=foreground")
     sandbox.wait("--for=delete", f"deployment/{RELEASE}", f"--namespace={SYSTEM}")
     assert "deletionTimestamp" not in kept.raw()["metadata"]
-    assert not any("deletionTimestamp" in c["metadata"] for c in sandbox.get(*CRDS)["items"])
+    assert not any("deletionTimestamp" in crd["metadata"] for crd in sandbox.get(*CRDS)["items"])
     sandbox.kubectl("delete", *CRDS)
     sandbox.kubectl("delete", "namespace", SYSTEM)
 

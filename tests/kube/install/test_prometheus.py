@@ -159,7 +159,9 @@ def test_a_sites_alerts_count_the_other_sites(
     firing = [{"labels": f'{{alertname="DWCP{name}"}}', "value": 1} for name in alerts]
     test = {
         "interval": "1m",
-        "input_series": [{"series": name, "values": f"{one}x30"} for name, one in series.items()],
+        "input_series": [
+            {"series": name, "values": f"{value}x30"} for name, value in series.items()
+        ],
         "promql_expr_test": [{"expr": query, "eval_time": "20m", "exp_samples": firing}],
     }
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(monitoring.prometheus_rule(site)["spec"]))
@@ -307,7 +309,10 @@ def test_the_certificate_alerts_come_in_time(tmp_path: Path) -> None:
         }
         for moment, names in expected.items()
     ]
-    inputs = [{"series": f"dwcp_certificate_{k}", "values": f"{v}x70"} for k, v in series.items()]
+    inputs = [
+        {"series": f"dwcp_certificate_{name}", "values": f"{value}x70"}
+        for name, value in series.items()
+    ]
     test = {"interval": "1m", "input_series": inputs, "promql_expr_test": checks}
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))
     whole = {"rule_files": ["rules.yaml"], "evaluation_interval": "1m", "tests": [test]}

@@ -52,7 +52,7 @@ pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
         ({"service": {"annotations": {"a b": "x"}}}, "has an invalid key"),
         *(({"podTemplate": {"spec": spec}}, reason) for spec, reason in REFUSED_BY_THE_CRD),
     ],
-    ids=lambda v: str(v)[:40],
+    ids=lambda value: str(value)[:40],
 )
 def test_a_bad_resource_is_refused(make: Make, spec: dict[str, Any], sentence: str) -> None:
     with pytest.raises(CommandError) as refused:
@@ -167,9 +167,9 @@ def json_documents(text: str) -> list[dict[str, Any]]:
     """What kubectl prints for several objects: a List, or one object after the other."""
     decoder = json.JSONDecoder()
     documents = []
-    place = 0
-    while text[place:].strip():
-        place += len(text[place:]) - len(text[place:].lstrip())
-        one, place = decoder.raw_decode(text, place)
-        documents += one["items"] if one["kind"] == "List" else [one]
+    offset = 0
+    while text[offset:].strip():
+        offset += len(text[offset:]) - len(text[offset:].lstrip())
+        document, offset = decoder.raw_decode(text, offset)
+        documents += document["items"] if document["kind"] == "List" else [document]
     return documents

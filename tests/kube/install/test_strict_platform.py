@@ -59,7 +59,8 @@ def user_of(sandbox: Sandbox, *where: str) -> int:
     """The id of a container's user, which must be one that the platform has assigned."""
     code = "import os, pwd; print(os.getuid(), os.getgid(), *(u.pw_uid for u in pwd.getpwall()))"
     user, group, *known = sandbox.kubectl("exec", *where, "--", "python", "-c", code).split()
-    assert (group, user in known) == ("0", False)
+    assert group == "0"
+    assert user not in known
     return int(user)
 
 
