@@ -54,8 +54,10 @@ async def test_the_port_leads_to_the_console(
 
 async def test_an_edit_of_an_old_revision_is_refused(http: aiohttp.ClientSession) -> None:
     edit = {"key": b64("colour"), "seen": 0}
-    assert (await call(http, "edit", edit | {"value": b64("blue")}))[0] == 200
-    assert (await call(http, "edit", edit | {"value": b64("red")}))[0] == 409
+    status, _ = await call(http, "edit", edit | {"value": b64("blue")})
+    assert status == 200
+    status, _ = await call(http, "edit", edit | {"value": b64("red")})
+    assert status == 409
     _, listing = await call(http, f"keys?prefix={b'colour'.hex()}")
     assert [row["value"] for row in listing["rows"]] == [b64("blue")]
 
@@ -65,7 +67,8 @@ async def test_an_edit_of_a_document_reaches_its_stream(http: aiohttp.ClientSess
     async with http.get("api/document?name=plan") as answer:
         versions = events(answer)
         assert (await anext(versions))["fields"] == []
-        assert (await call(http, "document", {"name": "plan", "edit": edit}))[0] == 200
+        status, _ = await call(http, "document", {"name": "plan", "edit": edit})
+        assert status == 200
         assert [field["value"] for field in (await anext(versions))["fields"]] == ["Ann"]
     assert await call(http, "documents?prefix=pl") == (200, {"names": ["plan"], "more": False})
 
@@ -73,7 +76,7 @@ async def test_an_edit_of_a_document_reaches_its_stream(http: aiohttp.ClientSess
 @pytest.mark.thorough
 async def test_a_preview_shows_the_planned_steps(http: aiohttp.ClientSession) -> None:
     _, offers = await call(http, "actions")
-    assert [len(one["choices"]) for one in offers if one["kind"] == "replace"] == [4]
+    assert [len(offer["choices"]) for offer in offers if offer["kind"] == "replace"] == [4]
     status, preview = await call(http, "preview", {"kind": "scale", "value": "7"})
     assert status == 200, preview
     assert "replicas: 7" in preview["resource"]

@@ -79,4 +79,5 @@ async def test_a_change_that_the_trail_has_dropped_has_no_author(
         for key in (b"a", *[bytes(16_000)] * 4, b"a"):
             await members.admin.put(key, "")
         new, old = await authors(await members.gateway(), b"a")
-        assert (new["client"], old) == ("app", None)
+        assert new["client"] == "app"
+        assert old is None

@@ -35,7 +35,8 @@ async def test_the_lease_of_a_lock_or_election_names_its_program(tmp_path: Path)
     async with cluster(tmp_path) as members, members.admin.election("post", "ann", ttl_s=600):
         await members.admin.put("plain", "value", lease=(await members.admin.lease_grant(900)).id)
         queued, plain = (await get(await members.gateway(), "leases"))["rows"]
-        assert (queued["holder"]["value"], plain["holder"]) == (b64("ann"), None)
+        assert queued["holder"]["value"] == b64("ann")
+        assert plain["holder"] is None
 
 
 @pytest.mark.thorough
@@ -57,14 +58,22 @@ async def test_a_panel_costs_what_it_shows(tmp_path: Path) -> None:
             return answer
 
         top = await shown("keys")
-        assert (top["count"], top["rows"][0]["count"], len(top["rows"])) == (5001, 5000, 2)
+        assert top["count"] == 5001
+        assert top["rows"][0]["count"] == 5000
+        assert len(top["rows"]) == 2
         assert [row["count"] for row in (await shown("keys?prefix=662f"))["rows"]] == [1000] * 5
         last = await shown(f"keys?prefix=662f&flat&start={b'f/4/0899'.hex()}")
-        assert (len(last["rows"]), last["following"]) == (50, b64("f/4/0949"))
+        assert len(last["rows"]) == 50
+        assert last["following"] == b64("f/4/0949")
+
         (row,) = (await shown("leases"))["rows"]
-        assert (len(row["keys"]), row["moreKeys"]) == (5, True)
+        assert len(row["keys"]) == 5
+        assert row["moreKeys"] is True
+
         new, old = (await shown("key?key=6b6579"))["history"]
-        assert (new["value"], old["size"], len(old["value"]) < 1000) == (b64("new"), 3000, True)
+        assert new["value"] == b64("new")
+        assert old["size"] == 3000
+        assert len(old["value"]) < 1000
         whole = await shown(f"value?key=6b6579&revision={old['revision']}")
         assert whole["value"] == b64("old" * 1000)
         for revision in ("", "-1", "x", str(2**63)):
@@ -85,15 +94,20 @@ async def test_only_administrators_see_users_and_nobody_sees_hashes(
         await get(gateway, f"keys?prefix={b'web/'.hex()}", ann)
         for route in (f"keys?prefix={b'web'.hex()}", "value?key=61&revision=1"):
             await get(gateway, route, ann, 403)
-        seen = await get(gateway, "users", root)
-        assert "scrypt" not in str(seen)
+
+        accounts = await get(gateway, "users", root)
+        assert "scrypt" not in str(accounts)
         web = {"key": b64("web/"), "rangeEnd": b64("web0"), "read": True, "write": True}
-        clients = {one["name"]: (one["admin"], one["rights"]) for one in seen["clients"]}
-        assert (clients["app"], clients["web"]) == ((True, None), (False, [web]))
-        assert (seen["enabled"], seen["inFile"]) == (True, file)
+        clients = {
+            client["name"]: (client["admin"], client["rights"]) for client in accounts["clients"]
+        }
+        assert clients["app"] == (True, None)
+        assert clients["web"] == (False, [web])
+        assert accounts["enabled"] is True
+        assert accounts["inFile"] == file
         rights = {"roles": [], "client": "web"} if file else {"roles": ["web"], "client": ""}
-        assert seen["users"][0] == {"name": "ann", "hasPassword": True} | rights
-        roles = {one["name"]: one["rights"] and one["rights"][1] for one in seen["roles"]}
+        assert accounts["users"][0] == {"name": "ann", "hasPassword": True} | rights
+        roles = {role["name"]: role["rights"] and role["rights"][1] for role in accounts["roles"]}
         assert roles == ({} if file else {"root": None, "web": web})
 
 
@@ -115,13 +129,16 @@ async def test_a_user_sees_only_the_names_of_documents_that_it_may_read(tmp_path
         await gateway.ok("auth/role/revoke", root, role="web", **every)
         backend: Any = await gateway.backends.choose("Console.documents", Caller(ann))
         backend.client.list_documents = list_documents  # these members have none
-        assert ((await document_names(backend, "", "")).names, pages) == ((), [])
+        assert (await document_names(backend, "", "")).names == ()
+        assert pages == []
+
         await gateway.ok("auth/role/grant", root, name="web", perm=some)
         first = await document_names(backend, "", "")
         second = await document_names(backend, "", first.names[-1])
         assert (first.more, second.more) == (True, False)
         assert [*first.names, *second.names] == [name for name in names if name[0] == "b"]
         assert len(pages) == 4, "no page of a/ or c/ alone"
+
         await gateway.ok("auth/role/grant", root, name="web", perm={"key": b64("documents/c/090")})
         assert (await document_names(backend, "", "b/099")).names == ("b/100", "c/090")
         assert len(pages) == 6

@@ -53,7 +53,8 @@ async def test_a_keystroke_that_crosses_a_compaction_lands_where_it_was_typed() 
         doc.document.collect(doc.heads)
         window.record_version()
 
-    version = splice(splice(window.record_version(), 0, 0, "old"), 0, 3, "")
+    version = splice(window.record_version(), 0, 0, "old")
+    version = splice(version, 0, 3, "")
     compact()
     version = splice(version, 0, 0, "Hello")
     compact()  # forgets "old", so "Hello" gets other numbers
@@ -103,8 +104,8 @@ async def test_documents_are_dropped_at_the_limit_and_no_edit_is_lost(tmp_path: 
         assert copy() is None
 
         windows = [(await console.open(backend, name)).versions(backend) for name in "fg"]
-        for one in windows:
-            await anext(one)
+        for open_window in windows:
+            await anext(open_window)
         with pytest.raises(errors.Busy, match="close some windows"):
             await console.open(backend, "h")
 

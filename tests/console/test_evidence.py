@@ -23,5 +23,5 @@ async def test_the_members_proofs_convict_only_the_liar(tmp_path: Path) -> None:
         await until(lambda: fetch_proofs(chain), what="a proof")
         ((proof, record, liar),) = await ask_convictions(chain, 30)
     assert liar == chain.genesis.members[0]
-    for one in statements(chain.genesis, record, proof):
-        assert Ed25519Verifier.check(liar.identity, one.message, one.signature)
+    for statement in statements(chain.genesis, record, proof):
+        assert Ed25519Verifier.check(liar.identity, statement.message, statement.signature)

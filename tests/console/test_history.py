@@ -10,7 +10,9 @@ from support.console.reports import NAMES, overview_of, report
 
 
 def at_revision(*revisions: int) -> Overview:
-    return overview_of(*(report(n, revision=r) for n, r in zip(NAMES, revisions, strict=False)))
+    return overview_of(
+        *(report(name, revision=revision) for name, revision in zip(NAMES, revisions, strict=False))
+    )
 
 
 @pytest.mark.thorough

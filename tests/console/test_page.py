@@ -194,7 +194,9 @@ def test_two_windows_edit_one_document(
         window.goto(f"{console}#/documents?name=plan")
     page.get_by_label("Name of a new text or value").fill("body")
     page.get_by_role("button", name="Add text").click()
-    mine, theirs = (w.get_by_role("textbox", name="body", exact=True) for w in (page, other))
+    mine, theirs = (
+        window.get_by_role("textbox", name="body", exact=True) for window in (page, other)
+    )
     mine.fill("Move on Friday.")
     expect(theirs).to_have_value("Move on Friday.")
     theirs.press("Control+End")

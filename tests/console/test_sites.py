@@ -21,8 +21,10 @@ def test_sites_their_distances_and_a_pending_policy_are_shown(
     page: Page, tmp_path: Path, axe: Callable[[Page], None], picture: Callable[[Page, str], None]
 ) -> None:
     with local_sites(tmp_path) as all_sites:
-        paris, _, _, perth = sites = [all_sites.add(name) for name in NAMES]
-        paris.gateway = str(port := free_port())
+        sites = [all_sites.add(name) for name in NAMES]
+        paris, _, _, perth = sites
+        port = free_port()
+        paris.gateway = str(port)
         agree(sites, policy_of(sites))
         paris.wait("the gateway answers", lambda: answers(port))
         page.goto(f"http://127.0.0.1:{port}/console/")

@@ -22,7 +22,9 @@ def test_epochs_between_two_polls_are_all_described_by_their_records() -> None:
     # The members report the epoch before the console has its record.
     timeline.note(overview_of(*(report(name, epoch=3) for name in NAMES)), records[1], 20)
     names = ", ".join(member.name for member in more)
-    assert [(e.at_ms, e.text) for e in timeline.events(records) if e.kind == "epoch"] == [
+    assert [
+        (event.at_ms, event.text) for event in timeline.events(records) if event.kind == "epoch"
+    ] == [
         (None, "Epoch 0 began with PBFT and 4 members"),
         (20, f"Epoch 1 began with PBFT and 7 members: {names} joined"),
         (20, "Epoch 2 began with Raft and 7 members"),
@@ -36,7 +38,9 @@ def test_earlier_epochs_have_no_time_and_dropped_records_are_mentioned() -> None
     newest = [epochs.next() for _ in range(3)][-1].record
     timeline.note(overview_of(*(report(name, epoch=3) for name in NAMES)), RECORD, 10)
     timeline.note(overview_of(), newest, 20)
-    assert [e.text for e in timeline.events([epochs.genesis, newest]) if e.at_ms is None][1:] == [
+    assert [
+        event.text for event in timeline.events([epochs.genesis, newest]) if event.at_ms is None
+    ][1:] == [
         "Epochs 1 to 2 had the same members",
         "Epoch 3 began with PBFT and 4 members",
     ]
@@ -62,4 +66,5 @@ def test_a_restless_member_pushes_out_only_its_own_events() -> None:
     for current in (HEALTHY, overview_of(*map(report, NAMES[:3]))) * EVENTS_MAX:
         timeline.note(current, RECORD, 1)
     events = timeline.events([])
-    assert (len(events), events[0].kind) == (EVENTS_MAX, "leader")
+    assert len(events) == EVENTS_MAX
+    assert events[0].kind == "leader"

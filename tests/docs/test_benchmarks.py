@@ -106,7 +106,7 @@ def test_each_data_file_is_from_one_commit_and_has_three_rounds(results: ModuleT
     for part, run in results.load().items():
         assert not run["commit"].endswith(results.CHANGED), f"measure {part} again"
         if "cases" in run:
-            rounds = Counter((one["system"], one["case"]) for one in run["figures"])
+            rounds = Counter((figure["system"], figure["case"]) for figure in run["figures"])
             assert set(rounds.values()) == {run["rounds"]}, part
             assert run["rounds"] >= 3, part
 

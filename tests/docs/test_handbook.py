@@ -30,7 +30,9 @@ def test_the_manifest_is_valid() -> None:
 @pytest.mark.lint
 def test_the_metrics_exist() -> None:
     reference = (DOCS / "reference" / "metrics.md").read_text()
-    assert not [m for m in re.findall(r"`dwcp_\w+`", PAGE.read_text()) if m not in reference]
+    assert not [
+        metric for metric in re.findall(r"`dwcp_\w+`", PAGE.read_text()) if metric not in reference
+    ]
 
 
 @pytest.mark.slow

@@ -150,7 +150,7 @@ def test_the_audit_guide_works(here: Path) -> None:
         example.write_text(example.read_text().replace("7100", page.own["7100"]))
         *tutorial, down = (step.command for step in steps(DOCS / "tutorial" / "sites.md"))
         page.callback(page.sh, down)
-        for command in takewhile(lambda one: "allowVeto" not in one, tutorial):
+        for command in takewhile(lambda line: "allowVeto" not in line, tutorial):
             page.sh(command)
         page.own = {
             "5f0c...": json.loads(page.sh("dwcp status --data tokyo -o json"))["genesisHash"]

@@ -70,7 +70,9 @@ def defined_in(module: Path) -> frozenset[str]:
     for node in ast.parse(module.read_text()).body:
         if isinstance(node, kinds):
             names.add(node.name)
-            names |= {f"{node.name}.{one.name}" for one in node.body if isinstance(one, kinds)}
+            names |= {
+                f"{node.name}.{child.name}" for child in node.body if isinstance(child, kinds)
+            }
     return frozenset(names)
 
 
@@ -78,7 +80,7 @@ def test_git_lists_the_files() -> None:
     assert TRACKED, "these checks need a git checkout"
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda p: str(p.relative_to(ROOT)))
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_every_link_has_a_target(page: Path) -> None:
     dead = []
     for target in LINK.findall(without_code(page.read_text())):
@@ -104,13 +106,13 @@ def test_linked_functions_exist() -> None:
 
 def test_every_page_can_be_reached_from_the_index() -> None:
     reached = set()
-    left = [ROOT / "docs" / "README.md"]
-    while left:
-        page = left.pop()
+    todo = [ROOT / "docs" / "README.md"]
+    while todo:
+        page = todo.pop()
         reached.add(page)
         targets = (target.partition("#")[0] for target in LINK.findall(page.read_text()))
         linked = {(page.parent / target).resolve() for target in targets if "://" not in target}
-        left += sorted(linked & set(PAGES) - reached)
+        todo += sorted((linked & set(PAGES)) - reached)
     lost = [str(page.relative_to(ROOT)) for page in PAGES if page not in reached]
     assert not [page for page in lost if page.startswith("docs/")], "link them in docs/README.md"
 

@@ -19,7 +19,9 @@ pytestmark = pytest.mark.lint
 
 TESTS = Path(__file__).parents[1]
 NAMES = sorted(
-    f"{d}/{p.name}" for d in ("tutorial", "how-to") for p in pages.DOCS.glob(f"{d}/*.md")
+    f"{folder}/{page.name}"
+    for folder in ("tutorial", "how-to")
+    for page in pages.DOCS.glob(f"{folder}/*.md")
 )
 WHOLE = {
     "tutorial/local.md": "docs/test_tutorial.py",
@@ -102,7 +104,8 @@ def test_commands_and_options_exist(name: str) -> None:
     lines = [step.command for step in pages.steps(page) if step.command.startswith(programs)]
     for line in lines + re.findall(r"`((?:kubectl )?dwcp [^`]+)`", page.read_text()):
         command = plugin if line.startswith("kubectl") else dwcp
-        words = shlex.split(re.split(r" [|&>]| -- ", line.removeprefix("kubectl "))[0])[1:]
+        own_part, *_ = re.split(r" [|&>]| -- ", line.removeprefix("kubectl "))
+        _, *words = shlex.split(own_part)
         while isinstance(command, click.Group) and words and not words[0].startswith("-"):
             command = command.get_command(click.Context(command), words.pop(0))
             assert command is not None, line

@@ -115,7 +115,8 @@ def write_project(folder: Path, machine: str) -> None:
 @pytest.mark.slow
 def test_the_shops_own_tests_pass(tmp_path: Path) -> None:
     folder = shutil.copytree(EXAMPLES / "shop", tmp_path / "shop")
-    assert "= 3 passed in" in (output := run_pytest(folder, "-W", "error")), output
+    output = run_pytest(folder, "-W", "error")
+    assert "= 3 passed in" in output, output
 
 
 @pytest.mark.slow
@@ -130,7 +131,8 @@ def test_each_test_of_each_worker_starts_empty(tmp_path: Path, scope: str, worke
 @pytest.mark.slow
 def test_a_machine_that_cannot_be_imported_is_named(tmp_path: Path) -> None:
     write_project(tmp_path, "legder:Ledger")
-    assert "No module named 'legder'" in (output := run_pytest(tmp_path)), output
+    output = run_pytest(tmp_path)
+    assert "No module named 'legder'" in output, output
 
 
 @pytest.mark.slow

@@ -54,15 +54,17 @@ def test_transfers_keep_the_total_balance(ledger) -> None:  # type: ignore[no-un
         with pytest.raises(CommandRefusedError):
             run(bad)
         assert machine.records.scan() == before
-    assert (run(ledger.Balance("ann")), run(ledger.Balance("bob"))) == (b"70", b"30")
+    assert run(ledger.Balance("ann")) == b"70"
+    assert run(ledger.Balance("bob")) == b"30"
     machine = ledger.Ledger(machine.records, version=2)
-    assert (run(ledger.Move("ann", "bob", 30)), run(ledger.Balance("fees"))) == (b"39", b"1")
+    assert run(ledger.Move("ann", "bob", 30)) == b"39"
+    assert run(ledger.Balance("fees")) == b"1"
 
 
 @pytest.mark.thorough
 def test_a_cluster_runs_the_ledger(tmp_path: Path, ledger) -> None:  # type: ignore[no-untyped-def]
     """Commands run exactly once, refusals give a reason, and state survives killed replicas."""
-    path = os.pathsep.join([str(EXAMPLES), *(p for p in sys.path if p)])
+    path = os.pathsep.join([str(EXAMPLES), *(folder for folder in sys.path if folder)])
 
     async def run(processes: Processes) -> None:
         async with Http() as http:
@@ -103,7 +105,7 @@ def test_a_cluster_runs_the_ledger(tmp_path: Path, ledger) -> None:  # type: ign
 @pytest.mark.slow
 def test_a_member_recovers_from_a_crash_during_state_transfer(tmp_path: Path, ledger) -> None:  # type: ignore[no-untyped-def]
     """The member has lost its state, and is repeatedly killed soon after it starts."""
-    path = os.pathsep.join([str(EXAMPLES), *(p for p in sys.path if p)])
+    path = os.pathsep.join([str(EXAMPLES), *(folder for folder in sys.path if folder)])
     options = ("--log-bytes", "200000")
 
     async def run(processes: Processes) -> None:
@@ -134,7 +136,7 @@ def test_a_member_recovers_from_a_crash_during_state_transfer(tmp_path: Path, le
 
     async def equal(http: Http, processes: Processes) -> bool:
         statuses = [await http.status(place) for place in processes.places]
-        return len({(one["appliedIndex"], one["stableState"]) for one in statuses}) == 1
+        return len({(status["appliedIndex"], status["stableState"]) for status in statuses}) == 1
 
     with Processes(tmp_path) as processes:
         for place in processes.places:

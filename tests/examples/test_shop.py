@@ -139,10 +139,13 @@ def kill_the_holder(client: dwcp.SyncClient, server_pid: int) -> None:
         while response := watch.poll(timeout_ms=HANGS_S * 1000):
             entry = response.events[0].kv
             workers = psutil.Process(server_pid).children()
-            (worker,) = (one for one in workers if re.search(rb"\b%d\b" % one.pid, entry.value))
+            (worker,) = (
+                child for child in workers if re.search(rb"\b%d\b" % child.pid, entry.value)
+            )
             worker.suspend()
             if client.get(entry.key):
-                return worker.kill()
+                worker.kill()
+                return
             worker.resume()
     raise AssertionError("no worker asks for the lock")
 
@@ -176,16 +179,20 @@ def test_nothing_hangs_and_no_confirmed_sale_is_lost(
             sell_more()
             kill_the_holder(client, server.pid)
             sell_more()
+
             service.closing.set()
             for buyer in buyers:
                 buyer.result()
             server.terminate()
             server.wait(HANGS_S)
+
         sales = client.doc("sales")
         sales.synced()
         assert service.confirmed.items() <= sales.view().items()
         invoices = {kv.key.decode(): json.loads(kv.value) for kv in client.get(prefix="invoices/")}
-    assert sorted(one["invoice"] for one in invoices.values()) == list(range(1, len(invoices) + 1))
+    assert sorted(invoice["invoice"] for invoice in invoices.values()) == list(
+        range(1, len(invoices) + 1)
+    )
     for order, sale in service.confirmed.items():
         assert invoices[f"invoices/{order}"] == sale
     assert {sale["price"] for sale in service.confirmed.values()} == {10, 7}

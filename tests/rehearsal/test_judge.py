@@ -29,11 +29,13 @@ def run(*more: Event, without: str = "", **paused: range) -> Timeline:
     for name, start_s, end_s in (("load", 100, 200), ("overload", 150, 160), ("restore", 210, 250)):
         events += [Event(start_s, "began", name), Event(end_s, "ended", name)]
     for service in SERVICES:
-        times = [s for s in range(100, 200) if s not in paused.get(service, ())]
-        events += [Event(s, "acknowledged", service) for s in times]
-        events += [Event(s, "checked", service, str(len(times))) for s in (205, 255)]
+        times = [time_s for time_s in range(100, 200) if time_s not in paused.get(service, ())]
+        events += [Event(time_s, "acknowledged", service) for time_s in times]
+        events += [Event(time_s, "checked", service, str(len(times))) for time_s in (205, 255)]
     events += [Event(150, "scraped", component) for component in ("member", "gateway")]
-    return Timeline([*more, *(e for e in events if f"{e.time_s} {e.subject}" != without)])
+    return Timeline(
+        [*more, *(event for event in events if f"{event.time_s} {event.subject}" != without)]
+    )
 
 
 def available(*changes: tuple[int, str]) -> list[Event]:
@@ -104,7 +106,7 @@ def test_refusals_accusations_and_losses_reach_the_timeline(tmp_path: Path) -> N
     status = {"conditions": [claimed], "members": [{"name": "d", "suspicion": "lied"}]}
     recorder.take_status(json.dumps({"type": "MODIFIED", "object": {"status": status}}))
     timeline = Timeline.read(tmp_path / "events")
-    assert [e.subject for e in timeline.of("accused")] == ["b", "c", "ByzantineFault", "d"]
+    assert [event.subject for event in timeline.of("accused")] == ["b", "c", "ByzantineFault", "d"]
     assert [len(timeline.of(kind)) for kind in ("scraped", "refused", "lost")] == [2, 1, 1]
 
 

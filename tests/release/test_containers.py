@@ -35,7 +35,8 @@ print(http.build_opener(http.ProxyHandler({})).open(sys.argv[1], body, 20).read(
 @pytest.fixture
 def containers(tmp_path: Path) -> Iterator[Containers]:
     packages.require_root()
-    tag, _ = product.build(sandbox := Sandbox())
+    sandbox = Sandbox()
+    tag, _ = product.build(sandbox)
     with Containers(Images(sandbox.cache), tag, tmp_path, ("dwcp", *NAMES)) as created:
         created.connect()
         yield created

@@ -48,11 +48,11 @@ def test_the_notes_are_the_newest_section() -> None:
 
 def test_the_bill_of_materials_lists_what_users_run() -> None:
     materials = release.bill_of_materials("1", [("tar", "1.35+dfsg")])
-    urls = {c["name"]: c["purl"] for c in materials["components"]}
+    urls = {component["name"]: component["purl"] for component in materials["components"]}
     assert urls["tar"] == "pkg:deb/debian/tar@1.35%2Bdfsg"
-    locked = (
-        (release.ROOT / "tools/requirements.txt").read_text().partition("\nclick==")[2].split()[0]
-    )
+    requirements = (release.ROOT / "tools/requirements.txt").read_text()
+    _, _, after_click = requirements.partition("\nclick==")
+    locked = after_click.split()[0]
     assert urls["click"] == f"pkg:pypi/click@{locked}"
     assert "cel-python" in urls
     assert urls["preact"].startswith("pkg:npm/preact@")
@@ -95,7 +95,8 @@ def test_the_wheel_has_no_fault_injection(tmp_path: Path) -> None:
     with zipfile.ZipFile(release.build_wheel(tmp_path)) as wheel:
         texts = {name: wheel.read(name).decode() for name in wheel.namelist() if name[-3:] == ".py"}
     assert "dwcp_replica/__main__.py" in texts
-    assert not {name: m[0] for name, text in texts.items() if (m := signs.search(f"{name} {text}"))}
+    matches = {name: signs.search(f"{name} {text}") for name, text in texts.items()}
+    assert not {name: match.group() for name, match in matches.items() if match}
 
 
 @pytest.mark.lint

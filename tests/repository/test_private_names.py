@@ -36,30 +36,44 @@ def is_self(node: ast.expr) -> bool:
     return isinstance(node, ast.Name) and node.id in ("self", "cls")
 
 
+def names_defined_by(statement: ast.stmt) -> list[str]:
+    match statement:
+        case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+            return [statement.name]
+        case ast.Assign(targets):
+            return [target.id for target in targets if isinstance(target, ast.Name)]
+        case ast.stmt(target=ast.Name(name)):
+            return [name]
+    return []
+
+
 def members(tree: ast.AST) -> Iterator[str]:
     """The names that classes define, or use on their own instances."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute) and is_self(node.value):
             yield node.attr
-        for part in node.body if isinstance(node, ast.ClassDef) else ():
-            for named in getattr(part, "targets", [getattr(part, "target", part)]):
-                yield getattr(named, "name", getattr(named, "id", ""))
+        if isinstance(node, ast.ClassDef):
+            for statement in node.body:
+                yield from names_defined_by(statement)
 
 
 @cache
 def inherited(base: str) -> frozenset[str]:
     """The members of a library's class, including those that its methods assign."""
-    names = set(dir(cls := resolve_name(base)))
-    for one in getattr(cls, "__mro__", ()):
+    cls = resolve_name(base)
+    names = set(dir(cls))
+    for ancestor in getattr(cls, "__mro__", ()):
         with suppress(OSError, TypeError):  # it is compiled
-            names.update(re.findall(r"self\.(_\w+)", inspect.getsource(one)))
+            names.update(re.findall(r"self\.(_\w+)", inspect.getsource(ancestor)))
     return frozenset(names)
 
 
 def library_imports(tree: ast.AST) -> Iterator[tuple[str, str]]:
     """Each name that is imported from a library, and its full name."""
     for node in ast.walk(tree):
-        for alias in node.names if isinstance(node, ast.Import | ast.ImportFrom) else ():
+        if not isinstance(node, ast.Import | ast.ImportFrom):
+            continue
+        for alias in node.names:
             full = f"{getattr(node, 'module', '')}.{alias.name}".lstrip(".")
             if not full.startswith("dwcp"):
                 yield alias.asname or alias.name, full
@@ -89,7 +103,7 @@ def private_names(tree: ast.AST, ours: set[str]) -> set[str]:
 def test_shipped_code_uses_no_other_private_names_of_libraries() -> None:
     found = {}
     for package in SHIPPED:
-        paths = (one for one in (ROOT / package).rglob("*.py") if not one.stem.endswith("_pb2"))
+        paths = (path for path in (ROOT / package).rglob("*.py") if not path.stem.endswith("_pb2"))
         trees = {path: ast.parse(path.read_text()) for path in paths}
         ours = {name for tree in trees.values() for name in members(tree)}
         for path, tree in trees.items():
@@ -116,7 +130,13 @@ def test_each_kind_of_use_is_found(source: str) -> None:
 
 
 def test_the_import_contract_protects_every_private_module_of_the_client() -> None:
-    (contract,) = (c for c in TOOL["importlinter"]["contracts"] if c["id"] == "client-private")
+    (contract,) = (
+        contract
+        for contract in TOOL["importlinter"]["contracts"]
+        if contract["id"] == "client-private"
+    )
     paths = (path.relative_to(ROOT / "client") for path in ROOT.glob("client/dwcp/**/*.py"))
     private = (re.match(r".*?/_[a-z]\w*", path.as_posix()) for path in paths)
-    assert {one[0].replace("/", ".") for one in private if one} == {*contract["protected_modules"]}
+    assert {match[0].replace("/", ".") for match in private if match} == {
+        *contract["protected_modules"]
+    }

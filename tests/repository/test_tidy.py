@@ -32,7 +32,9 @@ MEDIAN_LINES_MAX = 12
 @cache
 def functions(path: Path) -> list[ast.FunctionDef | ast.AsyncFunctionDef]:
     tree = ast.parse(path.read_text())
-    return [n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef)]
+    return [
+        node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    ]
 
 
 def test_no_function_is_too_long() -> None:
@@ -67,7 +69,7 @@ def test_the_import_contracts_hold() -> None:
 
 def test_there_are_no_import_cycles() -> None:
     graph = grimp.build_graph(*(package.name for package in SOURCES), cache_dir=None)
-    imports = {m: graph.find_modules_directly_imported_by(m) for m in graph.modules}
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     order = list(TopologicalSorter(imports).static_order())  # a CycleError names the modules
     assert len(order) == len(graph.modules)
 
@@ -76,7 +78,11 @@ def test_no_package_names_a_higher_one_in_a_string() -> None:
     """The import contracts cannot see `python -m NAME` or `import_module("NAME")`."""
     linter = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
     (contract,) = (contract for contract in linter["contracts"] if contract["id"] == "packages")
-    level = {name: n for n, layer in enumerate(contract["layers"]) for name in layer.split(" | ")}
+    level = {
+        name: number
+        for number, layer in enumerate(contract["layers"])
+        for name in layer.split(" | ")
+    }
     upwards = [
         f"{path.relative_to(ROOT)}: {name}"
         for package in SOURCES
@@ -93,7 +99,11 @@ def strings(path: Path) -> list[str]:
     nodes = list(ast.walk(ast.parse(path.read_text())))
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
     constants = (node for node in nodes if isinstance(node, ast.Constant))
-    return [c.value for c in constants if isinstance(c.value, str) and c not in docstrings]
+    return [
+        constant.value
+        for constant in constants
+        if isinstance(constant.value, str) and constant not in docstrings
+    ]
 
 
 def test_tests_import_their_helpers_only_from_support() -> None:
@@ -114,9 +124,9 @@ def test_time_parameters_name_their_unit() -> None:
         for function in functions(path):
             arguments = function.args.args + function.args.kwonlyargs
             bad += [
-                f"{path.name}:{function.name}({a.arg})"
-                for a in arguments
-                if re.fullmatch(r"(timeout|delay|period|ttl)", a.arg)
+                f"{path.name}:{function.name}({argument.arg})"
+                for argument in arguments
+                if re.fullmatch(r"(timeout|delay|period|ttl)", argument.arg)
             ]
     assert not bad, bad
 

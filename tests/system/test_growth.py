@@ -95,7 +95,9 @@ async def test_a_gateway_forgets_connections_watches_and_paths(
                 await http.post("/v3/kv/range", json={"key": b64(key)})
                 await http.get(f"/unknown-{number}")
 
-        servers = [one for one in gc.get_objects() if type(one) in (RpcServer, JsonServer)]
+        servers = [
+            instance for instance in gc.get_objects() if type(instance) in (RpcServer, JsonServer)
+        ]
         parts = (gateway.backend, gateway.metrics, *servers)
         limited = (Ed25519Verifier, SettledRequests)
         await assert_flat(churn, lambda: objects_in(*parts, without=limited))
@@ -111,7 +113,9 @@ async def test_former_members_leave_no_connections_or_metrics(tmp_path: Path) ->
         async with Client.connect(cluster.genesis, cluster.client) as client:
             client.doc("notes")
             tasks = task_count(client)
-            assert b"test-0" in (await http.call("GET", f"{places[1].url}/metrics"))[1]
+            _, metrics, _ = await http.call("GET", f"{places[1].url}/metrics")
+            assert b"test-0" in metrics
+
             for _ in range(2):
                 place, member = await cluster.invite(raw.records)
                 members = (member, *raw.records.current.members[1:])
@@ -124,10 +128,9 @@ async def test_former_members_leave_no_connections_or_metrics(tmp_path: Path) ->
                 await client.put("key", "value")
             await until(lambda: client.record.epoch == epoch, what="the client follows")
             await until(lambda: task_count(client) == tasks, what="only members")
-        metrics = (await http.call("GET", f"{places[1].url}/metrics"))[1]
-        assert [name for name in (b"test-0", b"test-4", b"test-5") if name in metrics] == [
-            b"test-5"
-        ]
+        _, metrics, _ = await http.call("GET", f"{places[1].url}/metrics")
+        named = [name for name in (b"test-0", b"test-4", b"test-5") if name in metrics]
+        assert named == [b"test-5"]
         peers = (await http.status(places[1]))["peers"]
         assert [peer["name"] for peer in peers if peer["role"] == "former"] == ["test-4"]
 
@@ -136,5 +139,5 @@ def test_the_cache_of_signatures_forgets_the_oldest() -> None:
     signer = Ed25519Signer.generate()
     verifier = Ed25519Verifier(remembered_max=2)
     signed = [(signer.public_key, message, signer.sign(message)) for message in (b"a", b"b", b"c")]
-    assert all(verifier.verify(*one) for one in signed)
-    assert [verifier.knows(*one) for one in signed] == [False, True, True]
+    assert all(verifier.verify(*arguments) for arguments in signed)
+    assert [verifier.knows(*arguments) for arguments in signed] == [False, True, True]

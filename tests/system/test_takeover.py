@@ -21,6 +21,7 @@ from support.cli.takeover import attack
 @pytest.mark.liars
 def test_one_site_cannot_take_over_the_cluster(tmp_path: Path) -> None:
     with local_sites(tmp_path) as sites:
-        *honest, hostile = everyone = sites.found()
+        everyone = sites.found()
+        *honest, hostile = everyone
         roots = [site.root for site in everyone]
         print(asyncio.run(attack(honest, roots, lying_member(hostile), "127.0.0.2")))

@@ -60,7 +60,7 @@ def check_members(collector: Collector, call: Span) -> None:
     """At least the two members whose replies the client accepted continue its trace."""
     for member in collector.wait("consensus", call.span_id, 2):
         assert member.trace_id == call.trace_id
-        (index,) = (a for a in member.attributes if a.key == "dwcp.index")
+        (index,) = (attribute for attribute in member.attributes if attribute.key == "dwcp.index")
         assert index in call.attributes
         times = [call.start_time_unix_nano]
         for name in ("propose", "commit", "execute"):
