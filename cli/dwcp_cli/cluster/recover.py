@@ -33,7 +33,7 @@ from dwcp_cli.common.interrupt import if_interrupted, interrupted_after
 from dwcp_cli.common.options import Duration, data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
 from dwcp_cli.common.progress import byte_progress, progress_line
-from dwcp_cli.common.trust import ACCEPT_UNPROVEN, GENESIS_HASH, MACHINES, exit_on_backup_errors
+from dwcp_cli.common.trust import ACCEPT_UNPROVEN, MACHINES, SITE_RECOVERY, exit_on_backup_errors
 from dwcp_runtime.progress import OnProgress, Progress
 
 if TYPE_CHECKING:
@@ -75,14 +75,7 @@ class _ReadingLine:
 )
 @KEY_FILE
 @click.option("--yes", is_flag=True, help="Accept the loss without being asked.")
-@click.option(
-    "-f",
-    "--file",
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help="Only for a site: its manifest, with the new cluster's policy.",
-)
-@GENESIS_HASH
+@SITE_RECOVERY
 @MACHINES
 @ACCEPT_UNPROVEN
 @timeout_option(None, "The time limit for the whole recovery.")

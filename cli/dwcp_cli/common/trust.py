@@ -29,7 +29,7 @@ from dwcp.trusted_history import Finding, RefutedError, TrustedHistory, Verdict
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import decode_genesis
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, EXIT_UNPROVEN, exit_on, fail
-from dwcp_cli.common.options import EXISTING_FILE
+from dwcp_cli.common.options import EXISTING_FILE, stacked
 from dwcp_cli.common.output import output_format, show
 from dwcp_runtime.os_errors import explain
 
@@ -55,6 +55,17 @@ def _hash(text: str) -> bytes:
 GENESIS_HASH: Final = click.option(
     "--genesis", type=_hash, metavar="HASH", help="The genesis hash that you trust."
 )
+SITE_RECOVERY: Final = stacked(
+    click.option(
+        "-f",
+        "--file",
+        type=click.Path(path_type=Path),
+        metavar="FILE",
+        help="Only for a site: its manifest, with the new cluster's policy.",
+    ),
+    GENESIS_HASH,
+)
+"""The options for sites that `dwcp recover` and `kubectl dwcp recover` share."""
 ANCHOR: Final = click.option(
     "--anchor", type=EXISTING_FILE, help="A file from `dwcp admin anchor`."
 )

@@ -18,7 +18,7 @@ from dwcp_cli.common.interrupt import if_interrupted, uninterrupted
 from dwcp_cli.common.options import timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
 from dwcp_cli.common.progress import progress_line
-from dwcp_cli.common.trust import GENESIS_HASH
+from dwcp_cli.common.trust import SITE_RECOVERY
 from dwcp_cli.plugin.changes import STALL_S
 from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError, Object
@@ -57,14 +57,7 @@ from dwcp_operator.resource.recovery import RECOVER_ANNOTATION, RecoveryRequest,
     default="",
     help="Only for a site with several DWCPBackups: the one that gets the file for other sites.",
 )
-@click.option(
-    "-f",
-    "--file",
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help="Only for a site: its manifest, with the new cluster's policy. Only the policy is used.",
-)
-@GENESIS_HASH
+@SITE_RECOVERY
 @timeout_option(None, "How long to wait for the preview, and then for the new cluster.")
 @RESULT
 def recover(
@@ -88,6 +81,7 @@ def recover(
     If several organizations (sites) share the cluster, each runs the command twice. The first run
     stops the site, and writes a backup for the other sites. The second run names the backups of all
     sites. A site without data needs only the second run. A new site also needs --genesis.
+    From the manifest in -f, only the policy is used.
     """
     if (file or genesis) and not backups:
         raise click.UsageError("-f and --genesis need --backup")
