@@ -40,8 +40,8 @@ def test_resending_entries_to_a_follower_is_rate_limited() -> None:
 def test_more_orders_than_members_keep_are_not_forwarded_forever() -> None:
     talk = Conversation()
     absent = [talk.join() for _ in range(ORDERS_MAX + 2)]
-    for other in absent[1:]:
-        talk.order([0, 1, absent[0], other])
+    for member in absent[1:]:
+        talk.order([0, 1, absent[0], member])
     for _ in range(4):
         talk.deliver_once()
     forwarded = sum(isinstance(message, AdminOrder) for _, _, message in talk.inbox)
@@ -56,7 +56,9 @@ def test_a_request_for_state_reads_a_long_value_only_a_few_times(claims_to_know:
     talk.put(0, 1, bytes(MIB))
     index = talk.replicas[0].stable_index
     view = talk.checkpoints[0].shown(index)
-    number, largest = max(enumerate(view.table().ranges), key=lambda one: one[1].size_bytes)
+    ranges = view.table().ranges
+    largest = max(ranges, key=lambda span: span.size_bytes)
+    number = ranges.index(largest)
     assert largest.size_bytes > MIB
     wanted = WantedRange(number, view.listing(largest) if claims_to_know else b"")
     with cProfile.Profile() as profile:

@@ -103,7 +103,9 @@ def test_dropped_messages_return_their_bytes_to_the_budget() -> None:
     assert kept.put("b", b"3", 2, 20 * MIB), "another one's share"
     assert budget.by_sender == {1: 20 * MIB, 2: 20 * MIB}
     kept.replace_oldest("c", b"4", 1, 20 * MIB)
-    assert (kept.of(1), kept.of(2), kept.get("a")) == ([b"4"], [b"3"], None)
+    assert kept.of(1) == [b"4"]
+    assert kept.of(2) == [b"3"]
+    assert kept.get("a") is None
     assert kept.take() == [(1, b"4"), (2, b"3")]
     assert budget.bytes == 0
 

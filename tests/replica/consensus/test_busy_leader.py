@@ -31,7 +31,9 @@ class Cluster(Conversation):
         super().__init__(n, timeout_ms=TIMEOUT_MS, protocol=protocol, trust=trust)
         self.connected = frozenset(range(n))
         self.changes = [
-            LeaderChanges(self.genesis, 1, lambda m: m in self.connected, ReplicaMetrics())
+            LeaderChanges(
+                self.genesis, 1, lambda member: member in self.connected, ReplicaMetrics()
+            )
             for _ in range(n)
         ]
         self.submit(0, "first", "1")
@@ -53,11 +55,15 @@ class Cluster(Conversation):
         self.connected -= {member}
 
     def reasons(self, *members: int) -> set[str]:
-        return {reason for m in members or range(self.n) for reason in self.changes[m].counts}
+        return {
+            reason for member in members or range(self.n) for reason in self.changes[member].counts
+        }
 
     def is_unchanged(self) -> bool:
         statuses = [replica.status() for replica in self.replicas]
-        return all((s.epoch, s.view, s.active) == (0, 1, True) for s in statuses)
+        return all(
+            (status.epoch, status.view, status.active) == (0, 1, True) for status in statuses
+        )
 
 
 @pytest.mark.thorough

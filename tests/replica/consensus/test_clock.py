@@ -38,7 +38,8 @@ def test_the_clock_stands_during_a_long_execution_but_not_during_many_short_ones
     clock = ListeningClock()
     clock.advance(100.0, 0.0)
     clock.begin_execution(100.0)
-    now_s = [clock.advance(100.0 + second, 100.0 + second) for second in range(61)][-1]
+    for second in range(61):
+        now_s = clock.advance(100.0 + second, 100.0 + second)
     assert now_s == pytest.approx(100.0 + EXECUTION_COUNTED_S)
     clock.end_execution()
     assert clock.advance(161.0, 161.0) == pytest.approx(now_s + 1)
@@ -89,7 +90,8 @@ def test_time_never_goes_back_and_lags_within_bounds(readings: list[tuple[float,
         counted.append(clock.advance(real[-1] + passed_s, real[-1] + due_after_s))
         real.append(real[-1] + passed_s)
     assert counted == sorted(counted)
-    pauses = [b - a for a, b in itertools.pairwise(real)]
+
+    pauses = [later - earlier for earlier, later in itertools.pairwise(real)]
     for first in range(len(real)):
         for last in range(first, len(real)):
             passed_s = real[last] - real[first]

@@ -17,7 +17,7 @@ from support.consensus.scripted_liar import ScriptedLiar
 DAY_MS = 86_400_000
 BEAT_MS = 500
 TIMEOUT_MS = 2000
-BOTH = pytest.mark.parametrize("protocol", ["pbft", "raft"])
+both_protocols = pytest.mark.parametrize("protocol", ["pbft", "raft"])
 Lie = Callable[[int, int], int | None]
 """The reading that the fourth member reports, given the receiver and its reading."""
 LIES: dict[str, Lie] = {
@@ -44,10 +44,10 @@ class Clocks:
             for clock, rate in zip(self.all, self._rates, strict=True):
                 clock.run(int(BEAT_MS * rate), self.final_ms, WALL_MS)
             readings = [clock.ms for clock in self.all]
-            for me, clock in enumerate(self.all):
-                for other, ms in enumerate([*readings, self._lie(me, clock.ms)]):
-                    if other != me and ms is not None:
-                        clock.hear(other, ms, WALL_MS, self.now_ms)
+            for receiver, clock in enumerate(self.all):
+                for sender, reading_ms in enumerate([*readings, self._lie(receiver, clock.ms)]):
+                    if sender != receiver and reading_ms is not None:
+                        clock.hear(sender, reading_ms, WALL_MS, self.now_ms)
             if with_entries:
                 self.final_ms = max(self.final_ms, sorted(readings)[1])
         return [clock.ms for clock in self.all]
@@ -75,13 +75,13 @@ def test_a_disagreement_heals_by_itself(lie: str, start_ms: tuple[int, ...]) -> 
 
 def test_members_do_not_push_each_other_forward() -> None:
     """A member reads its own clock a little before it hears a reading, so it counts that twice."""
-    one = ClusterClock(0, 0, TIMEOUT_MS)
-    two = ClusterClock(0, 0, TIMEOUT_MS)
+    sender = ClusterClock(0, 0, TIMEOUT_MS)
+    receiver = ClusterClock(0, 0, TIMEOUT_MS)
     for now_ms in range(20, 20_001, 20):
-        one.run(40 if now_ms > 20 else 20, 0, WALL_MS)
-        two.hear(0, one.ms, WALL_MS, now_ms - 20)
-        one, two = two, one
-    assert max(one.ms, two.ms) <= 20_000
+        sender.run(40 if now_ms > 20 else 20, 0, WALL_MS)
+        receiver.hear(0, sender.ms, WALL_MS, now_ms - 20)
+        sender, receiver = receiver, sender
+    assert max(sender.ms, receiver.ms) <= 20_000
 
 
 def test_an_outage_counts_only_as_long_as_a_restart_may_forget() -> None:
@@ -100,7 +100,7 @@ def write(talk: Conversation) -> int:
 
 
 @pytest.mark.thorough
-@BOTH
+@both_protocols
 @pytest.mark.parametrize("members", [(0,), (1,), (0, 1), (0, 1, 2, 3)])
 def test_writes_go_on_while_wall_clocks_jump(protocol: Protocol, members: tuple[int, ...]) -> None:
     talk = Conversation(protocol=protocol)
@@ -115,7 +115,7 @@ def test_writes_go_on_while_wall_clocks_jump(protocol: Protocol, members: tuple[
 
 
 @pytest.mark.thorough
-@BOTH
+@both_protocols
 @pytest.mark.parametrize(("transfer_ms", "accepted"), [(0, 0), (BEHIND_MS, IN_FLIGHT_MAX)])
 def test_a_busy_link_excuses_only_the_old_entries_that_can_have_been_under_way(
     protocol: Protocol, transfer_ms: int, accepted: int
@@ -133,7 +133,7 @@ def test_a_busy_link_excuses_only_the_old_entries_that_can_have_been_under_way(
     assert talk.core(1).log.last == last + accepted
 
 
-@BOTH
+@both_protocols
 def test_a_lying_leader_cannot_add_up_the_tolerance(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
     liar = talk.core(0)
@@ -147,7 +147,7 @@ def test_a_lying_leader_cannot_add_up_the_tolerance(protocol: Protocol) -> None:
 
 
 @pytest.mark.thorough
-@BOTH
+@both_protocols
 def test_an_entry_from_a_long_outage_does_not_block_restarted_members(protocol: Protocol) -> None:
     """They have forgotten the time, and need the leader, whose log has a much later entry."""
     talk = Conversation(protocol=protocol)

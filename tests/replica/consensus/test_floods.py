@@ -58,7 +58,7 @@ def test_elections_of_one_view_do_not_pile_up_on_disk() -> None:
         changes = {**stage.changes(2), 1: stage.change(2, log[:length])}
         for others in combinations((0, 2, 3), 2):
             members = sorted((1, *others))
-            election = ViewCertificate(0, 2, tuple(changes[m] for m in members))
+            election = ViewCertificate(0, 2, tuple(changes[member] for member in members))
             wrong = stage.entry(2, 99, log[-1].hash(), Batch(0, ()))
             stage.receive(3, 1, NewView(election, wrong))
     written = sum(isinstance(record, ElectionRecord) for record in stage.records[3]) - before
@@ -116,7 +116,11 @@ def test_large_answers_are_rate_limited() -> None:
     for _ in range(200):  # no time passes
         talk.receive(2, 3, Fetch(0, 1))
         talk.receive(2, 3, Status(0, 1, active=False, last=0, prepared=0, final=0, stable=0))
-        sent += sum(isinstance(m, Entries | NewView) for _, t, m in talk.step() if t == 3)
+        sent += sum(
+            isinstance(message, Entries | NewView)
+            for _, target, message in talk.step()
+            if target == 3
+        )
     assert sent <= 32, f"{sent} large answers at one moment"
 
 
@@ -131,9 +135,10 @@ def test_a_fetch_without_progress_is_not_repeated_at_once() -> None:
     final = talk.replicas[1].status().final
     false_status = msgspec.structs.replace(talk.replicas[1].status().peers[3], stable=final)
     talk.receive(1, 3, false_status)
-    asked = 0
+    fetches = 0
     for _ in range(60):
         for source, target, message in talk.step():
-            asked += source == 1 and isinstance(message, Fetch)
+            if source == 1 and isinstance(message, Fetch):
+                fetches += 1
             talk.receive(target, source, message)
-    assert asked == 1
+    assert fetches == 1

@@ -58,14 +58,14 @@ def test_mutated_frames_change_nothing() -> None:
 @pytest.mark.slow
 def test_every_kind_of_message_occurs_in_some_scenario() -> None:
     """The scenarios end the same with and without interference, and each kind occurs."""
-    heard: set[str] = set()
+    kinds: set[str] = set()
 
     def hear(_engine: Replica, _sender: int, message: PeerMessage) -> None:
-        heard.add(type(message).__name__)
+        kinds.add(type(message).__name__)
 
     for script in SCRIPTS:
         script(hear)
-    assert heard == KINDS
+    assert kinds == KINDS
 
 
 def test_the_published_results_cover_every_kind() -> None:
@@ -100,6 +100,5 @@ def test_bugs_in_handling_partly_valid_messages_are_caught(
             raft_changes_leaders(interference.disturb)
     finally:
         patches.undo()
-    assert {"check_partly_valid", "check_vote_matches_request"} & {
-        frame.name for frame in caught.traceback
-    }
+    functions = {frame.name for frame in caught.traceback}
+    assert functions & {"check_partly_valid", "check_vote_matches_request"}

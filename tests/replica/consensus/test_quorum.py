@@ -17,7 +17,7 @@ def shares_an_honest_member(n: int, votes: int) -> bool:
     """Brute-force reference: compare the sets of voters by enumerating them."""
     sets = list(combinations(range(n), votes))
     first = sets[0]
-    return all(len(set(first) & set(other)) > faults(n) for other in sets)
+    return all(len(set(first) & set(voters)) > faults(n) for voters in sets)
 
 
 def record(n: int) -> EpochRecord:
@@ -41,7 +41,8 @@ def test_crash_trust_needs_a_majority(n: int, votes: int) -> None:
 )
 def test_more_members_may_be_down_than_may_lie_at_some_sizes(n: int, lying: int, down: int) -> None:
     assert size_problem(n) is None
-    assert (faults(n), down_max(n)) == (lying, down)
+    assert faults(n) == lying
+    assert down_max(n) == down
 
 
 def test_unknown_trust_is_refused() -> None:
@@ -85,13 +86,17 @@ def test_majorities_match_the_independent_cases(conformance: Path) -> None:
             continue
         enough = quorum(len(voters), "Crash")
         if case["op"] == "committed_index":
-            acked = sorted((case["acked"].get(str(v), 0) for v in voters), reverse=True)
+            acked = sorted((case["acked"].get(str(voter), 0) for voter in voters), reverse=True)
             assert acked[enough - 1] == case["expected"], case["id"]
         else:
-            votes = [case["votes"].get(str(v)) for v in voters]
-            won = votes.count(True) >= enough
-            lost = votes.count(False) > len(voters) - enough
-            assert ("won" if won else "lost" if lost else "pending") == case["expected"], case["id"]
+            votes = [case["votes"].get(str(voter)) for voter in voters]
+            if votes.count(True) >= enough:
+                outcome = "won"
+            elif votes.count(False) > len(voters) - enough:
+                outcome = "lost"
+            else:
+                outcome = "pending"
+            assert outcome == case["expected"], case["id"]
         checked += 1
     print(
         f"raft_quorum: {checked} cases; {joint} of joint or empty memberships, which are not ours"

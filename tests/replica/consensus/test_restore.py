@@ -38,7 +38,7 @@ def busy_cluster() -> Conversation:
 @pytest.mark.parametrize("member", range(4))
 def test_a_member_restarts_from_every_prefix_of_its_log(member: int) -> None:
     talk = busy_cluster()
-    assert len({tuple(talk.values(m)) for m in range(4)}) == 1
+    assert len({tuple(talk.values(peer)) for peer in range(4)}) == 1
     final = view = 0
     for count in range(len(talk.records[member]) + 1):
         status = talk.status_after_restart(member, count)

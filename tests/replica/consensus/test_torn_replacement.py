@@ -35,8 +35,12 @@ def cluster(protocol: Protocol) -> Conversation:
     for key in "ab":
         talk.submit(0, key, "A")
         talk.deliver()
-    for leader in (0, 1) if protocol == "pbft" else (0,):
-        talk.hand_over(leader, None if protocol == "pbft" else 2)
+    if protocol == "pbft":
+        for leader in (0, 1):
+            talk.hand_over(leader)
+            talk.deliver()
+    else:
+        talk.hand_over(0, to=2)
         talk.deliver()
     assert talk.replicas[2].view == 3
     return talk
@@ -55,7 +59,11 @@ def first_entry(talk: Conversation, term: int, late_ms: int, *requests: Envelope
 
 def votes_sent(talk: Conversation) -> set[EntryHeader]:
     """Take the messages in flight, and return what the victim votes for in them."""
-    return {m.header for s, _, m in talk.step() if s == VICTIM and isinstance(m, Prepare)}
+    return {
+        message.header
+        for source, _, message in talk.step()
+        if source == VICTIM and isinstance(message, Prepare)
+    }
 
 
 def show_term(talk: Conversation, entries: list[Entry], *elections: VoteCertificate) -> None:
@@ -86,11 +94,13 @@ def test_a_crash_while_entering_a_view_does_not_make_a_member_vote_twice() -> No
     lie = first_entry(talk, 1, 0, talk.envelope("a", "B"))
     talk.receive(VICTIM, 0, PrePrepare(lie))
     assert votes_sent(talk) == {lie.header}
+
     written = len(talk.records[VICTIM])
     talk.receive(VICTIM, 2, talk.core(2).new_view)
     talk.cut.clear()
     talk.deliver()
     assert talk.replicas[VICTIM].view == 3
+
     talk.down = {0, 1, 2}
     talk.deliver = lambda: None  # type: ignore[method-assign]
     for _ in restarts(talk, written):
@@ -107,9 +117,10 @@ def test_a_crash_while_following_a_new_term_does_not_make_a_member_vote_twice(so
     votes = tuple(VoteSig(member, talk.signers[member].sign(signed)) for member in (1, 2, 3))
     second_term = VoteCertificate(0, 2, *empty_log, votes)
     acked = first_entry(talk, 2, 0)
-    other = first_entry(talk, 2, 1)
+    rival = first_entry(talk, 2, 1)
     show_term(talk, [acked], second_term)
     assert votes_sent(talk) == {acked.header}
+
     written = len(talk.records[VICTIM])
     show_term(talk, entries_of(talk, 2) if source == "leader" else [], *elections_of(talk, 2))
     if source == "catch-up":
@@ -117,9 +128,10 @@ def test_a_crash_while_following_a_new_term_does_not_make_a_member_vote_twice(so
         final = talk.core(2).certificates.latest_final
         talk.receive(VICTIM, 1, Entries(tuple(entries_of(talk, 2)), (), final, ()))
     assert talk.replicas[VICTIM].status().last == 3
+
     for _ in restarts(talk, written):
-        show_term(talk, [other], second_term)
-        assert other.header not in votes_sent(talk)
+        show_term(talk, [rival], second_term)
+        assert rival.header not in votes_sent(talk)
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
@@ -136,6 +148,7 @@ def test_a_member_can_prove_each_inherited_term_after_a_crash(protocol: Protocol
         talk.receive(VICTIM, 2, talk.core(2).new_view)
         talk.deliver()
     assert talk.replicas[VICTIM].status().last == 4
+
     for _ in restarts(talk, written):
         core = talk.core(VICTIM)
         log = [logged.header for logged in core.log.after(0)]

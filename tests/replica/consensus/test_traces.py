@@ -11,7 +11,7 @@ from support.consensus.conversation import replay
 TRACES = Path(__file__).resolve().parents[2] / "traces"
 
 
-@pytest.mark.parametrize("path", sorted(TRACES.glob("*.txt")), ids=lambda p: p.stem)
+@pytest.mark.parametrize("path", sorted(TRACES.glob("*.txt")), ids=lambda path: path.stem)
 def test_trace(path: Path, rewrite: bool) -> None:
     actual = replay(path.read_text())
     if rewrite:

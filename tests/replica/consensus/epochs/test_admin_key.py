@@ -45,8 +45,8 @@ def chain_of(talk: Conversation) -> RecordChain:
     return chain
 
 
-def give(talk: Conversation, given: AdminOrder) -> None:
-    talk.feed(0, Order(given))
+def give(talk: Conversation, order: AdminOrder) -> None:
+    talk.feed(0, Order(order))
     talk.wait(1500)
 
 
@@ -63,6 +63,7 @@ def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> N
     ]
     old_anchor = sign_anchor(talk.genesis, talk.genesis, old)
     assert first.anchor_fault(old_anchor) is None
+
     give(talk, admin_key_order(first, old, NEW))
     chain = chain_of(talk)
     assert (chain.current.admin, chain.current.admin_epoch) == (NEW.public_key, 1)
@@ -74,6 +75,7 @@ def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> N
     ):
         give(talk, stolen)
     assert {replica.status().record.epoch for replica in talk.replicas} == {1}
+
     scope = scope_of(talk.genesis, chain.current)
     request = request_key(chain.current, scope, members[0].name, old)
     assert request_fault(chain.current, scope, request, talk.verifier) == "key-signature"
@@ -111,28 +113,19 @@ def test_members_can_join_after_a_thiefs_orders_have_named_a_thousand() -> None:
         replace(members[0], name=f"stranger-{n}", identity=digest("stranger", b"%d" % n))
         for n in range(ORDERED_MAX)
     )
-    talk.named |= {one.identity: talk.n + 100 + n for n, one in enumerate(strangers)}
+    talk.named |= {stranger.identity: talk.n + 100 + n for n, stranger in enumerate(strangers)}
     new = talk.member(talk.join())
 
     def is_admitted(admin: HashSigner) -> bool:
-        talk.feed(
-            0,
-            Order(
-                lasting_order(chain_of(talk), admin, members=(*members[:3], new), is_learning=True)
-            ),
-        )
+        order = lasting_order(chain_of(talk), admin, members=(*members[:3], new), is_learning=True)
+        talk.feed(0, Order(order))
         return new in talk.replicas[0].peers
 
     for first in range(0, ORDERED_MAX, 8):
-        talk.feed(
-            0,
-            Order(
-                lasting_order(
-                    chain, talk.admin, members=tuple(strangers[first : first + 8]), is_learning=True
-                )
-            ),
-        )
+        learners = strangers[first : first + 8]
+        talk.feed(0, Order(lasting_order(chain, talk.admin, members=learners, is_learning=True)))
     assert not is_admitted(talk.admin)
+
     talk.feed(1, Order(admin_key_order(chain, talk.admin, NEW)))
     talk.wait(1500)
     assert is_admitted(NEW)
@@ -173,7 +166,7 @@ def test_a_quorum_of_stolen_member_keys_cannot_appoint_an_admin() -> None:
 
     def fault_of(record: EpochRecord) -> str | None:
         signed = slot_signing_bytes(scope_of(genesis, genesis), "slot-commit", 0, 0, record.hash())
-        votes = tuple(VoteSig(m, talk.signers[m].sign(signed)) for m in range(3))
+        votes = tuple(VoteSig(member, talk.signers[member].sign(signed)) for member in range(3))
         return RecordChain(genesis, talk.verifier).extend([CertifiedRecord(record, 0, votes)])
 
     assert fault_of(genuine) is None

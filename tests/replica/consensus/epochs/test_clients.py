@@ -54,8 +54,9 @@ def test_every_member_has_the_same_clients_after_an_order(protocol: Protocol) ->
     records = {replica.status().record.hash() for replica in talk.replicas}
     assert len(records) == 1
     record = talk.replicas[2].status().record
-    assert [(c.name, c.key) for c in record.clients] == [("web", new.public_key)]
+    assert [(client.name, client.key) for client in record.clients] == [("web", new.public_key)]
     assert record.members == talk.genesis.members
+
     talk.feed(1, Submit(talk.envelope("k", "in time", new)))
     talk.wait(1000)
     assert all(talk.values(i) == [b"in time"] for i in range(4))
@@ -71,7 +72,8 @@ def test_an_order_changes_the_request_timeout_from_the_next_epoch_on() -> None:
     talk.wait(1500)
     ordered(talk, {**web, "app": talk.client.public_key})
     records = {replica.status().record for replica in talk.replicas}
-    assert [(r.epoch, r.settings.request_timeout_ms) for r in records] == [(2, 5000)]
+    assert [(record.epoch, record.settings.request_timeout_ms) for record in records] == [(2, 5000)]
+
     leader = records.pop().leader
     alive = (leader + 1) % 4
     talk.crash(leader)
@@ -89,7 +91,8 @@ def test_a_change_of_members_keeps_the_clients() -> None:
     talk.order([0, 1, 2, 3])
     talk.wait(1500)
     record = talk.replicas[3].status().record
-    assert (record.epoch, [c.name for c in record.clients]) == (2, ["web"])
+    assert record.epoch == 2
+    assert [client.name for client in record.clients] == ["web"]
 
 
 def test_a_change_of_clients_survives_a_crash() -> None:
@@ -97,21 +100,21 @@ def test_a_change_of_clients_survives_a_crash() -> None:
     ordered(talk, {"web": key("web").public_key})
     talk.crash(1)
     talk.restart(1)
-    assert [c.name for c in talk.replicas[1].status().record.clients] == ["web"]
+    assert [client.name for client in talk.replicas[1].status().record.clients] == ["web"]
 
 
 def test_an_order_without_clients_or_with_shared_keys_is_refused() -> None:
     talk = Conversation()
     chain = RecordChain(talk.genesis, talk.verifier)
-    one = key("1")
-    other = key("2")
+    first = key("1")
+    second = key("2")
     member = talk.genesis.members[0].identity
-    good = clients_order(chain, {"a": one.public_key, "b": other.public_key}, talk.admin)
+    good = clients_order(chain, {"a": first.public_key, "b": second.public_key}, talk.admin)
     assert fault_of(talk, good) is None
-    for clients in ({}, {"a": one.public_key, "b": one.public_key}, {"a": member}):
+    for clients in ({}, {"a": first.public_key, "b": first.public_key}, {"a": member}):
         order = clients_order(chain, clients, talk.admin)
         assert fault_of(talk, order) == "switch-clients"
-    forged = clients_order(chain, {"a": one.public_key}, one)
+    forged = clients_order(chain, {"a": first.public_key}, first)
     assert fault_of(talk, forged) == "switch-signature"
 
 
@@ -139,12 +142,16 @@ def test_settings_and_protocol_change_for_all_members_at_once() -> None:
     talk.feed(0, Order(settings_order(chain, web, talk.admin, wanted, "raft")))
     talk.wait(1500)
     records = {replica.status().record for replica in talk.replicas}
-    assert [(r.epoch, r.protocol, r.settings) for r in records] == [(1, "raft", wanted)]
+    assert [(record.epoch, record.protocol, record.settings) for record in records] == [
+        (1, "raft", wanted)
+    ]
+
     for i in range(8):
         talk.submit(0, "k", str(i))
         talk.wait(300)
     assert all(replica.status().stable % 3 == 0 for replica in talk.replicas)
     assert all(replica.status().stable > 0 for replica in talk.replicas)
+
     talk.crash(0)
     talk.restart(0)
     assert talk.replicas[0].status().record.settings == wanted

@@ -22,6 +22,7 @@ def test_members_keep_their_positions_through_many_key_rotations() -> None:
         places = directory.peer_numbers()
         assert [directory.position_of(place) for place in places] == [0, 1, 2, 3]
     assert len(directory.members) == 4 * ORDERED_MAX
+
     new = msgspec.structs.replace(members[0], identity=bytes(32))
     directory.admit(new, 0)
     assert directory.members[-1] == new

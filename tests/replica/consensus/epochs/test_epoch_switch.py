@@ -7,17 +7,18 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.records import Protocol, scope_of
-from dwcp_replica.consensus.effects import FromPeer, MessageRefused, Refresh, SealedRecord
+from dwcp_replica.consensus.effects import FromPeer, MessageRefused, Refresh, SealedRecord, Tick
 from dwcp_runtime.wire.epochs import Panic, Panics, Seal, SlotProposal, SlotVote, SwitchProof
-from dwcp_runtime.wire.log import Batch, Fork, batch_digest
+from dwcp_runtime.wire.log import Batch, Entry, Fork, batch_digest
 from dwcp_runtime.wire.peer import PeerMessage, PrePrepare
 from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, RequestedSwitch, SwitchRequest
 from dwcp_sim.clients.admin import NEVER_MS
 from support.consensus.conversation import WALL_MS, Conversation
 from support.consensus.messages import equivocation, signed_again
 
-SAME = [0, 1, 2, 3]
+SAME_MEMBERS = [0, 1, 2, 3]
 
 
 def served(values: int = 1, **options: int) -> Conversation:
@@ -30,16 +31,22 @@ def served(values: int = 1, **options: int) -> Conversation:
 
 
 def epochs(talk: Conversation) -> list[int]:
-    return [r.status().epoch for r in talk.replicas]
+    return [replica.status().epoch for replica in talk.replicas]
 
 
-def makes_progress(talk: Conversation, value: str, members: list[int] = SAME) -> None:
+def assert_progress(talk: Conversation, value: str, members: list[int] = SAME_MEMBERS) -> None:
     """Assert that a new request is executed exactly once on every member."""
     talk.submit(members[1], "b", value)
     talk.wait(1500)
     for member in members:
         assert talk.values(member).count(value.encode()) == 1, f"member {member}"
     assert len({tuple(talk.values(member)) for member in members}) == 1
+
+
+def logged_headers(talk: Conversation) -> list[EntryHeader]:
+    """The headers of the entries on member 1's disk."""
+    entries = [getattr(record, "entry", None) for record in talk.records[1]]
+    return [entry.header for entry in entries if entry is not None]
 
 
 def signed_panic(talk: Conversation, member: int, epoch: int = 0) -> Panic:
@@ -51,13 +58,13 @@ def signed_panic(talk: Conversation, member: int, epoch: int = 0) -> Panic:
 
 def test_the_admin_refreshes_the_epoch() -> None:
     talk = served()
-    talk.order(SAME)
+    talk.order(SAME_MEMBERS)
     talk.wait(200)
     assert epochs(talk) == [1, 1, 1, 1]
     record = talk.replicas[0].status().record
     assert (record.start_index, record.leader, record.protocol) == (2, 1, "pbft")
     assert record.previous == talk.genesis.hash()
-    makes_progress(talk, "after")
+    assert_progress(talk, "after")
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
@@ -68,7 +75,7 @@ def test_a_next_leader_that_is_down_costs_little_time(protocol: Protocol) -> Non
     talk.wait(3 * timeout_ms)  # until then, others may still be connecting
     talk.crash(1)
     talk.wait(timeout_ms // 2)
-    talk.order(SAME, protocol=protocol)
+    talk.order(SAME_MEMBERS, protocol=protocol)
     talk.submit(0, "b", "after")
     talk.wait(3 * timeout_ms // 8)
     assert all(b"after" in talk.values(member) for member in (0, 2, 3))
@@ -83,7 +90,7 @@ def test_many_switches_under_load_lose_and_repeat_nothing() -> None:
             value = f"{turn}.{part}"
             talk.submit((turn + part) % 4, "k", value)
             sent.append(value.encode())
-        talk.order(SAME, to=turn % 4)
+        talk.order(SAME_MEMBERS, to=turn % 4)
         talk.wait(200)
     talk.wait(2000)
     assert epochs(talk) == [8] * 4
@@ -99,16 +106,16 @@ def test_panics_of_f_plus_one_members_end_the_epoch_and_those_of_f_do_not() -> N
     talk.receive(1, 2, signed_panic(talk, 2))
     talk.deliver()
     assert epochs(talk) == [1, 1, 1, 1], "one member heard both, and passed them on"
-    makes_progress(talk, "after")
+    assert_progress(talk, "after")
 
 
 def test_a_proof_of_equivocation_bars_its_leader() -> None:
     talk = served()
     talk.receive(2, 3, equivocation(talk))
     talk.wait(500)
-    assert {r.status().record.barred for r in talk.replicas} == {(0,)}
+    assert {replica.status().record.barred for replica in talk.replicas} == {(0,)}
     for _ in range(3):
-        talk.order(SAME, to=1)
+        talk.order(SAME_MEMBERS, to=1)
         talk.wait(300)
     record = talk.replicas[1].status().record
     assert record.epoch == 4
@@ -120,27 +127,24 @@ def test_a_proof_of_equivocation_bars_its_leader() -> None:
 def test_two_starts_of_one_view_at_different_indexes_convict_the_primary() -> None:
     """The two first entries have different indexes, so comparing by index would miss it."""
     talk = served(3)
-    entries = [getattr(record, "entry", None) for record in talk.records[1]]
-    chain = [e.header for e in entries if e is not None]
-    other = signed_again(
-        talk, chain[0], 0, batch=bytes(32)
-    )  # a rival first entry, at a lower index
-    proof = Fork(other, tuple(chain[:3]))
+    chain = logged_headers(talk)
+    # A rival first entry, at a lower index.
+    rival = signed_again(talk, chain[0], 0, batch=bytes(32))
+    proof = Fork(rival, tuple(chain[:3]))
     talk.receive(1, 2, proof)
     talk.wait(500)
-    assert {r.status().record.barred for r in talk.replicas} == {(0,)}
+    assert {replica.status().record.barred for replica in talk.replicas} == {(0,)}
     assert talk.replicas[1].status().evidence[0].kind == "fork"
 
 
 @pytest.mark.parametrize("case", ["same-chain", "unlinked", "another-term", "forged"])
 def test_an_invalid_fork_proof_convicts_nobody(case: str) -> None:
     talk = served(3)
-    entries = [getattr(record, "entry", None) for record in talk.records[1]]
-    chain = [e.header for e in entries if e is not None]
-    other = signed_again(talk, chain[0], 0, batch=bytes(32))
+    chain = logged_headers(talk)
+    rival = signed_again(talk, chain[0], 0, batch=bytes(32))
     proofs = {
         "same-chain": Fork(chain[0], tuple(chain[:3])),
-        "unlinked": Fork(other, (chain[0], chain[2])),
+        "unlinked": Fork(rival, (chain[0], chain[2])),
         "another-term": Fork(
             signed_again(talk, chain[0], 1, batch=bytes(32), term=2), tuple(chain)
         ),
@@ -168,7 +172,9 @@ def test_a_seal_alone_ends_the_epoch_elsewhere() -> None:
     """The SEAL contains its trigger. No other message is delivered."""
     talk = served()
     talk.receive(1, 0, Panics((signed_panic(talk, 2), signed_panic(talk, 3))))
-    seal = next(m for s, _, m in talk.step() if s == 1 and isinstance(m, Seal))
+    seal = next(
+        message for source, _, message in talk.step() if source == 1 and isinstance(message, Seal)
+    )
     talk.receive(3, 1, seal)
     assert talk.replicas[3].status().sealed
 
@@ -178,7 +184,11 @@ def test_a_sealed_replica_signs_nothing_in_its_log() -> None:
     talk.receive(1, 0, Panics((signed_panic(talk, 2), signed_panic(talk, 3))))
     talk.step()
     talk.submit(0, "b", "2")
-    proposal = next(m for _, t, m in talk.step() if t == 1 and isinstance(m, PrePrepare))
+    proposal = next(
+        message
+        for _, target, message in talk.step()
+        if target == 1 and isinstance(message, PrePrepare)
+    )
     before = len(talk.records[1])
     talk.receive(1, 0, proposal)
     assert not talk.step()
@@ -207,19 +217,18 @@ def test_the_seal_never_changes() -> None:
     talk.feed(1, FromPeer(0, Panics((signed_panic(talk, 2), signed_panic(talk, 3)))))
     seals = set()
     for _ in range(3):
-        seals |= {msgspec.msgpack.encode(m) for s, _, m in talk.step() if isinstance(m, Seal)}
+        sent = [message for _, _, message in talk.step() if isinstance(message, Seal)]
+        seals.update(map(msgspec.msgpack.encode, sent))
         talk.now_ms += 1000
         talk.restart(1)
         for _ in range(2):
             talk.now_ms += 500
             talk.feed(1, tick(talk))
     assert len(seals) == 1
-    assert sum(isinstance(r, SealedRecord) for r in talk.records[1]) == 1
+    assert sum(isinstance(record, SealedRecord) for record in talk.records[1]) == 1
 
 
-def tick(talk: Conversation) -> object:
-    from dwcp_replica.consensus.effects import Tick
-
+def tick(talk: Conversation) -> Tick:
     return Tick(talk.now_ms, WALL_MS + talk.now_ms)
 
 
@@ -233,23 +242,23 @@ def test_a_switch_completes_with_one_member_down(down: int) -> None:
     talk = served(3, interval=2)
     talk.crash(down)
     to = (down + 1) % 4
-    talk.order(SAME, to=to)
+    talk.order(SAME_MEMBERS, to=to)
     talk.wait(8000)
-    up = [m for m in SAME if m != down]
-    assert {talk.replicas[m].status().epoch for m in up} == {1}
+    up = [member for member in SAME_MEMBERS if member != down]
+    assert {talk.replicas[member].status().epoch for member in up} == {1}
     talk.restart(down)
     talk.wait(3000)
     assert epochs(talk) == [1, 1, 1, 1]
-    makes_progress(talk, "after")
+    assert_progress(talk, "after")
 
 
 def test_a_slot_primary_that_has_not_sealed_is_replaced_early() -> None:
     talk = served(3, interval=2)
     talk.crash(1)
-    talk.order(SAME)
+    talk.order(SAME_MEMBERS)
     began_ms = talk.now_ms
     timeout_ms = talk.genesis.settings.request_timeout_ms
-    while {talk.replicas[m].status().epoch for m in (0, 2, 3)} != {1}:
+    while {talk.replicas[member].status().epoch for member in (0, 2, 3)} != {1}:
         talk.wait(50)
         assert talk.now_ms - began_ms < timeout_ms // 2, "the members wait for it"
 
@@ -258,12 +267,12 @@ def test_a_first_primary_that_missed_the_previous_epoch_is_replaced_early() -> N
     """Member 2 would lead both epoch 2 and the slot that decides it."""
     talk = served(3, interval=2)
     talk.crash(2)
-    talk.order(SAME)
+    talk.order(SAME_MEMBERS)
     talk.wait(50)
-    talk.order(SAME, to=1)
+    talk.order(SAME_MEMBERS, to=1)
     began_ms = talk.now_ms
     timeout_ms = talk.genesis.settings.request_timeout_ms
-    for status in (talk.replicas[m].status for m in (0, 1, 3)):
+    for status in (talk.replicas[member].status for member in (0, 1, 3)):
         while (status().epoch, status().view) < (2, 2):
             talk.wait(50)
             assert talk.now_ms - began_ms < 3 * timeout_ms // 4, "the members wait for it"
@@ -273,7 +282,7 @@ def test_a_member_that_missed_three_epochs_follows_them() -> None:
     talk = served(3, interval=2)
     talk.isolate(3)
     for turn in range(3):
-        talk.order(SAME, to=0)
+        talk.order(SAME_MEMBERS, to=0)
         talk.wait(300)
         talk.submit(0, "m", f"missed {turn}")
         talk.wait(300)
@@ -282,27 +291,27 @@ def test_a_member_that_missed_three_epochs_follows_them() -> None:
     talk.wait(3000)
     assert epochs(talk) == [3, 3, 3, 3]
     assert talk.values(3) == talk.values(0)
-    makes_progress(talk, "after")
+    assert_progress(talk, "after")
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("rounds", range(1, 9))
 def test_the_cluster_recovers_if_all_members_restart_during_a_switch(rounds: int) -> None:
     talk = served(3, interval=2)
-    talk.order(SAME)
+    talk.order(SAME_MEMBERS)
     for _ in range(rounds):
         talk.deliver_once()
     talk.inbox.clear()
-    for member in SAME:
+    for member in SAME_MEMBERS:
         talk.crash(member)
-    for member in SAME:
+    for member in SAME_MEMBERS:
         talk.restart(member)
     talk.wait(6000)
     assert len(set(epochs(talk))) == 1
-    makes_progress(talk, "after")
-    talk.order(SAME, to=2)
+    assert_progress(talk, "after")
+    talk.order(SAME_MEMBERS, to=2)
     talk.wait(1000)
-    makes_progress(talk, "and after that")
+    assert_progress(talk, "and after that")
 
 
 @pytest.mark.thorough
@@ -310,14 +319,15 @@ def test_the_cluster_recovers_if_all_members_restart_during_a_switch(rounds: int
 def test_a_member_restarts_from_every_prefix_of_its_records(member: int) -> None:
     """A replica that kept all its promises on disk resumes from wherever its log ends."""
     talk = served(2, interval=2)
-    talk.order(SAME)
+    talk.order(SAME_MEMBERS)
     talk.wait(500)
     talk.submit(1, "b", "x")
     talk.wait(300)
-    talk.order(SAME, to=3)
+    talk.order(SAME_MEMBERS, to=3)
     talk.wait(500)
     whole = list(talk.records[member])
     assert talk.replicas[member].status().epoch == 2
+
     for length in range(len(whole) + 1):
         talk.crash(member)
         talk.records[member] = whole[:length]
@@ -355,25 +365,22 @@ def ordered(talk: Conversation, signer: object = None, **changes: object) -> Adm
 
 def proposal(talk: Conversation, batch: Batch) -> PrePrepare:
     """An entry that the leader signs at the next index."""
-    entries = [getattr(record, "entry", None) for record in talk.records[1]]
-    last = [e.header for e in entries if e is not None][-1]
+    last = logged_headers(talk)[-1]
     body = msgspec.msgpack.encode(batch)
     header = signed_again(
         talk, last, 0, index=last.index + 1, prev=last.hash(), batch=batch_digest(body)
     )
-    from dwcp_runtime.wire.log import Entry
-
     return PrePrepare(Entry(header, body))
 
 
 BAD_SWITCHES: dict[str, Callable[[Conversation], object]] = {
-    "switch-requests": lambda t: requests(t, [1]),
-    "switch-epoch": lambda t: ordered(t, epoch=1),
-    "switch-signature": lambda t: ordered(t, t.client),
-    "switch-expired": lambda t: ordered(t, expires_ms=t.now_ms - 1),
-    "switch-protocol": lambda t: ordered(t, protocol="raft"),
-    "switch-count": lambda t: ordered(t, members=t.genesis.members[:3]),
-    "switch-members": lambda t: ordered(t, members=(t.genesis.members[0],) * 4),
+    "switch-requests": lambda talk: requests(talk, [1]),
+    "switch-epoch": lambda talk: ordered(talk, epoch=1),
+    "switch-signature": lambda talk: ordered(talk, talk.client),
+    "switch-expired": lambda talk: ordered(talk, expires_ms=talk.now_ms - 1),
+    "switch-protocol": lambda talk: ordered(talk, protocol="raft"),
+    "switch-count": lambda talk: ordered(talk, members=talk.genesis.members[:3]),
+    "switch-members": lambda talk: ordered(talk, members=(talk.genesis.members[0],) * 4),
 }
 
 
@@ -383,7 +390,7 @@ def test_an_invalid_switch_in_a_proposal_is_refused(reason: str) -> None:
     talk.wait(100)
     batch = Batch(talk.now_ms, (), BAD_SWITCHES[reason](talk))  # type: ignore[arg-type]
     ready = talk.replicas[1].step(FromPeer(0, proposal(talk, batch)))
-    reasons = [e.reason for e in ready.events if isinstance(e, MessageRefused)]
+    reasons = [event.reason for event in ready.events if isinstance(event, MessageRefused)]
     assert reasons in ([reason], ["body"])
     assert not ready.persist
 
@@ -434,7 +441,9 @@ def test_a_padded_switch_is_refused() -> None:
     padded = proposal(talk, [stamp_ms, (), ordered(talk), 0, bytes(3_000_000)])  # type: ignore[arg-type]
     for message, reasons in ((padded, ["body"]), (honest, [])):
         ready = talk.replicas[1].step(FromPeer(0, message))
-        assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == reasons
+        assert [
+            event.reason for event in ready.events if isinstance(event, MessageRefused)
+        ] == reasons
         assert bool(ready.persist) == (message is honest)
 
 
@@ -448,12 +457,12 @@ def test_f_plus_one_members_may_ask_for_a_refresh() -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("what", ["order", "requests"])
-def test_a_primary_that_withholds_a_switch_is_replaced(what: str) -> None:
+@pytest.mark.parametrize("trigger", ["order", "requests"])
+def test_a_primary_that_withholds_a_switch_is_replaced(trigger: str) -> None:
     """It does everything else correctly, so only the withheld switch can get it replaced."""
     talk = served()
-    kept = (order(talk),) if what == "order" else requests(talk, [2, 3]).requests
-    for message in kept:
+    withheld = (order(talk),) if trigger == "order" else requests(talk, [2, 3]).requests
+    for message in withheld:
         for member in (1, 2, 3):
             talk.receive(member, 3 if member != 3 else 2, message)
     for _ in range(60):
@@ -461,9 +470,9 @@ def test_a_primary_that_withholds_a_switch_is_replaced(what: str) -> None:
             if target != 0 or not isinstance(message, AdminOrder | SwitchRequest):
                 talk.receive(target, source, message)
         talk.now_ms += 50
-        for member in SAME:
+        for member in SAME_MEMBERS:
             talk.feed(member, tick(talk))
-    assert [r.status().record.epoch for r in talk.replicas] == [1, 1, 1, 1]
+    assert [replica.status().record.epoch for replica in talk.replicas] == [1, 1, 1, 1]
 
 
 def test_a_lost_switch_request_is_repeated() -> None:
@@ -481,7 +490,7 @@ def test_a_lost_switch_request_is_repeated() -> None:
             else:
                 talk.receive(target, source, message)
         talk.now_ms += 50
-        for member in SAME:
+        for member in SAME_MEMBERS:
             talk.feed(member, tick(talk))
     assert lost == {(1, 0), (2, 0), (3, 0)}
     assert epochs(talk) == [1, 1, 1, 1]
@@ -489,7 +498,7 @@ def test_a_lost_switch_request_is_repeated() -> None:
 
 def test_an_order_of_an_older_epoch_is_ignored() -> None:
     talk = served()
-    old = talk.order(SAME)
+    old = talk.order(SAME_MEMBERS)
     talk.wait(300)
     talk.receive(2, 0, old)
     talk.wait(600)
@@ -515,28 +524,33 @@ FORGERIES: dict[
 ] = {
     "seal-without-trigger": (
         Seal,
-        lambda t, m: reseal(t, m, trigger=Panics((signed_panic(t, 3),))),  # type: ignore[arg-type]
+        lambda talk, message: reseal(talk, message, trigger=Panics((signed_panic(talk, 3),))),  # type: ignore[arg-type]
     ),
-    "seal-of-another": (Seal, lambda t, m: msgspec.structs.replace(m, member=3)),
-    "seal-with-less": (Seal, lambda t, m: msgspec.structs.replace(m, log=())),
+    "seal-of-another": (Seal, lambda talk, message: msgspec.structs.replace(message, member=3)),
+    "seal-with-less": (Seal, lambda talk, message: msgspec.structs.replace(message, log=())),
     "seal-with-unsigned-entries": (
         Seal,
-        lambda t, m: reseal(
-            t,
-            m,
-            log=(*m.log[:-1], msgspec.structs.replace(m.log[-1], sig=bytes(64))),  # type: ignore[union-attr]
+        lambda talk, message: reseal(
+            talk,
+            message,
+            log=(*message.log[:-1], msgspec.structs.replace(message.log[-1], sig=bytes(64))),  # type: ignore[union-attr]
         ),
     ),
     "proposal-in-another-name": (
         SlotProposal,
-        lambda t, m: msgspec.structs.replace(m, member=2),
+        lambda talk, message: msgspec.structs.replace(message, member=2),
     ),
-    "vote-in-another-name": (SlotVote, lambda t, m: msgspec.structs.replace(m, member=3)),
+    "vote-in-another-name": (
+        SlotVote,
+        lambda talk, message: msgspec.structs.replace(message, member=3),
+    ),
     "switch-proof-without-quorum": (
         SwitchProof,
-        lambda t, m: msgspec.structs.replace(
-            m,
-            certificate=msgspec.structs.replace(m.certificate, votes=m.certificate.votes[:1]),  # type: ignore[union-attr]
+        lambda talk, message: msgspec.structs.replace(
+            message,
+            certificate=msgspec.structs.replace(
+                message.certificate, votes=message.certificate.votes[:1]
+            ),  # type: ignore[union-attr]
         ),
     ),
 }
@@ -554,11 +568,11 @@ def test_a_forged_message_of_a_switch_is_refused_and_changes_nothing(case: str) 
     talk = served(2)
     fresh = served(2)
     talk.wait(150)
-    talk.order(SAME)
+    talk.order(SAME_MEMBERS)
     source, target, message = recorded(talk, kind)[0]
     fresh.wait(150)
     ready = fresh.replicas[target].step(FromPeer(source, forge(fresh, message)))
-    assert [e.reason for e in ready.events if isinstance(e, MessageRefused)]
+    assert [event.reason for event in ready.events if isinstance(event, MessageRefused)]
     assert not ready.persist
     assert not fresh.replicas[target].status().sealed
 
@@ -571,8 +585,8 @@ def test_only_f_plus_one_full_archives_end_an_epoch(protocol: Protocol) -> None:
     assert epochs(talk) == [0, 0, 0, 0]
     talk.feed(3, Refresh(0))
     talk.wait(1000)
-    for member in SAME:
+    for member in SAME_MEMBERS:
         talk.feed(member, Refresh(0))  # late: the evidence of epoch 1 is still small
-    makes_progress(talk, "after")
+    assert_progress(talk, "after")
     assert epochs(talk) == [1, 1, 1, 1]
     assert talk.replicas[0].record.protocol == protocol

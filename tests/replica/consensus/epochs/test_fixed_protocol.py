@@ -10,10 +10,10 @@ from dwcp_replica.consensus.epochs.cooldown import FIRST_MS, NORMAL_MS, Cooldown
 from dwcp_replica.consensus.epochs.protocol_choice import ProtocolChoice, fixed_protocol
 from support.consensus.conversation import Conversation
 
-SAME = [0, 1, 2, 3]
+SAME_MEMBERS = [0, 1, 2, 3]
 
 
-def present(talk: Conversation, member: int = 0) -> EpochRecord:
+def current_record(talk: Conversation, member: int = 0) -> EpochRecord:
     record = talk.replicas[member].status().record
     assert record is not None
     return record
@@ -21,7 +21,8 @@ def present(talk: Conversation, member: int = 0) -> EpochRecord:
 
 def agreed_protocol(talk: Conversation) -> tuple[int, str]:
     """The epoch and the protocol, which must be the same on all members."""
-    states = {(r.epoch, r.protocol) for r in (present(talk, m) for m in SAME)}
+    records = [current_record(talk, member) for member in SAME_MEMBERS]
+    states = {(record.epoch, record.protocol) for record in records}
     assert len(states) == 1
     return states.pop()
 
@@ -36,9 +37,9 @@ def test_a_fixed_mode_stays(initial: Protocol, mode: Mode, protocol: Protocol) -
     assert agreed_protocol(talk) == (1, protocol)
     talk.wait(2 * NORMAL_MS)
     assert agreed_protocol(talk) == (1, protocol), "nothing goes back by itself"
-    talk.order(SAME)
+    talk.order(SAME_MEMBERS)
     talk.wait(300)
-    for member in SAME:
+    for member in SAME_MEMBERS:
         talk.crash(member)
         talk.restart(member)
     talk.wait(2 * NORMAL_MS)
@@ -67,7 +68,7 @@ def test_an_order_ignores_the_cool_down() -> None:
     talk.alarm(1)
     talk.alarm(2)
     talk.wait(500)
-    talk.order(SAME, protocol="raft")
+    talk.order(SAME_MEMBERS, protocol="raft")
     talk.wait(300)
     assert agreed_protocol(talk) == (2, "raft")
 
@@ -89,7 +90,7 @@ def test_a_preference_from_before_the_mode_was_fixed_causes_no_switch() -> None:
     talk = Conversation(modes=ModePolicy(detect=True))
     talk.set_mode("Datacenter")
     talk.wait(300)
-    talk.prefer(SAME, "pbft", "pbft")
+    talk.prefer(SAME_MEMBERS, "pbft", "pbft")
     talk.wait(2000)
     assert agreed_protocol(talk) == (1, "raft")
 
@@ -97,12 +98,8 @@ def test_a_preference_from_before_the_mode_was_fixed_causes_no_switch() -> None:
 def test_with_mode_detection_no_protocol_is_fixed() -> None:
     talk = Conversation(protocol="raft")
     record = talk.genesis
-    measured = msgspec.structs.replace(
-        record,
-        encoded_settings=msgspec.structs.replace(
-            record.settings, modes=ModePolicy(detect=True)
-        ).encoded(),
-    )
+    detecting = msgspec.structs.replace(record.settings, modes=ModePolicy(detect=True))
+    measured = msgspec.structs.replace(record, encoded_settings=detecting.encoded())
     assert fixed_protocol(record, record) == "raft"
     assert fixed_protocol(measured, measured) is None
 

@@ -9,10 +9,10 @@ import pytest
 from dwcp.wire.records import Protocol
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.epochs.keyring import ERASED, ErasedKey, Keys
-from support.consensus.conversation import Conversation, core_of
+from support.consensus.conversation import Conversation
 from support.consensus.messages import equivocation
 
-SAME = [0, 1, 2, 3]
+SAME_MEMBERS = [0, 1, 2, 3]
 
 
 def served(protocol: Protocol = "pbft") -> Conversation:
@@ -24,22 +24,22 @@ def served(protocol: Protocol = "pbft") -> Conversation:
     return talk
 
 
-def rekeyed(talk: Conversation, member: int) -> None:
+def rotate_key(talk: Conversation, member: int) -> None:
     """Start a new epoch in which a member has a new key."""
     key = talk.rekey(member).public_key
-    talk.order(SAME, to=(member + 1) % 4)
+    talk.order(SAME_MEMBERS, to=(member + 1) % 4)
     talk.wait(1000)
     for replica in talk.replicas:
         if replica is not talk.replicas[member] or member not in talk.down:
             assert replica.status().record.members[member].identity == key
 
 
-def makes_progress(talk: Conversation, value: str) -> None:
+def assert_progress(talk: Conversation, value: str) -> None:
     """Assert that every running member executes a new request."""
-    up = [i for i in range(4) if i not in talk.down]
+    up = [member for member in range(4) if member not in talk.down]
     talk.submit(up[0], "a", value)
     talk.wait(1000)
-    assert all(talk.values(i)[-1] == value.encode() for i in up)
+    assert all(talk.values(member)[-1] == value.encode() for member in up)
 
 
 @pytest.mark.thorough
@@ -47,20 +47,22 @@ def makes_progress(talk: Conversation, value: str) -> None:
 def test_a_member_keeps_voting_with_its_new_key(protocol: Protocol) -> None:
     talk = served(protocol)
     for round_ in range(2):
-        rekeyed(talk, 1)
+        rotate_key(talk, 1)
         talk.keys[1].adopted()
         status = talk.replicas[1].status()
-        assert (status.me, status.mute, talk.core(1).phase.waiting) == (1, None, False)
-        makes_progress(talk, f"round {round_}")
+        assert status.me == 1
+        assert status.mute is None
+        assert talk.core(1).phase.waiting is False
+        assert_progress(talk, f"round {round_}")
     talk.down.add(3)
-    makes_progress(talk, "with its vote")
+    assert_progress(talk, "with its vote")
 
 
 def test_a_member_restarts_from_its_log_after_its_old_key_is_erased() -> None:
     talk = served()
     old = talk.signers[1].public_key
-    rekeyed(talk, 1)
-    makes_progress(talk, "in the new epoch")
+    rotate_key(talk, 1)
+    assert_progress(talk, "in the new epoch")
     talk.crash(1)
     talk.keys[1] = Keys(talk.signers[1], [old])
     talk.restart(1)
@@ -68,32 +70,34 @@ def test_a_member_restarts_from_its_log_after_its_old_key_is_erased() -> None:
     assert (status.epoch, status.me, status.mute) == (1, 1, None)
     talk.wait(500)
     talk.down.add(3)
-    makes_progress(talk, "with its vote")
+    assert_progress(talk, "with its vote")
 
 
 def test_a_member_that_was_down_during_its_key_rotation_uses_the_new_key() -> None:
     talk = served()
     following = talk.rekey(1)
     talk.crash(1)
-    talk.order(SAME, to=0)
+    talk.order(SAME_MEMBERS, to=0)
     talk.wait(1000)
-    makes_progress(talk, "without it")
+    assert_progress(talk, "without it")
     talk.restart(1)
     talk.wait(1500)
     status = talk.replicas[1].status()
     assert (status.epoch, status.me, status.mute) == (1, 1, None)
     assert status.record.members[1].identity == following.public_key
     talk.down.add(3)
-    makes_progress(talk, "with its vote")
+    assert_progress(talk, "with its vote")
 
 
 def test_a_key_that_no_record_names_changes_nothing() -> None:
     talk = served()
     talk.keys[1].expect(talk.signers[0])
-    assert talk.keys[1].of(talk.genesis)[1] == 0, "the newest of its keys counts"
+    _, number = talk.keys[1].of(talk.genesis)
+    assert number == 0, "the newest of its keys counts"
     talk.keys[1].expect(type(talk.client)(digest("unnamed")))
-    assert talk.keys[1].of(talk.genesis)[1] == 1
-    makes_progress(talk, "as before")
+    _, number = talk.keys[1].of(talk.genesis)
+    assert number == 1
+    assert_progress(talk, "as before")
 
 
 def test_a_convicted_member_stays_barred_with_a_new_key() -> None:
@@ -101,10 +105,10 @@ def test_a_convicted_member_stays_barred_with_a_new_key() -> None:
     talk = served()
     talk.receive(2, 3, equivocation(talk))
     talk.wait(1000)
-    rekeyed(talk, 0)
+    rotate_key(talk, 0)
     record = talk.replicas[1].status().record
     assert (record.epoch, record.barred) == (2, (0,))
-    assert [one.member for one in talk.replicas[1].status().evidence] == [0]
+    assert [proof.member for proof in talk.replicas[1].status().evidence] == [0]
 
 
 def test_a_member_that_lags_drops_a_proof_against_a_retired_key() -> None:
@@ -112,7 +116,7 @@ def test_a_member_that_lags_drops_a_proof_against_a_retired_key() -> None:
     framing = equivocation(talk)
     talk.isolate(3)
     talk.rekey(0)
-    talk.order(SAME)
+    talk.order(SAME_MEMBERS)
     talk.wait(1000)
     talk.receive(3, 2, framing)
     assert [found.member for found in talk.replicas[3].status().evidence] == [0]
@@ -124,14 +128,15 @@ def test_a_member_that_lags_drops_a_proof_against_a_retired_key() -> None:
 
 def test_a_replica_is_mute_in_an_epoch_whose_key_it_erased() -> None:
     talk = served()
-    gone = talk.signers[1].public_key
-    talk.keys[1] = Keys(talk.client, [gone])
+    erased_key = talk.signers[1].public_key
+    talk.keys[1] = Keys(talk.client, [erased_key])
     talk.crash(1)
     talk.restart(1)
     assert talk.replicas[1].status().mute == ERASED
-    assert isinstance(talk.keys[1].of(talk.genesis)[0], ErasedKey)
+    signer, _ = talk.keys[1].of(talk.genesis)
+    assert isinstance(signer, ErasedKey)
     talk.wait(1000)
-    makes_progress(talk, "without the mute member's vote")
+    assert_progress(talk, "without the mute member's vote")
 
 
 def adopt_where_settled(talk: Conversation) -> None:
@@ -139,8 +144,8 @@ def adopt_where_settled(talk: Conversation) -> None:
     for member, replica in enumerate(talk.replicas):
         status = replica.status()
         following = talk.keys[member].following
-        there = [core_of(r) for i, r in enumerate(talk.replicas) if i not in talk.down]
-        ready = sum(s.record.epoch >= status.epoch and not s.phase.waiting for s in there)
+        cores = [talk.core(peer) for peer in range(len(talk.replicas)) if peer not in talk.down]
+        ready = sum(core.record.epoch >= status.epoch and not core.phase.waiting for core in cores)
         if following is None or member in talk.down or ready < 3:
             continue
         if status.record.member_with(following.public_key) is not None:
@@ -158,7 +163,7 @@ def test_keys_rotate_safely_while_members_crash_and_restart(seed: int) -> None:
     talk.wait(1000)
     sent: list[bytes] = []
     for turn in range(12):
-        up = [i for i in range(4) if i not in talk.down]
+        up = [number for number in range(4) if number not in talk.down]
         member = rng.choice(up)
         match rng.randrange(4):
             case 0 if not talk.down:
@@ -167,12 +172,13 @@ def test_keys_rotate_safely_while_members_crash_and_restart(seed: int) -> None:
                 talk.restart(min(talk.down))
             case 2 if all(keys.following is None for keys in talk.keys):  # one at a time
                 talk.rekey(member)
-                talk.order(SAME, to=rng.choice(up))
+                talk.order(SAME_MEMBERS, to=rng.choice(up))
             case _:
                 sent.append(b"%d" % turn)
                 talk.submit(member, "a", str(turn))
         talk.wait(rng.choice([0, 50, 100, 400, 1500]))
         adopt_where_settled(talk)
+
     for member in list(talk.down):
         talk.restart(member)
     for _ in range(4):  # like the admin: retry until the record lists the newest key
@@ -180,12 +186,16 @@ def test_keys_rotate_safely_while_members_crash_and_restart(seed: int) -> None:
         adopt_where_settled(talk)
         if all(keys.following is None for keys in talk.keys):
             break
-        talk.order(SAME)
-    standings = [replica.status() for replica in talk.replicas]
-    assert {(s.me, s.mute) for s in standings} == {(i, None) for i in range(4)}
-    assert len({s.record.hash() for s in standings}) == 1
+        talk.order(SAME_MEMBERS)
+
+    statuses = [replica.status() for replica in talk.replicas]
+    assert {(status.me, status.mute) for status in statuses} == {
+        (number, None) for number in range(4)
+    }
+    assert len({status.record.hash() for status in statuses}) == 1
     assert all(keys.following is None for keys in talk.keys)
-    assert len({tuple(talk.values(i)) for i in range(4)}) == 1
+    assert len({tuple(talk.values(number)) for number in range(4)}) == 1
+
     values = talk.values(0)
     assert len(set(values)) == len(values), "nothing twice"
     assert set(values) <= set(sent), "only submitted requests are executed"

@@ -41,7 +41,7 @@ def test_memory_and_log_do_not_grow_with_epochs(protocol: Protocol, puts: int) -
     if puts:
         talk.open()
     engine = talk.replicas[1]
-    most = []
+    peaks = []
     for epochs in (36, 36) if puts == 0 else (6, 12):
         sizes = objects_in()
         records = 0
@@ -49,9 +49,11 @@ def test_memory_and_log_do_not_grow_with_epochs(protocol: Protocol, puts: int) -
             refresh(talk, 1, puts)
             sizes |= objects_in(manager_of(engine))
             records = max(records, len(engine.durable()))
-        most.append((sizes, records))
-    assert growth(most[0][0], most[1][0], allowed=10) == {}
-    assert most[1][1] <= most[0][1] + 2
+        peaks.append((sizes, records))
+
+    (early_sizes, early_records), (late_sizes, late_records) = peaks
+    assert growth(early_sizes, late_sizes, allowed=10) == {}
+    assert late_records <= early_records + 2
     assert engine.chain.record(10) is None
 
 
@@ -63,6 +65,7 @@ def test_a_member_that_was_away_skips_the_dropped_records(puts: int) -> None:
     talk.crash(3)
     refresh(talk, 16, puts)
     assert talk.replicas[0].chain.record(2) is None
+
     talk.records[0] = talk.replicas[0].durable()
     talk.crash(0)
     for member in (0, 3):
@@ -88,6 +91,7 @@ def test_a_liar_that_leaves_out_records_cannot_keep_a_member_behind(interval: in
     talk.inbox.clear()
     talk.receive(3, 2, RecordsPage(talk.replicas[2].certified[-1:]))
     assert [record.epoch for record in talk.replicas[3].chain.records] == [0, 4]
+
     talk.wait(3000)
     assert talk.stores[3].digest() == talk.stores[0].digest()
     talk.crash(3)

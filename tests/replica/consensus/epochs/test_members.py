@@ -24,7 +24,7 @@ def served(values: int, **options: int) -> Conversation:
 
 
 def epochs(talk: Conversation) -> list[int]:
-    return [r.status().epoch for r in talk.replicas]
+    return [replica.status().epoch for replica in talk.replicas]
 
 
 def test_a_learner_is_counted_only_when_it_holds_the_start_state() -> None:
@@ -52,7 +52,7 @@ def test_a_change_of_members_waits_until_a_quorum_has_caught_up() -> None:
     assert epochs(talk)[:4] == [0, 0, 0, 0]
     talk.down.clear()
     talk.wait(3000)
-    assert {talk.replicas[m].status().epoch for m in (0, 1, *new)} == {1}
+    assert {talk.replicas[member].status().epoch for member in (0, 1, *new)} == {1}
 
 
 def test_a_removed_member_follows_the_log_and_counts_for_no_quorum() -> None:
@@ -63,10 +63,12 @@ def test_a_removed_member_follows_the_log_and_counts_for_no_quorum() -> None:
     removed = talk.replicas[3].status()
     assert (removed.epoch, removed.me) == (1, None)
     assert removed.mute is not None
+
     talk.crash(2)
     talk.submit(0, "b", "x")
     talk.wait(1500)
     assert b"x" in talk.values(newcomer), "three of the four new members go on"
+
     talk.crash(newcomer)
     talk.submit(0, "b", "y")
     talk.wait(1500)
@@ -78,7 +80,7 @@ def test_a_cluster_grows_from_four_to_seven_members_and_shrinks_again() -> None:
     new = [talk.join() for _ in range(3)]
     talk.order([*FOUR, *new])
     talk.wait(3000)
-    assert [r.status().me for r in talk.replicas] == list(range(7))
+    assert [replica.status().me for replica in talk.replicas] == list(range(7))
     talk.crash(5)
     talk.crash(6)
     talk.submit(1, "b", "x")
@@ -86,7 +88,7 @@ def test_a_cluster_grows_from_four_to_seven_members_and_shrinks_again() -> None:
     assert b"x" in talk.values(4), "seven members tolerate two that are down"
     talk.order(FOUR, to=0)
     talk.wait(3000)
-    assert {talk.replicas[m].status().epoch for m in FOUR} == {2}
+    assert {talk.replicas[member].status().epoch for member in FOUR} == {2}
     assert talk.replicas[4].status().me is None
 
 
@@ -102,7 +104,7 @@ def test_all_replicas_learn_when_the_new_members_hold_the_state() -> None:
     assert informed == {"0", "1", "2", "3", str(newcomer)}, "the removed member too: it may go now"
 
 
-def damaged(talk: Conversation, member: int) -> None:
+def restart_with_damaged_log(talk: Conversation, member: int) -> None:
     talk.crash(member)
     talk.records[member].pop()
     talk.damaged[member] = "damaged tail"
@@ -111,7 +113,7 @@ def damaged(talk: Conversation, member: int) -> None:
 
 def test_a_mute_member_votes_again_in_a_new_epoch() -> None:
     talk = served(3)
-    damaged(talk, 2)
+    restart_with_damaged_log(talk, 2)
     assert talk.replicas[2].status().mute == "damaged tail"
     talk.wait(2000)
     assert talk.replicas[2].status().mute is None
@@ -129,25 +131,26 @@ def test_a_member_stays_mute_in_every_epoch_in_which_it_may_have_voted() -> None
     talk.order(FOUR)
     talk.wait(1500)
     assert epochs(talk) == [1, 1, 0, 1]
-    damaged(talk, 2)
+
+    restart_with_damaged_log(talk, 2)
     talk.cut.clear()
-    seen = set()
+    epoch_and_may_vote = set()
     for _ in range(60):
         talk.wait(50)
         status = talk.replicas[2].status()
-        seen.add((status.epoch, status.mute is None))
-    assert (1, True) not in seen
-    assert (2, True) in seen
+        epoch_and_may_vote.add((status.epoch, status.mute is None))
+    assert (1, True) not in epoch_and_may_vote
+    assert (2, True) in epoch_and_may_vote
 
 
 def test_refreshes_on_request_wait_for_the_cooldown() -> None:
     talk = served(3)
     for _ in range(3):
-        damaged(talk, 2)
+        restart_with_damaged_log(talk, 2)
         talk.damaged.clear()
         talk.wait(3000)
-    asked = Cooldown().failed(0).wait_ms()
-    assert max(epochs(talk)) == 1, f"the next one comes after {asked} ms"
+    cooldown_ms = Cooldown().failed(0).wait_ms()
+    assert max(epochs(talk)) == 1, f"the next one comes after {cooldown_ms} ms"
 
 
 @pytest.mark.thorough
@@ -157,7 +160,7 @@ def test_a_member_does_not_treat_its_own_tail_as_final(member: int) -> None:
     talk = served(2)
     talk.isolate(member)
     talk.submit(member, "lost", "never")
-    others = [m for m in FOUR if m != member]
+    others = [number for number in FOUR if number != member]
     for turn in range(2):
         talk.wait(3000)
         talk.order(FOUR, to=others[0])
@@ -167,8 +170,17 @@ def test_a_member_does_not_treat_its_own_tail_as_final(member: int) -> None:
     talk.cut.clear()
     talk.wait(4000)
     assert len(set(epochs(talk))) == 1
-    assert len({tuple(talk.values(m)) for m in others}) == 1
+    assert len({tuple(talk.values(number)) for number in others}) == 1
     assert talk.values(member)[: len(talk.values(others[0]))] == talk.values(others[0])
+
+
+def asked_for_history(talk: Conversation, member: int) -> list[int]:
+    """Take the messages in flight, and return the targets of this member's FetchHistory."""
+    return [
+        target
+        for source, target, message in talk.step()
+        if source == member and isinstance(message, FetchHistory)
+    ]
 
 
 def test_entries_of_an_epoch_wait_until_its_start_is_fetched() -> None:
@@ -181,20 +193,23 @@ def test_entries_of_an_epoch_wait_until_its_start_is_fetched() -> None:
     talk.wait(500)
     talk.submit(1, "c", "above")
     talk.wait(500)
+
     talk.receive(3, 0, RecordsPage(talk.replicas[0].certified))
-    asked = [target for s, target, m in talk.step() if s == 3 and isinstance(m, FetchHistory)]
+    sources = asked_for_history(talk, 3)
     for _ in range(3):
         talk.now_ms += 600
         talk.feed(3, Tick(talk.now_ms, WALL_MS + talk.now_ms))
-        asked += [target for s, target, m in talk.step() if s == 3 and isinstance(m, FetchHistory)]
+        sources += asked_for_history(talk, 3)
+
     start = talk.replicas[0].status().record.start_index
-    for member in asked:
+    for member in sources:
         ready = talk.replicas[member].step(FromPeer((member + 1) % 4, Fetch(1, start + 1)))
-        (shown,) = [out.message for out in ready.send if isinstance(out.message, Entries)]
-        talk.receive(3, member, shown)
-    assert asked
+        (entries,) = [out.message for out in ready.send if isinstance(out.message, Entries)]
+        talk.receive(3, member, entries)
+    assert sources
     assert talk.values(3) == talk.values(0)[:3]
     assert talk.core(3).phase.waiting
+
     talk.cut.clear()
     talk.wait(2000)
     assert talk.values(3) == talk.values(0)
@@ -208,9 +223,9 @@ def test_all_members_can_be_replaced_at_once(interval: int) -> None:
     new = [talk.join() for _ in range(4)]
     talk.order(new)
     talk.wait(4000)
-    assert [talk.replicas[m].status().me for m in new] == [0, 1, 2, 3]
-    assert {talk.core(m).phase.waiting for m in new} == {False}
-    assert {tuple(talk.values(m)) for m in new} == {tuple(talk.values(0))}
+    assert [talk.replicas[member].status().me for member in new] == [0, 1, 2, 3]
+    assert {talk.core(member).phase.waiting for member in new} == {False}
+    assert {tuple(talk.values(member)) for member in new} == {tuple(talk.values(0))}
     talk.submit(new[1], "b", "on")
     talk.wait(1500)
-    assert all(b"on" in talk.values(m) for m in new)
+    assert all(b"on" in talk.values(member) for member in new)

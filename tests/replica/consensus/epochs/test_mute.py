@@ -5,13 +5,13 @@ from __future__ import annotations
 from dwcp_replica.consensus.effects import Submit, Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_runtime.wire.epochs import FetchEpoch, FetchHistory
-from dwcp_runtime.wire.peer import Fetch, FetchBodies, FetchElections, Forward, Status
+from dwcp_runtime.wire.peer import Fetch, FetchBodies, FetchElections, Forward, PeerMessage, Status
 from support.consensus.conversation import WALL_MS, Conversation
 
 UNSIGNED = Status | Fetch | FetchBodies | FetchElections | Forward | FetchEpoch | FetchHistory
 
 
-def muted(talk: Conversation, member: int) -> None:
+def restart_mute(talk: Conversation, member: int) -> None:
     """Restart a member that had to drop the tail of its log."""
     talk.replicas[member] = Replica(
         genesis=talk.genesis,
@@ -30,24 +30,29 @@ def test_a_mute_member_follows_the_log_and_signs_nothing() -> None:
     talk = Conversation(interval=2, timeout_ms=400)
     talk.submit(0, "a", "1")
     talk.deliver()
-    muted(talk, 3)
+    restart_mute(talk, 3)
     received = []
     receive = talk.receive
-    talk.receive = lambda m, s, msg: (received.append((s, msg)), receive(m, s, msg))[1]  # type: ignore[func-returns-value, misc]
+
+    def record_and_receive(member: int, sender: int, message: PeerMessage) -> None:
+        received.append((sender, message))
+        receive(member, sender, message)
+
+    talk.receive = record_and_receive
     talk.cut.add((3, 1))  # so that no quorum can tell it the latest epoch
     talk.submit(0, "b", "2")
     talk.wait(2000)
     assert talk.values(3) == [b"1", b"2"]
-    mine = [message for sender, message in received if sender == 3]
-    assert mine
-    assert all(isinstance(message, UNSIGNED) for message in mine), {type(m) for m in mine}
+    sent = [message for sender, message in received if sender == 3]
+    assert sent
+    assert all(isinstance(message, UNSIGNED) for message in sent), {type(m) for m in sent}
 
 
 def test_a_mute_primary_is_replaced_and_its_requests_are_executed() -> None:
     talk = Conversation(timeout_ms=400)
     talk.submit(0, "a", "1")
     talk.deliver()
-    muted(talk, 0)
+    restart_mute(talk, 0)
     talk.feed(0, Submit(talk.envelope("b", "2")))
     talk.submit(1, "c", "3")
     talk.wait(3000)
@@ -60,10 +65,10 @@ def test_a_mute_primary_is_replaced_and_its_requests_are_executed() -> None:
 def test_a_mute_member_uses_a_new_nonce_after_each_restart() -> None:
     """A clock without a battery starts at the same time after each power cut."""
     talk = Conversation()
-    asked = []
+    sent = []
     for _ in range(2):
-        muted(talk, 3)
+        restart_mute(talk, 3)
         talk.inbox.clear()
         talk.manager(3).ask_bound(talk.core(3))
-        asked += [out.message for out in talk.core(3).out.messages]
-    assert len({one.nonce for one in asked if isinstance(one, FetchEpoch)}) == 2
+        sent += [out.message for out in talk.core(3).out.messages]
+    assert len({message.nonce for message in sent if isinstance(message, FetchEpoch)}) == 2

@@ -33,14 +33,14 @@ def refreshed(entries: int = 9) -> Stateful:
     return talk
 
 
-def shown(talk: Stateful, member: int, asked: FetchState | FetchCheckpoint) -> list[object]:
-    ready = talk.replicas[member].step(FromPeer(3, asked))
+def answers_to(talk: Stateful, member: int, request: FetchState | FetchCheckpoint) -> list[object]:
+    ready = talk.replicas[member].step(FromPeer(3, request))
     return [out.message for out in ready.send if not isinstance(out.message, RecordsPage)]
 
 
-def checkpoint_shown(talk: Stateful, member: int, asked: FetchState | FetchCheckpoint) -> int:
+def offered_checkpoint(talk: Stateful, member: int, request: FetchState | FetchCheckpoint) -> int:
     """The index of the only checkpoint that a member offers."""
-    (message,) = shown(talk, member, asked)
+    (message,) = answers_to(talk, member, request)
     assert isinstance(message, StableCheckpoint)
     return message.certificate.header.index
 
@@ -55,16 +55,16 @@ def loses_its_state(talk: Stateful, member: int) -> None:
 def test_a_source_without_the_requested_state_offers_its_newer_checkpoint() -> None:
     talk = refreshed()
     newest = talk.newest_checkpoint(0)
-    gone = FetchState(newest - 400, bytes(32), root=True)
-    assert checkpoint_shown(talk, 0, gone) == newest
+    discarded = FetchState(newest - 400, bytes(32), root=True)
+    assert offered_checkpoint(talk, 0, discarded) == newest
     held = FetchState(newest, talk.manager(0).past.checkpoints[newest].state, root=True)
-    assert [type(message) for message in shown(talk, 0, held)] == [StateChunk]
+    assert [type(message) for message in answers_to(talk, 0, held)] == [StateChunk]
 
 
 def test_a_source_offers_no_checkpoint_older_than_the_requested_one() -> None:
     talk = refreshed()
     newer = FetchState(talk.newest_checkpoint(0) + 4, bytes(32), root=True)
-    assert shown(talk, 0, newer) == []
+    assert answers_to(talk, 0, newer) == []
 
 
 def test_a_stateless_member_gets_the_checkpoint_of_the_ended_epoch() -> None:
@@ -89,20 +89,22 @@ def test_a_member_that_crashes_during_a_transfer_votes_only_with_the_start_state
     loses_its_state(talk, 3)
     talk.restart(3)
     assert talk.core(3).phase.waiting
+
     talk.sent.clear()
     talk.put(0, 3, b"meanwhile")
     while not talk.replicas[3].status().has_state:
-        assert not [1 for sender, _, message in talk.sent if sender == 3 and is_vote(message)]
+        assert not has_voted(talk, 3)
         talk.wait(50)
     talk.put(3, 6, b"together")
     talk.wait(500)
-    assert [1 for sender, _, message in talk.sent if sender == 3 and is_vote(message)]
+    assert has_voted(talk, 3)
     assert len(set(talk.digests())) == 1
 
 
-def is_vote(message: object) -> bool:
-    """True for a message that binds its sender to an entry."""
-    return isinstance(message, Prepare | Commit)
+def has_voted(talk: Stateful, member: int) -> bool:
+    """True if a member has sent a message that binds it to an entry."""
+    sent = (message for sender, _, message in talk.sent if sender == member)
+    return any(isinstance(message, Prepare | Commit) for message in sent)
 
 
 def test_sources_offer_the_old_checkpoint_after_compaction_and_a_restart() -> None:
@@ -114,7 +116,7 @@ def test_sources_offer_the_old_checkpoint_after_compaction_and_a_restart() -> No
         talk.crash(member)
     for member in (0, 1, 2):
         talk.restart(member)
-    assert checkpoint_shown(talk, 0, FetchCheckpoint(1)) == newest
+    assert offered_checkpoint(talk, 0, FetchCheckpoint(1)) == newest
     talk.restart(3)
     talk.wait(6000)
     assert talk.replicas[3].status().has_state
@@ -136,6 +138,7 @@ def test_a_transfer_follows_sources_that_hold_only_a_newer_state(
     talk.feed(3, FromPeer(0, older))
     assert core.execution.transfer is not None
     assert core.execution.transfer.index == older.certificate.header.index
+
     talk.wait(6000)
     started = [event.index for event in talk.of(3, TransferStarted)]  # type: ignore[union-attr]
     assert started == sorted(set(started))
@@ -154,9 +157,11 @@ def _older_checkpoint(talk: Stateful) -> StableCheckpoint:
 
 def test_an_old_checkpoint_that_was_not_asked_for_changes_nothing() -> None:
     talk = refreshed()
-    (message,) = shown(talk, 0, FetchCheckpoint(1))
+    (message,) = answers_to(talk, 0, FetchCheckpoint(1))
     ready = talk.replicas[3].step(FromPeer(0, message))  # type: ignore[arg-type]
-    assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["not-asked"]
+    assert [event.reason for event in ready.events if isinstance(event, MessageRefused)] == [
+        "not-asked"
+    ]
     assert not ready.persist
     assert ready.transfer is None
 
@@ -165,7 +170,7 @@ def test_an_old_checkpoint_that_was_not_asked_for_changes_nothing() -> None:
 @pytest.mark.parametrize("votes", [2, 4])
 def test_an_old_checkpoint_without_a_quorum_is_refused(votes: int) -> None:
     talk = refreshed()
-    (message,) = shown(talk, 0, FetchCheckpoint(1))
+    (message,) = answers_to(talk, 0, FetchCheckpoint(1))
     assert isinstance(message, StableCheckpoint)
     short = message.certificate.votes[:votes]
     forged = tuple(msgspec.structs.replace(vote, sig=bytes(64)) for vote in short)
@@ -174,5 +179,7 @@ def test_an_old_checkpoint_without_a_quorum_is_refused(votes: int) -> None:
     talk.restart(3)
     talk.core(3).catch_up.asked.add(0)
     ready = talk.replicas[3].step(FromPeer(0, StableCheckpoint(certificate, message.body)))
-    assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["certificate"]
+    assert [event.reason for event in ready.events if isinstance(event, MessageRefused)] == [
+        "certificate"
+    ]
     assert ready.transfer is None

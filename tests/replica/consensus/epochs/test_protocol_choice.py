@@ -14,7 +14,7 @@ from dwcp_runtime.wire.switch import SwitchRequest
 from support.consensus.conversation import Conversation
 
 
-def asked(replica: Replica, preference: Preference) -> list[PeerMessage]:
+def switch_requests(replica: Replica, preference: Preference) -> list[PeerMessage]:
     return [
         out.message
         for out in replica.step(preference).send
@@ -30,13 +30,13 @@ def a_member() -> Replica:
 
 def test_a_preference_for_another_protocol_is_signed_and_repeated_unchanged() -> None:
     replica = a_member()
-    first = asked(replica, Preference("raft", "pbft"))
-    assert [m.protocol for m in first if isinstance(m, SwitchRequest)] == ["raft"]
-    assert asked(replica, Preference("raft", "pbft")) == first
+    first = switch_requests(replica, Preference("raft", "pbft"))
+    assert [message.protocol for message in first if isinstance(message, SwitchRequest)] == ["raft"]
+    assert switch_requests(replica, Preference("raft", "pbft")) == first
 
 
 def test_a_preference_for_the_running_protocol_sends_no_request() -> None:
-    assert asked(a_member(), Preference("pbft", "pbft")) == []
+    assert switch_requests(a_member(), Preference("pbft", "pbft")) == []
 
 
 def runs(talk: Conversation) -> set[str]:

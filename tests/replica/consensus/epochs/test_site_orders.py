@@ -60,7 +60,8 @@ def test_a_site_is_evicted_and_another_takes_its_place(protocol: Protocol) -> No
     talk.submit(0, "k", "kept")
     policy = talk.policy(3, (*HONEST, "lima"))
     talk.send(talk.approved(policy, talk.listed(policy, "lima", talk.join())), 3000)
-    assert (names(talk)[3], talk.record.barred) == ("talk-lima-4", ())
+    assert names(talk)[3] == "talk-lima-4"
+    assert talk.record.barred == ()
     assert talk.values(4) == [b"kept"]
 
 
@@ -71,9 +72,11 @@ def test_a_flood_and_a_new_epoch_do_not_cancel_an_eviction(talk: SitesConversati
     talk.alarm(1)
     talk.alarm(3)
     talk.deliver()
-    assert (talk.record.epoch, talk.current.version) == (2, 1)
+    assert talk.record.epoch == 2
+    assert talk.current.version == 1
     talk.wait(1000)
-    assert (talk.record.epoch, talk.current.version) == (3, 2)
+    assert talk.record.epoch == 3
+    assert talk.current.version == 2
 
 
 @pytest.mark.thorough
@@ -96,7 +99,8 @@ def test_a_site_cannot_add_records_forever(talk: SitesConversation) -> None:
     def change(order: SitesOrder, hours: int) -> str:
         nonlocal record
         stamp_ms = start_ms + hours * CHANGE_EVERY_MS
-        if not (problem := order_problem(genesis, record, order, stamp_ms, talk.verifier)):
+        problem = order_problem(genesis, record, order, stamp_ms, talk.verifier)
+        if not problem:
             record = changed_by(record, SitesSwitch("pbft", stamp_ms, order))
         return problem or ""
 
@@ -106,6 +110,7 @@ def test_a_site_cannot_add_records_forever(talk: SitesConversation) -> None:
     assert not change(talk.own("ohio", talk.join(), expires_ms=2**40), 102)
     assert not change(talk.own("perth", 3, clients=(), expires_ms=2**38), 102)
     assert not change(talk.own("perth", talk.join(), clients=(), expires_ms=2**39), 102)
+
     policy = talk.policy(2)
     assert not change(talk.approved(policy, expires_ms=2**40), 102)
     listed = talk.listed(policy, "perth", talk.join(), expires_ms=2**40)
@@ -114,9 +119,11 @@ def test_a_site_cannot_add_records_forever(talk: SitesConversation) -> None:
 
 def test_a_site_that_invents_learners_blocks_only_itself(talk: SitesConversation) -> None:
     for site in ("perth",) * 4 + ("ohio",):
-        talk.send(order := talk.own(site, talk.join(), is_learning=True), 100)
+        order = talk.own(site, talk.join(), is_learning=True)
+        talk.send(order, 100)
     learners = [peer.name for peer in talk.replicas[0].peers[4:]]
-    assert (talk.record.epoch, learners) == (1, ["talk-perth-4", "talk-perth-5", "talk-ohio-8"])
+    assert talk.record.epoch == 1
+    assert learners == ["talk-perth-4", "talk-perth-5", "talk-ohio-8"]
     assert switch_fault(talk.core(0).membership, SitesSwitch("pbft", 0, order))
 
 
@@ -124,9 +131,8 @@ def test_a_candidate_learns_only_while_the_approvals_last(talk: SitesConversatio
     policy = talk.policy(2, (*HONEST, "lima"))
     replica = talk.replicas[0]
     listed = talk.listed(policy, "lima", talk.join(), is_learning=True, expires_ms=2**40)
-    first, renewed = (
-        talk.approved(policy, listed, expires_ms=replica.clock_ms + ms) for ms in (500, 1500)
-    )
+    first = talk.approved(policy, listed, expires_ms=replica.clock_ms + 500)
+    renewed = talk.approved(policy, listed, expires_ms=replica.clock_ms + 1500)
     for order in (first, renewed, first):
         talk.send(order, 0)
     talk.wait(1000)
@@ -148,7 +154,8 @@ def test_a_thief_cannot_block_the_replacement_of_a_site_key(talk: SitesConversat
     order = talk.approved(policy, talk.listed(policy, "perth", talk.join(), by="new"))
     talk.send(talk.own("perth", talk.join()))
     talk.send(order, 2000)
-    assert (talk.record.epoch, names(talk)[3]) == (3, "talk-perth-4")
+    assert talk.record.epoch == 3
+    assert names(talk)[3] == "talk-perth-4"
     assert "not signed" in talk.problem(talk.own("perth", talk.join()))
 
 
@@ -187,7 +194,8 @@ def test_a_client_that_becomes_a_member_gets_no_leader_replaced(talk: SitesConve
     talk.alarm(0)
     talk.alarm(1)
     talk.wait(600)
-    signer = talk.signers[number := talk.join()]
+    number = talk.join()
+    signer = talk.signers[number]
     talk.send(talk.own("perth", 3, clients=(talk.site_client("perth", "c", signer),)))
     talk.feed(talk.record.leader, Order(talk.own("perth", number)))
     talk.feed(0, Submit(talk.envelope("k", "v" * 70_000, signer)))
@@ -195,7 +203,9 @@ def test_a_client_that_becomes_a_member_gets_no_leader_replaced(talk: SitesConve
     talk.submit(1, "k", "v")
     talk.submit(2, "k", "w")
     talk.wait(2000)
-    assert (talk.record.epoch, talk.record.leader, talk.replicas[0].view) == (4, 0, 1)
+    assert talk.record.epoch == 4
+    assert talk.record.leader == 0
+    assert talk.replicas[0].view == 1
 
 
 def with_member(talk: SitesConversation, site: str = "perth", **fields: object) -> SitesOrder:
@@ -203,35 +213,60 @@ def with_member(talk: SitesConversation, site: str = "perth", **fields: object) 
 
 
 ATTACKS: list[tuple[str, Callable[[SitesConversation], SitesOrder]]] = [
-    ("1 more members", lambda t: t.approved(t.policy(2), sites=["perth", "ohio", "perth"])),
-    ("not signed", lambda t: t.approved(t.policy(2), by="perth")),
-    ("version above 1", lambda t: t.approved(t.policy(1, founder="ohio"))),
-    ("settings are not valid", lambda t: t.approved(t.policy(2, encoded_settings=b"\x80"))),
-    ("another change", lambda t: t.approved(t.policy(2), current=bytes(32))),
-    ("another change", lambda t: replace(t.approved(t.policy(2)), policy=t.policy(3))),
-    ("expired", lambda t: t.approved(t.policy(2), expires_ms=1)),
-    ("sites: lima", lambda t: t.approved(t.policy(2, (*HONEST, "lima")))),
-    ("sites: none", lambda t: t.approved(t.policy(2), t.listed(t.policy(2), "perth", t.join()))),
-    ("allowVeto", lambda t: t.approved(t.policy(2, HONEST))),
-    ("has 2 members", lambda t: t.approved(t.policy(2, HONEST[:2], allow_dominant_site=True))),
-    ("overlap", lambda t: t.approved(t.policy(2, prefixes=(Prefix("a", 1), Prefix("ab", 1))))),
-    ("own list", lambda t: SitesOrder(t.current, (), ())),
-    ("own list", lambda t: SitesOrder(t.policy(2), (), (t.listed(t.policy(2), "perth", 3),))),
-    ("not signed", lambda t: t.own("ohio", t.join(), by="perth")),
-    ("list already", lambda t: t.own("ohio", 1)),
-    ("list already", lambda t: t.own("ohio", 1, clients=(), expires_ms=500_000)),
-    ("lists 2", lambda t: t.own("perth", 3, members=(t.site_member("perth", 3),) * 2)),
-    ("must be named", lambda t: with_member(t, "ohio")),
+    (
+        "1 more members",
+        lambda talk: talk.approved(talk.policy(2), sites=["perth", "ohio", "perth"]),
+    ),
+    ("not signed", lambda talk: talk.approved(talk.policy(2), by="perth")),
+    ("version above 1", lambda talk: talk.approved(talk.policy(1, founder="ohio"))),
+    (
+        "settings are not valid",
+        lambda talk: talk.approved(talk.policy(2, encoded_settings=b"\x80")),
+    ),
+    ("another change", lambda talk: talk.approved(talk.policy(2), current=bytes(32))),
+    ("another change", lambda talk: replace(talk.approved(talk.policy(2)), policy=talk.policy(3))),
+    ("expired", lambda talk: talk.approved(talk.policy(2), expires_ms=1)),
+    ("sites: lima", lambda talk: talk.approved(talk.policy(2, (*HONEST, "lima")))),
+    (
+        "sites: none",
+        lambda talk: talk.approved(
+            talk.policy(2), talk.listed(talk.policy(2), "perth", talk.join())
+        ),
+    ),
+    ("allowVeto", lambda talk: talk.approved(talk.policy(2, HONEST))),
+    (
+        "has 2 members",
+        lambda talk: talk.approved(talk.policy(2, HONEST[:2], allow_dominant_site=True)),
+    ),
+    (
+        "overlap",
+        lambda talk: talk.approved(talk.policy(2, prefixes=(Prefix("a", 1), Prefix("ab", 1)))),
+    ),
+    ("own list", lambda talk: SitesOrder(talk.current, (), ())),
+    (
+        "own list",
+        lambda talk: SitesOrder(talk.policy(2), (), (talk.listed(talk.policy(2), "perth", 3),)),
+    ),
+    ("not signed", lambda talk: talk.own("ohio", talk.join(), by="perth")),
+    ("list already", lambda talk: talk.own("ohio", 1)),
+    ("list already", lambda talk: talk.own("ohio", 1, clients=(), expires_ms=500_000)),
+    ("lists 2", lambda talk: talk.own("perth", 3, members=(talk.site_member("perth", 3),) * 2)),
+    ("must be named", lambda talk: with_member(talk, "ohio")),
     # A letter that Python 3.11 finds printable. Later versions know more letters.
-    ("valid name", lambda t: t.own("perth", 3, clients=(t.site_client("perth", "é"),))),
-    ("number above 3", lambda t: with_member(t, name="talk-perth-3")),
-    ("addresses", lambda t: with_member(t, client="http://perth:2")),
-    ("too large", lambda t: with_member(t, peer="x" * 5000)),
-    ("signed its name", lambda t: with_member(t, identity=t.key("next").public_key)),
-    ("signed its name", lambda t: t.own("perth", 3, clients=(t.site_client("ohio", "next"),))),
+    ("valid name", lambda talk: talk.own("perth", 3, clients=(talk.site_client("perth", "é"),))),
+    ("number above 3", lambda talk: with_member(talk, name="talk-perth-3")),
+    ("addresses", lambda talk: with_member(talk, client="http://perth:2")),
+    ("too large", lambda talk: with_member(talk, peer="x" * 5000)),
+    ("signed its name", lambda talk: with_member(talk, identity=talk.key("next").public_key)),
+    (
+        "signed its name",
+        lambda talk: talk.own("perth", 3, clients=(talk.site_client("ohio", "next"),)),
+    ),
     (
         "share a key",
-        lambda t: t.own("perth", 3, clients=(t.site_client("perth", "c", t.signers[3]),)),
+        lambda talk: talk.own(
+            "perth", 3, clients=(talk.site_client("perth", "c", talk.signers[3]),)
+        ),
     ),
 ]
 
@@ -246,7 +281,8 @@ def test_an_invalid_order_is_refused_and_admits_no_learner(
     assert words in talk.problem(order)
     assert switch_fault(core.membership, SitesSwitch("pbft", core.stamp_ms, order))
     talk.send(order)
-    assert (talk.record.epoch, len(talk.replicas[0].peers)) == (1, 4)
+    assert talk.record.epoch == 1
+    assert len(talk.replicas[0].peers) == 4
 
 
 @pytest.mark.parametrize(
@@ -255,7 +291,10 @@ def test_an_invalid_order_is_refused_and_admits_no_learner(
         *(((1,) * n, None) for n in range(4, 14)),
         ((2, 2, 2, 1), None),
         ((1, 1, 1), "allowVeto"),
-        *((one, "allowDominantSite") for one in ((2, 1), (2, 1, 1), (2, 1, 1, 1), (2, 2, 2))),
+        ((2, 1), "allowDominantSite"),
+        ((2, 1, 1), "allowDominantSite"),
+        ((2, 1, 1, 1), "allowDominantSite"),
+        ((2, 2, 2), "allowDominantSite"),
     ],
 )
 def test_a_policy_that_depends_on_one_site_must_say_so(
@@ -263,8 +302,12 @@ def test_a_policy_that_depends_on_one_site_must_say_so(
 ) -> None:
     policy = SitesConversation().policy(2, (f"s{n}" for n in range(len(counts))), prefixes=())
     sites = (replace(site, members=n) for site, n in zip(policy.sites, counts, strict=True))
-    problem = policy_problem(policy := replace(policy, sites=tuple(sites)))
-    assert needed in str(problem) if needed else problem is None
+    policy = replace(policy, sites=tuple(sites))
+    problem = policy_problem(policy)
+    if needed:
+        assert needed in str(problem)
+    else:
+        assert problem is None
     assert bool(policy_problem(replace(policy, allow_veto=True))) == (needed == "allowDominantSite")
     assert policy_problem(replace(policy, allow_dominant_site=True)) is None
 
@@ -277,7 +320,8 @@ def test_a_fifth_site_has_no_veto(talk: SitesConversation) -> None:
     talk.down.add(lima)
     talk.submit(0, "k", "kept")
     talk.send(talk.approved(talk.policy(3), sites=SITES), 2000)
-    assert (len(names(talk)), talk.values(0)) == (4, [b"kept"])
+    assert len(names(talk)) == 4
+    assert talk.values(0) == [b"kept"]
 
 
 def test_only_plain_addresses_are_valid() -> None:

@@ -21,9 +21,9 @@ def prepared() -> Conversation:
         talk.alarm(member)
     while talk.inbox:
         talk.inbox = [
-            sent
-            for sent in talk.inbox
-            if not (isinstance(sent[2], SlotVote) and sent[2].phase == "slot-commit")
+            (source, target, message)
+            for source, target, message in talk.inbox
+            if not (isinstance(message, SlotVote) and message.phase == "slot-commit")
         ]
         talk.deliver_once()
     return talk
@@ -40,8 +40,8 @@ def accept_another_value(talk: Conversation) -> SlotValue:
     """MEMBER accepts another value in view 1, then asks for view 2. Returns the prepared value."""
     core = talk.core(MEMBER)
     (value,) = core.ending.slot.values.values()
-    other = SlotValue(msgspec.structs.replace(value.record, protocol="raft"), value.seals)
-    slot._accept(core, 1, other, None)
+    other_value = SlotValue(msgspec.structs.replace(value.record, protocol="raft"), value.seals)
+    slot._accept(core, 1, other_value, None)
     slot.start_change(core, 2)
     talk.records[MEMBER] += core.out.take().persist
     return value

@@ -29,21 +29,22 @@ def test_a_flood_of_slot_votes_does_not_stop_a_member(phase: SlotPhase) -> None:
     receive = talk.receive
     missed: list[PeerMessage] = []
 
-    def heard(member: int, source: int, message: PeerMessage) -> None:
+    def intercept(member: int, source: int, message: PeerMessage) -> None:
         if member == DEAF and isinstance(message, SlotProposal | SlotValue):
             missed.append(message)
         elif member != DEAF or type(message).__name__ != "RecordsPage":
             receive(member, source, message)
 
-    talk.receive = heard  # type: ignore[method-assign]
+    talk.receive = intercept  # type: ignore[method-assign]
     talk.submit(0, "a", "1")
     talk.deliver()
     talk.order([0, 1, 2, 3])
     talk.wait(200)
     assert missed
-    assert [r.status().epoch for r in talk.replicas] == [1, 1, 1, 0]
+    assert [replica.status().epoch for replica in talk.replicas] == [1, 1, 1, 0]
+
     for view in range(1, 20):
         talk.feed(DEAF, FromPeer(LIAR, slot_vote(talk, phase, view, bytes(32))))
     talk.receive = receive  # type: ignore[method-assign]
     talk.wait(1000)
-    assert [r.status().epoch for r in talk.replicas] == [1] * 4
+    assert [replica.status().epoch for replica in talk.replicas] == [1] * 4

@@ -19,7 +19,9 @@ def test_a_decided_start_is_adopted_after_catch_up_fetched_part_of_it() -> None:
     talk.deliver()
     start = talk.core(0).log.after(0)
     late = talk.core(3)
-    assert (late.certificates.final, len(start)) == (2, 3)
+    assert late.certificates.final == 2
+    assert len(start) == 3
+
     late.ending.slot.starts[bytes(32)] = start  # as if accepted before anything was final here
     record = msgspec.structs.replace(
         talk.genesis, epoch=1, start_index=3, start_hash=start[-1].hash

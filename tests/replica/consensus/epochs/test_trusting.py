@@ -19,10 +19,10 @@ def served(n: int = 3, protocol: Protocol = "raft", interval: int = 2) -> Conver
 
 
 def epochs(talk: Conversation) -> list[int]:
-    return [r.status().epoch for r in talk.replicas]
+    return [replica.status().epoch for replica in talk.replicas]
 
 
-def makes_progress(talk: Conversation, value: str, members: list[int]) -> None:
+def assert_progress(talk: Conversation, value: str, members: list[int]) -> None:
     """Assert that a new request is executed exactly once on every member."""
     talk.submit(members[-1], "b", value)
     talk.wait(2500)
@@ -41,7 +41,7 @@ def test_requests_are_executed_after_each_epoch_switch(n: int, protocol: Protoco
         talk.order(members, to=turn % n)
         talk.wait(1000)
         assert set(epochs(talk)) == {turn + 1}
-        makes_progress(talk, f"after {turn}", members)
+        assert_progress(talk, f"after {turn}", members)
 
 
 @pytest.mark.thorough
@@ -54,7 +54,7 @@ def test_the_admin_switches_the_protocol(n: int) -> None:
         talk.wait(1000)
         record = talk.replicas[0].status().record
         assert record.protocol == protocol
-        makes_progress(talk, f"{record.epoch} {protocol}", members)
+        assert_progress(talk, f"{record.epoch} {protocol}", members)
 
 
 @pytest.mark.thorough
@@ -63,13 +63,13 @@ def test_a_single_member_grows_to_five_and_shrinks_to_three() -> None:
     newcomers = [talk.join() for _ in range(4)]
     talk.order([0, *newcomers[:2]])
     talk.wait(3000)
-    makes_progress(talk, "three", [0, 1, 2])
+    assert_progress(talk, "three", [0, 1, 2])
     talk.order([0, *newcomers])
     talk.wait(3000)
-    makes_progress(talk, "five", [0, 1, 2, 3, 4])
+    assert_progress(talk, "five", [0, 1, 2, 3, 4])
     talk.order([1, 3, 4], to=1)
     talk.wait(3000)
-    makes_progress(talk, "three again", [1, 3, 4])
+    assert_progress(talk, "three again", [1, 3, 4])
     assert len(talk.replicas[1].status().record.members) == 3
 
 
@@ -78,7 +78,9 @@ def test_an_order_for_an_even_number_of_members_is_refused() -> None:
     newcomer = talk.join()
     order = talk.order([0, 1, 2, newcomer])
     ready = talk.replicas[1].step(Order(order))
-    assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["switch-count"]
+    assert [event.reason for event in ready.events if isinstance(event, MessageRefused)] == [
+        "switch-count"
+    ]
     talk.wait(1000)
     assert epochs(talk)[:3] == [0, 0, 0]
 
@@ -94,7 +96,7 @@ def test_only_panics_of_a_majority_end_the_epoch() -> None:
     talk.wait(500)
     assert epochs(talk) == [1] * 5
     assert talk.replicas[0].status().record.protocol == "pbft"
-    makes_progress(talk, "after", [0, 1, 2, 3, 4])
+    assert_progress(talk, "after", [0, 1, 2, 3, 4])
 
 
 @pytest.mark.thorough
@@ -109,10 +111,10 @@ def test_a_mute_member_votes_again_in_a_new_epoch() -> None:
     assert (status.mute, status.epoch) == (None, 1)
     talk.crash(0)  # member 2's vote counts again: there is no quorum without it
     talk.wait(3000)
-    makes_progress(talk, "after", [1, 2])
+    assert_progress(talk, "after", [1, 2])
 
 
-def forgotten(talk: Conversation, member: int, kept: int) -> None:
+def lose_entries(talk: Conversation, member: int, kept: int) -> None:
     """A disk silently loses all but the first entries, after reporting them as durable."""
     records = talk.records[member]
     entries = [i for i, record in enumerate(records) if isinstance(record, EntryRecord)]
@@ -129,7 +131,7 @@ def test_a_start_without_executed_entries_halts_the_replica(more: int) -> None:
     assert talk.values(0) == [b"0", b"1", b"2"]
     talk.isolate(0)
     for member in (1, 2):
-        forgotten(talk, member, 1)
+        lose_entries(talk, member, 1)
     for value in range(more):
         talk.submit(1, "a", f"other {value}")
         talk.wait(1000)
@@ -137,6 +139,7 @@ def test_a_start_without_executed_entries_halts_the_replica(more: int) -> None:
     talk.wait(3000)
     start = talk.replicas[1].status().record.start_index
     assert (start > 3) == bool(more)
+
     talk.cut.clear()
     talk.wait(3000)
     halted = talk.replicas[0].status().halted

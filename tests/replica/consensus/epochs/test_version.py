@@ -75,23 +75,28 @@ def test_a_learner_with_older_code_stops_and_says_why() -> None:
 def offered(talk: Conversation, number: int) -> VersionSwitch:
     scope = scope_of(talk.genesis, talk.genesis)
     offers = (VersionOffer(0, number, 100, member, bytes(64)) for member in range(4))
-    signed = (replace(o, sig=talk.signers[o.member].sign(o.signing_bytes(scope))) for o in offers)
+    signed = (
+        replace(offer, sig=talk.signers[offer.member].sign(offer.signing_bytes(scope)))
+        for offer in offers
+    )
     return VersionSwitch("pbft", 100, tuple(signed))
 
 
 @pytest.mark.parametrize(
     ("stamp_ms", "change", "fault"),
     [
-        (100, lambda _, s: s, None),
-        (101, lambda _, s: s, "switch-stamp"),
-        (101, lambda _, s: replace(s, stamp_ms=101), "switch-version"),
-        (100, lambda _, s: replace(s, protocol="raft"), "switch-protocol"),
-        (100, lambda _, s: replace(s, offers=s.offers[:3]), "switch-version"),
-        (100, lambda _, s: replace(s, offers=s.offers[:1] * 4), "switch-version"),
+        (100, lambda _, switch: switch, None),
+        (101, lambda _, switch: switch, "switch-stamp"),
+        (101, lambda _, switch: replace(switch, stamp_ms=101), "switch-version"),
+        (100, lambda _, switch: replace(switch, protocol="raft"), "switch-protocol"),
+        (100, lambda _, switch: replace(switch, offers=switch.offers[:3]), "switch-version"),
+        (100, lambda _, switch: replace(switch, offers=switch.offers[:1] * 4), "switch-version"),
         (100, lambda talk, _: offered(talk, OLD), "switch-version"),
         (
             100,
-            lambda _, s: replace(s, offers=tuple(replace(o, version=99) for o in s.offers)),
+            lambda _, switch: replace(
+                switch, offers=tuple(replace(offer, version=99) for offer in switch.offers)
+            ),
             "switch-version",
         ),
     ],

@@ -20,7 +20,7 @@ from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, recover
 
 START = Point(0, digest("start"), 0)
-Places = dict[int, tuple[int, str]]
+Batches = dict[int, tuple[int, str]]
 """Sequence number -> view (from 0, as the cases count) and batch."""
 
 
@@ -28,18 +28,18 @@ class NotAChainError(Exception):
     """Why a case cannot be expressed as chains."""
 
 
-def branch(base: Point, places: Places) -> LogBranch:
+def branch(base: Point, batches: Batches) -> LogBranch:
     """The chain of these batches above `base`."""
     headers: list[EntryHeader] = []
-    at = base
-    for seq in sorted(seq for seq in places if seq > base.index):
-        view, name = places[seq]
-        if seq != at.index + 1:
+    tip = base
+    for seq in sorted(seq for seq in batches if seq > base.index):
+        view, name = batches[seq]
+        if seq != tip.index + 1:
             raise NotAChainError("a certificate above a number that its holder lacks")
-        if view + 1 < at.term:
+        if view + 1 < tip.term:
             raise NotAChainError("a certificate of a lower view above one of a higher view")
-        headers.append(EntryHeader(0, view + 1, seq, digest(name), at.hash, bytes(64)))
-        at = Point(seq, headers[-1].hash(), view + 1)
+        headers.append(EntryHeader(0, view + 1, seq, digest(name), tip.hash, bytes(64)))
+        tip = Point(seq, headers[-1].hash(), view + 1)
     return LogBranch.of(base, headers)
 
 
@@ -49,13 +49,13 @@ def stable(seq: int) -> Point:
 
 
 def start_of(
-    shown: Iterable[tuple[Places, Places]], checkpoints: list[int], highest: int
+    reports: Iterable[tuple[Batches, Batches]], checkpoints: list[int], highest: int
 ) -> LogBranch:
     """The result of `recover` for (log, certified) pairs. All logs begin at the highest checkpoint,
     as a lagging replica's log does once it has caught up."""
     base = stable(highest)
     statements = []
-    for (log, certified), seq in zip(shown, checkpoints, strict=True):
+    for (log, certified), seq in zip(reports, checkpoints, strict=True):
         prepared = branch(base, certified)
         statements.append(
             Statement(
@@ -65,10 +65,11 @@ def start_of(
     return recover(statements)
 
 
-def holds(start: LogBranch, kept: dict[int, str]) -> None:
+def assert_keeps(start: LogBranch, kept: dict[int, str]) -> None:
     """The start must have these batches at their positions."""
     batches = {header.index: header.batch for header in start.headers}
-    assert {seq: batches.get(seq) for seq in kept} == {s: digest(b) for s, b in kept.items()}
+    expected = {seq: digest(name) for seq, name in kept.items()}
+    assert {seq: batches.get(seq) for seq in kept} == expected
 
 
 # --- the signed protocol (OSDI 1999, section 4.4) ------------------------------------------------
@@ -79,21 +80,28 @@ def signed_case(case: dict[str, Any]) -> None:
     expected = case["expected"]
     low = expected["min_s"]
     changes = case["view_changes"]
-    claims = [{p["seq"]: (p["view"], p["digest"]) for p in c["prepared"]} for c in changes]
+    claims = []
+    for change in changes:
+        prepared = change["prepared"]
+        claims.append({entry["seq"]: (entry["view"], entry["digest"]) for entry in prepared})
     if len({view for held in claims for view, _ in held.values()}) == 1:
         claims = [filled(held, claims) for held in claims]
-    shown = [(held, held) for held in claims]
-    start = start_of(shown, [c["stable_checkpoint"] for c in changes], low)
-    kept = {p["seq"]: p["digest"] for p in expected["pre_prepares"] if p["digest"] is not None}
-    holds(start, kept)
-    assert start.base.index == low == max(c["stable_checkpoint"] for c in changes)
+    reports = [(held, held) for held in claims]
+    start = start_of(reports, [change["stable_checkpoint"] for change in changes], low)
+    kept = {
+        entry["seq"]: entry["digest"]
+        for entry in expected["pre_prepares"]
+        if entry["digest"] is not None
+    }
+    assert_keeps(start, kept)
+    assert start.base.index == low == max(change["stable_checkpoint"] for change in changes)
     assert start.tip.index == expected["max_s"], "nothing above what anybody had prepared"
 
 
-def filled(held: Places, claims: list[Places]) -> Places:
+def filled(held: Batches, claims: list[Batches]) -> Batches:
     """A view has one chain: a member that prepared a number holds all entries below it."""
-    everything = {seq: place for claim in claims for seq, place in claim.items()}
-    view = next(iter(everything.values()))[0]
+    everything = {seq: batch for claim in claims for seq, batch in claim.items()}
+    view, _ = next(iter(everything.values()))
     top = max(held, default=0)
     return {seq: everything.get(seq, (view, f"unprepared {seq}")) for seq in range(1, top + 1)}
 
@@ -118,21 +126,20 @@ def counted_case(case: dict[str, Any]) -> None:
     if case["expected"] is None:
         raise NotAChainError("undecided: claims contradict each other, which certificates cannot")
     low = case["checkpoint"]["seq"]
-    shown = [(latest(c["preprepared"]), latest(c["prepared"])) for c in changes]
-    for log, certified in shown:
+    reports = [(latest(change["preprepared"]), latest(change["prepared"])) for change in changes]
+    for log, certified in reports:
         if not set(certified.items()) <= set(log.items()):
             raise NotAChainError("a certificate for what its holder never accepted")
-    if len({(s, p) for _, c in shown for s, p in c.items()}) > len(
-        {s for _, c in shown for s in c}
-    ):
+    certificates = {item for _, certified in reports for item in certified.items()}
+    if len(certificates) > len({seq for seq, _ in certificates}):
         raise NotAChainError("two certificates of one view for one number")
-    start = start_of(shown, [low for _ in changes], low)
-    kept = {one["seq"]: one["digest"] for one in case["expected"]}
-    holds(start, kept)
+    start = start_of(reports, [low for _ in changes], low)
+    kept = {entry["seq"]: entry["digest"] for entry in case["expected"]}
+    assert_keeps(start, kept)
     assert set(kept) == set(range(low + 1, low + 1 + len(kept)))
 
 
-def latest(entries: list[dict[str, Any]]) -> Places:
+def latest(entries: list[dict[str, Any]]) -> Batches:
     """For each number, the highest view's batch, labeled with the view that first proposed it."""
     by_view = sorted(entries, key=lambda entry: entry["view"])
     return {entry["seq"]: (entry["orig_view"], entry["digest"]) for entry in by_view}

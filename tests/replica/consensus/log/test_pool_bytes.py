@@ -20,5 +20,6 @@ def test_the_pool_is_bounded_in_bytes() -> None:
     taken = 0
     for number in range(600):
         client = number.to_bytes(32, "big")  # 600 clients share one body: the test stays small
-        taken += len(body) * pool.add(Envelope(client, body, bytes(64)), 0)
+        if pool.add(Envelope(client, body, bytes(64)), 0):
+            taken += len(body)
     assert taken <= POOL_BYTES_MAX, f"{taken >> 20} MiB wait"

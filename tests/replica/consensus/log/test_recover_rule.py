@@ -15,11 +15,11 @@ START = Point(0, digest("start"), 0)
 def chain(*entries: tuple[int, str], base: Point = START) -> LogBranch:
     """A branch of (term, name) entries."""
     headers: list[EntryHeader] = []
-    at = base
+    tip = base
     for term, name in entries:
-        header = EntryHeader(0, term, at.index + 1, digest(name), at.hash, bytes(64))
+        header = EntryHeader(0, term, tip.index + 1, digest(name), tip.hash, bytes(64))
         headers.append(header)
-        at = Point(header.index, header.hash(), term)
+        tip = Point(header.index, header.hash(), term)
     return LogBranch.of(base, headers)
 
 
@@ -68,18 +68,20 @@ def test_the_longest_certificate_of_the_term_counts() -> None:
 
 
 def test_a_certificate_whose_branch_left_the_log_counts() -> None:
-    other = chain((1, "z"))
+    replaced = chain((1, "z"))
     assert (
-        recover([statement(other, prepared=AB), statement(other), statement(EMPTY)]).tip == AB.tip
+        recover([statement(replaced, prepared=AB), statement(replaced), statement(EMPTY)]).tip
+        == AB.tip
     )
 
 
 def test_a_checkpoint_counts_as_a_certificate_of_its_entry() -> None:
     base = AB.tip
-    shown = LogBranch.of(base, ())
+    compacted = LogBranch.of(base, ())
     lie = chain((1, "z"), (1, "y"), (1, "x"))
     assert (
-        recover([statement(shown, checkpoint=base), statement(lie), statement(EMPTY)]).tip == base
+        recover([statement(compacted, checkpoint=base), statement(lie), statement(EMPTY)]).tip
+        == base
     )
 
 

@@ -30,11 +30,11 @@ ENTRIES_MAX = 3
 
 def extended(branch: LogBranch, term: int, *names: str) -> LogBranch:
     headers = list(branch.headers)
-    at = branch.tip
+    tip = branch.tip
     for name in names:
         batch = digest("batch", name.encode())
-        headers.append(EntryHeader(0, term, at.index + 1, batch, at.hash, bytes(64)))
-        at = Point(at.index + 1, headers[-1].hash(), term)
+        headers.append(EntryHeader(0, term, tip.index + 1, batch, tip.hash, bytes(64)))
+        tip = Point(tip.index + 1, headers[-1].hash(), term)
     return LogBranch.of(START, headers)
 
 
@@ -66,7 +66,7 @@ class Model:
         self.f = (n - 1) // 3
         self.q = quorum(n)
         self.draw = draw
-        self.honest = {m: Member() for m in range(self.f, n)}
+        self.honest = {number: Member() for number in range(self.f, n)}
         self.terms: dict[int, Term] = {}
         self.certificates: list[LogBranch] = []
         self.final: list[Point] = []
@@ -80,16 +80,17 @@ class Model:
         lies = bool(self.pick(1))
         liars = self.pick(self.f)
         asking = list(self.draw(st.permutations(list(self.honest))))[: self.q - liars]
-        statements = [self.honest[m].statement() for m in asking]
+        statements = [self.honest[number].statement() for number in asking]
         statements += [self.lie() for _ in range(liars)]
         start = recover(statements) if term > 1 else EMPTY
-        chains = [
-            extended(start, term, *(f"{term}{face}{i}" for i in range(1 + self.pick(1))))
-            for face in ("this", "that")[: 1 + lies]
-        ]
+        chains = []
+        for side in ("this", "that") if lies else ("this",):
+            length = 1 + self.pick(1)
+            names = (f"{term}{side}{position}" for position in range(length))
+            chains.append(extended(start, term, *names))
         self.terms[term] = Term(lies, start, chains)
-        for m in asking:
-            self.honest[m].term = term
+        for number in asking:
+            self.honest[number].term = term
 
     def ack(self, term: int) -> None:
         """Each honest member may adopt a prefix of one of the term's chains."""
@@ -107,20 +108,24 @@ class Model:
         """Certificates form, become known to some who hold the entry, and are cert-acked."""
         for chain in self.terms[term].chains:
             for index in range(self.terms[term].start.tip.index + 1, chain.tip.index + 1):
-                part = chain.prefix(index)
-                holders = [m for m in self.honest.values() if self._acked(m, term, part.tip)]
+                prefix = chain.prefix(index)
+                holders = [
+                    member
+                    for member in self.honest.values()
+                    if self._acked(member, term, prefix.tip)
+                ]
                 if len(holders) + self.f >= self.q:
-                    self._certified(part, term, holders)
+                    self._certified(prefix, term, holders)
 
-    def _certified(self, part: LogBranch, term: int, holders: list[Member]) -> None:
-        self.certificates.append(part)
+    def _certified(self, prefix: LogBranch, term: int, holders: list[Member]) -> None:
+        self.certificates.append(prefix)
         if not self.terms[term].leader_lies:
-            self.committed.append(part.tip)
-        knowing = [m for m in holders if m.term == term and self.pick(3)]
+            self.committed.append(prefix.tip)
+        knowing = [member for member in holders if member.term == term and self.pick(3)]
         for member in knowing:
-            member.certified = part
+            member.certified = prefix
         if len(knowing) + self.f >= self.q:
-            self.final.append(part.tip)
+            self.final.append(prefix.tip)
 
     def _acked(self, member: Member, term: int, point: Point) -> bool:
         held = member.acked.get(term)
@@ -160,7 +165,11 @@ def lost(model: Model) -> list[Point]:
     for chosen in model.seal_sets():
         start = recover_rule.recover(chosen)
         assert recover_rule.recover(chosen[::-1]) == start, "the order of SEALs decides nothing"
-        missing |= {p for p in promised if p.index > start.tip.index or not start.contains(p)}
+        missing |= {
+            point
+            for point in promised
+            if point.index > start.tip.index or not start.contains(point)
+        }
     return sorted(missing, key=lambda point: point.index)
 
 
@@ -182,7 +191,9 @@ def test_every_quorum_of_seals_keeps_committed_entries_with_7_members(model: Mod
 
 
 def chains_of(statements: Sequence[Statement]) -> list[LogBranch]:
-    return [s.log for s in statements] + [s.certified for s in statements if s.certified]
+    return [statement.log for statement in statements] + [
+        statement.certified for statement in statements if statement.certified
+    ]
 
 
 def longest(chains: Sequence[LogBranch]) -> LogBranch:
@@ -199,25 +210,27 @@ def length_first(statements: Sequence[Statement]) -> LogBranch:
 
 
 def certificate_ignored(statements: Sequence[Statement]) -> LogBranch:
-    return longest(of_the_top_term([s.log for s in statements]))
+    return longest(of_the_top_term([statement.log for statement in statements]))
 
 
 def certificate_before_term(statements: Sequence[Statement]) -> LogBranch:
-    certified = [s.certified for s in statements if s.certified]
+    certified = [statement.certified for statement in statements if statement.certified]
     bound = longest(certified).tip if certified else START
-    return longest(of_the_top_term([c for c in chains_of(statements) if c.contains(bound)]))
+    return longest(
+        of_the_top_term([chain for chain in chains_of(statements) if chain.contains(bound)])
+    )
 
 
 def reports_before_certificate(statements: Sequence[Statement]) -> LogBranch:
     chains = of_the_top_term(chains_of(statements))
-    logs = [s.log for s in statements]
+    logs = [statement.log for statement in statements]
     needed = (len(statements) + 1) // 2  # f + 1 of a quorum of 2f + 1
-    shown = [c for c in chains if sum(log.contains(c.tip) for log in logs) >= needed]
+    shown = [chain for chain in chains if sum(log.contains(chain.tip) for log in logs) >= needed]
     return longest(shown) if shown else recover(statements)
 
 
 def certified_tail_dropped(statements: Sequence[Statement]) -> LogBranch:
-    certified = [s.certified for s in statements if s.certified]
+    certified = [statement.certified for statement in statements if statement.certified]
     return longest(certified) if certified else EMPTY
 
 

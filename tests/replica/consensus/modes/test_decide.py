@@ -76,8 +76,10 @@ LONG_AGO_MS = -1_000_000
 def test_the_first_switch_has_a_shorter_dwell() -> None:
     decision, switch = consider(Decision(Mode.INTERNET), network(1), 1_000, RULES)
     assert switch is None
-    assert consider(decision, network(1), 12_999, RULES)[1] is None
-    assert consider(decision, network(1), 13_000, RULES)[1] is not None
+    _, switch = consider(decision, network(1), 12_999, RULES)
+    assert switch is None
+    _, switch = consider(decision, network(1), 13_000, RULES)
+    assert switch is not None
 
 
 def test_a_switch_waits_for_the_dwell_and_then_for_the_cool_down() -> None:
@@ -88,6 +90,7 @@ def test_a_switch_waits_for_the_dwell_and_then_for_the_cool_down() -> None:
     assert switch is None
     decision, switch = consider(decision, network(1), 21_000, RULES)
     assert switch is Mode.DATACENTER
+
     decision, _ = consider(decision, network(120), 22_000, RULES)
     decision, switch = consider(decision, network(120), 50_999, RULES)
     assert switch is None, "the cool-down is not over"

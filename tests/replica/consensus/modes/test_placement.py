@@ -22,9 +22,12 @@ Row = list[int | None]
 
 def apart(n: int, far: int, *, rtt_us: int = 2_000, far_us: int = 80_000) -> list[Row]:
     """Round-trip times of members that are all close together, except for one."""
-    return [
-        [0 if i == j else far_us if far in (i, j) else rtt_us for j in range(n)] for i in range(n)
-    ]
+    rows: list[Row] = [[rtt_us] * n for _ in range(n)]
+    for member in range(n):
+        rows[member][far] = far_us
+        rows[far][member] = far_us
+        rows[member][member] = 0
+    return rows
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
@@ -72,15 +75,15 @@ def continents() -> list[Row]:
     return [[1000 * ms for ms in row] for row in rows_ms]
 
 
-def content_leaders(rows: list[Row], *, has_sites: bool = True) -> set[int]:
+def staying_leaders(rows: list[Row], *, has_sites: bool = True) -> set[int]:
     """The members that would keep the lead."""
     members = range(len(rows))
     return {me for me in members if not better_leader("pbft", rows, me, has_sites=has_sites)}
 
 
 def test_sites_move_the_lead_close_to_most_of_their_clients() -> None:
-    assert content_leaders(continents()) == {2, 5, 6}
-    assert content_leaders(continents(), has_sites=False) == set(range(7))
+    assert staying_leaders(continents()) == {2, 5, 6}
+    assert staying_leaders(continents(), has_sites=False) == set(range(7))
 
 
 @pytest.mark.thorough
@@ -88,16 +91,16 @@ def test_sites_move_the_lead_close_to_most_of_their_clients() -> None:
 def test_a_sites_outage_does_not_move_a_well_placed_leader(down: int) -> None:
     rows = continents()
     rows[down] = [None] * 7
-    assert content_leaders(rows) >= content_leaders(continents())
+    assert staying_leaders(rows) >= staying_leaders(continents())
     for row in rows:
         row[down] = None
-    assert content_leaders(rows) >= content_leaders(continents())
+    assert staying_leaders(rows) >= staying_leaders(continents())
 
 
 def test_a_site_that_is_down_does_not_keep_the_lead_at_a_far_member() -> None:
     rows = apart(7, far=0)
     rows[0][6] = None
-    assert 0 not in content_leaders(rows)
+    assert 0 not in staying_leaders(rows)
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
@@ -130,14 +133,16 @@ def test_false_reports_cannot_make_a_liar_look_faster(protocol: Protocol) -> Non
     rng = Random("placement")
     for _ in range(300):
         spots = [(rng.randrange(200_000), rng.randrange(200_000)) for _ in range(4)]
-        true: list[Row] = [[abs(a[0] - b[0]) + abs(a[1] - b[1]) for b in spots] for a in spots]
+        true: list[Row] = []
+        for x, y in spots:
+            true.append([abs(x - peer_x) + abs(y - peer_y) for peer_x, peer_y in spots])
         reported = [list(row) for row in true]
         reported[3] = [rng.choice((0, 1, None, 3_000_000)) for _ in range(4)]
         for me in range(3):
             believed = predict(protocol, 3, believed_ms(reported, me)).commit_ms
             assert believed >= predict(protocol, 3, believed_ms(true, me)).commit_ms
-            for one, other in combinations(range(3), 2):
-                assert believed_ms(reported, me)[one][other] == believed_ms(true, me)[one][other]
+            for start, end in combinations(range(3), 2):
+                assert believed_ms(reported, me)[start][end] == believed_ms(true, me)[start][end]
 
 
 def test_the_triangle_inequality_limits_how_close_two_liars_can_claim_to_be() -> None:
@@ -147,31 +152,34 @@ def test_the_triangle_inequality_limits_how_close_two_liars_can_claim_to_be() ->
 
 
 def test_the_wait_between_hand_overs_doubles_when_leadership_returns() -> None:
-    turns = HandOverTimer(wait_ms=100, since_ms=0)
-    gave = []
+    timer = HandOverTimer(wait_ms=100, since_ms=0)
+    hand_overs_ms = []
     for now_ms in range(1, 10_000):
         # leadership returns immediately, every time
-        if turns.note_role(now_ms, leads=now_ms % 2 == 0, rotates=True):
-            turns.gave(now_ms)
-            gave.append(now_ms)
-    assert len(gave) == 6
-    steps = [after - before for before, after in pairwise(gave)]
-    assert all(190 * 2**k <= step <= 210 * 2**k for k, step in enumerate(steps))
+        if timer.note_role(now_ms, leads=now_ms % 2 == 0, rotates=True):
+            timer.gave(now_ms)
+            hand_overs_ms.append(now_ms)
+    assert len(hand_overs_ms) == 6
+    waits_ms = [after - before for before, after in pairwise(hand_overs_ms)]
+    assert all(
+        190 * 2**doublings <= wait_ms <= 210 * 2**doublings
+        for doublings, wait_ms in enumerate(waits_ms)
+    )
 
 
 def test_the_wait_between_hand_overs_resets_after_a_day() -> None:
-    turns = HandOverTimer(wait_ms=100, since_ms=0, returns=3)
-    turns.gave(1000)
-    assert not turns.note_role(1000 + LONGEST_MS, leads=False, rotates=True)
-    assert turns.note_role(1001 + LONGEST_MS, leads=True, rotates=True)
-    assert turns.waits_ms == 100
+    timer = HandOverTimer(wait_ms=100, since_ms=0, returns=3)
+    timer.gave(1000)
+    assert not timer.note_role(1000 + LONGEST_MS, leads=False, rotates=True)
+    assert timer.note_role(1001 + LONGEST_MS, leads=True, rotates=True)
+    assert timer.waits_ms == 100
 
 
 @pytest.mark.parametrize("rotates", [True, False])
 def test_a_new_raft_leader_waits_before_it_hands_over(*, rotates: bool) -> None:
-    turns = HandOverTimer(wait_ms=100, since_ms=0)
-    assert turns.note_role(500, leads=True, rotates=rotates) is rotates
-    assert turns.note_role(600, leads=True, rotates=rotates)
+    timer = HandOverTimer(wait_ms=100, since_ms=0)
+    assert timer.note_role(500, leads=True, rotates=rotates) is rotates
+    assert timer.note_role(600, leads=True, rotates=rotates)
 
 
 @pytest.mark.parametrize(

@@ -31,31 +31,38 @@ def test_each_protocol_needs_its_minimum_of_one_way_delays(
 
 
 def test_one_far_member_costs_nothing_and_two_cost_their_distance() -> None:
-    def away(*far: int) -> Matrix:
-        return [
-            [0.0 if i == j else 100.0 if i in far or j in far else 1.0 for j in range(4)]
-            for i in range(4)
-        ]
+    def with_far_members(*far: int) -> Matrix:
+        def delay_ms(source: int, target: int) -> float:
+            if source == target:
+                return 0.0
+            return 100.0 if source in far or target in far else 1.0
 
-    assert predict("pbft", 0, away(3)).commit_ms == predict("pbft", 0, uniform(4)).commit_ms
-    assert predict("pbft", 0, away(2, 3)).commit_ms > 200
+        return [[delay_ms(source, target) for target in range(4)] for source in range(4)]
+
+    assert (
+        predict("pbft", 0, with_far_members(3)).commit_ms
+        == predict("pbft", 0, uniform(4)).commit_ms
+    )
+    assert predict("pbft", 0, with_far_members(2, 3)).commit_ms > 200
 
 
 def test_the_most_central_member_is_the_best_leader() -> None:
-    places = [0, 40, 45, 50]
-    delay_ms = [[abs(a - b) / 1 for b in places] for a in places]
+    positions = [0, 40, 45, 50]
+    delay_ms = [[float(abs(start - end)) for end in positions] for start in positions]
     for protocol in ("pbft", "raft"):
         best = ranking(protocol, delay_ms)  # type: ignore[arg-type]
         assert best[0].leader in {1, 2}
         assert best[-1].leader == 0
-        assert [p.commit_ms for p in best] == sorted(p.commit_ms for p in best)
+        assert [prediction.commit_ms for prediction in best] == sorted(
+            prediction.commit_ms for prediction in best
+        )
 
 
 def test_each_round_of_votes_costs_one_disk_sync() -> None:
-    dear = predict("pbft", 0, uniform(4, 0.0), costs=Costs(persist_ms=1.0))
-    assert dear.commit_ms == 2.0, "a prepare and a commit, each written down first"
-    dear = predict("raft", 0, uniform(4, 0.0), costs=Costs(persist_ms=1.0))
-    assert dear.commit_ms == 2.0, "an ack and a cert-ack"
+    prediction = predict("pbft", 0, uniform(4, 0.0), costs=Costs(persist_ms=1.0))
+    assert prediction.commit_ms == 2.0, "a prepare and a commit, each written down first"
+    prediction = predict("raft", 0, uniform(4, 0.0), costs=Costs(persist_ms=1.0))
+    assert prediction.commit_ms == 2.0, "an ack and a cert-ack"
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])

@@ -58,6 +58,6 @@ def test_f_liars_cannot_move_the_median_past_the_honest(data: st.DataObject) -> 
     numbers = st.integers(0, 10**6)
     liars = data.draw(st.lists(numbers, min_size=f, max_size=f))
     honest = data.draw(st.lists(numbers, min_size=q - f, max_size=n - f))
-    median_us = median([Reach(rtt_us=v) for v in liars + honest], n).rtt_us
+    median_us = median([Reach(rtt_us=rtt_us) for rtt_us in liars + honest], n).rtt_us
     assert median_us is not None
     assert min(honest) <= median_us <= max(honest)

@@ -15,39 +15,42 @@ from dwcp_torture.lies import Equivocator
 from support.consensus.conversation import Conversation
 
 
-def lying(talk: Conversation) -> list[tuple[int, PrePrepare]]:
+def split_proposal(talk: Conversation) -> list[tuple[int, PrePrepare]]:
     """What a lying primary 0 sends instead of its honest proposal: member and message."""
     split = Equivocator(talk.genesis, 0, talk.signers[0])
-    honest = next(m for _, _, m in talk.step() if isinstance(m, PrePrepare))
+    honest = next(message for _, _, message in talk.step() if isinstance(message, PrePrepare))
     variant = PrePrepare(split.variant(honest.entry))
     return [(1, variant), (2, honest), (3, honest)]
 
 
 def convicted(talk: Conversation) -> list[list[int]]:
-    return [[e.member for e in r.status().evidence] for r in talk.replicas[1:]]
+    """The members that each backup holds evidence against."""
+    statuses = [replica.status() for replica in talk.replicas[1:]]
+    return [[proof.member for proof in status.evidence] for status in statuses]
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["in-order", "variant-last"])
 def test_one_equivocation_convicts_the_primary_on_all_members(late: bool) -> None:
     talk = Conversation()
     talk.submit(0, "a", "1")
-    sent = lying(talk)
+    sent = split_proposal(talk)
     for member, message in sent[1:] if late else sent:
         talk.receive(member, 0, message)
     if late:  # member 1 receives the others' votes before its own proposal
         for source, target, message in talk.step():
             talk.receive(target, source, message)
-        talk.receive(1, 0, sent[0][1])
+        _, variant = sent[0]
+        talk.receive(1, 0, variant)
     talk.deliver()
     assert convicted(talk) == [[0], [0], [0]]
-    assert {r.status().epoch for r in talk.replicas} == {1}, "the proof ends the epoch"
-    assert {r.status().record.barred for r in talk.replicas} == {(0,)}
+    assert {replica.status().epoch for replica in talk.replicas} == {1}, "the proof ends the epoch"
+    assert {replica.status().record.barred for replica in talk.replicas} == {(0,)}
 
 
 def test_a_vote_that_comes_after_the_entry_is_final_still_convicts() -> None:
     talk = Conversation()
     talk.submit(0, "a", "1")
-    sent = lying(talk)
+    sent = split_proposal(talk)
     late: list[tuple[int, int, Prepare]] = []
     for member, message in sent:
         talk.receive(member, 0, message)
@@ -59,18 +62,26 @@ def test_a_vote_that_comes_after_the_entry_is_final_still_convicts() -> None:
                 talk.receive(target, source, message)
     assert talk.values(2) == talk.values(3) == [b"1"], "q of four went on without member 1"
     assert convicted(talk)[1:] == [[], []]
+
     for source, target, message in late:
         talk.receive(target, source, message)
     talk.deliver()
     assert convicted(talk) == [[0], [0], [0]]
 
 
-def double(talk: Conversation, kind: VoteKind, member: int, forged: bool = False) -> DoubleVote:
+def double_vote(
+    talk: Conversation, kind: VoteKind, member: int, forged: bool = False
+) -> DoubleVote:
     """Two votes of a member at index 1: one for the primary's entry, one for another."""
     talk.submit(0, "a", "1")
-    first = next(m for _, _, m in talk.step() if isinstance(m, PrePrepare)).entry.header
-    second = first if kind == "checkpoint" else msgspec.structs.replace(first, batch=digest("b"))
-    states = (digest("x"), digest("y")) if kind == "checkpoint" else (b"", b"")
+    proposals = (message for _, _, message in talk.step() if isinstance(message, PrePrepare))
+    first = next(proposals).entry.header
+    if kind == "checkpoint":
+        second = first
+        states = (digest("x"), digest("y"))
+    else:
+        second = msgspec.structs.replace(first, batch=digest("b"))
+        states = (b"", b"")
     scope = scope_of(talk.genesis, talk.genesis)
     signer = talk.signers[member]
     sigs = [
@@ -85,40 +96,40 @@ def double(talk: Conversation, kind: VoteKind, member: int, forged: bool = False
 @pytest.mark.parametrize("kind", ["prepare", "commit", "checkpoint"])
 def test_two_votes_for_one_index_convict_the_voter(kind: VoteKind) -> None:
     talk = Conversation()
-    talk.receive(1, 0, double(talk, kind, member=2))
+    talk.receive(1, 0, double_vote(talk, kind, member=2))
     talk.deliver()
     evidence = talk.replicas[3].status().evidence
-    assert [(e.member, e.kind) for e in evidence] == [(2, f"double-{kind}")]
+    assert [(proof.member, proof.kind) for proof in evidence] == [(2, f"double-{kind}")]
     assert talk.replicas[3].status().view == 1, "a backup's lie costs no view"
     talk.restart(3)
-    assert [e.member for e in talk.replicas[3].status().evidence] == [2], "kept for good"
+    assert [proof.member for proof in talk.replicas[3].status().evidence] == [2], "kept for good"
 
 
 def test_a_member_that_was_down_gets_the_evidence_later() -> None:
     talk = Conversation()
-    proof = double(Conversation(), "commit", member=2)
+    proof = double_vote(Conversation(), "commit", member=2)
     talk.crash(3)
     talk.receive(1, 0, proof)
     talk.deliver()
     talk.restart(3)
     assert not talk.replicas[3].status().evidence, "it was passed on before"
     talk.wait(2000)
-    assert [e.member for e in talk.replicas[3].status().evidence] == [2]
+    assert [evidence.member for evidence in talk.replicas[3].status().evidence] == [2]
 
 
 @pytest.mark.parametrize("kind", ["prepare", "commit", "checkpoint"])
 def test_a_forged_proof_convicts_nobody(kind: VoteKind) -> None:
     talk = Conversation()
-    proof = double(talk, kind, member=2, forged=True)
+    proof = double_vote(talk, kind, member=2, forged=True)
     same = msgspec.structs.replace(
-        double(Conversation(), kind, member=2),
+        double_vote(Conversation(), kind, member=2),
         second=proof.first,
         second_state=proof.first_state,
         second_sig=proof.first_sig,
     )
     for message in (proof, same):
         ready = talk.replicas[1].step(FromPeer(3, message))
-        assert [e.reason for e in ready.events if isinstance(e, MessageRefused)]
+        assert [event.reason for event in ready.events if isinstance(event, MessageRefused)]
         assert not ready.persist
     assert talk.replicas[1].status().evidence == ()
 
@@ -128,15 +139,22 @@ def test_a_second_conflicting_vote_convicts_on_arrival() -> None:
     talk = Conversation(interval=2)
     scope = scope_of(talk.genesis, talk.genesis)
     talk.submit(0, "a", "1")
-    mine = next(m for _, t, m in talk.step() if t == 1 and isinstance(m, PrePrepare))
-    talk.receive(1, 0, mine)
-    header = mine.entry.header
+    proposal = next(
+        message
+        for _, target, message in talk.step()
+        if target == 1 and isinstance(message, PrePrepare)
+    )
+    talk.receive(1, 0, proposal)
+    header = proposal.entry.header
     liar = talk.signers[2]
     talk.receive(1, 2, Commit(header, 2, liar.sign(vote_signing_bytes(scope, "commit", header))))
     assert talk.replicas[1].status().evidence == ()
+
     for state in (digest("x"), digest("y")):
-        two = msgspec.structs.replace(header, index=2)
-        two = msgspec.structs.replace(two, sig=talk.signers[0].sign(two.signing_bytes(scope)))
-        sig = liar.sign(vote_signing_bytes(scope, "checkpoint", two, state))
-        talk.receive(1, 2, CheckpointVote(two, state, 2, sig))
-    assert [e.kind for e in talk.replicas[1].status().evidence] == ["double-checkpoint"]
+        second_header = msgspec.structs.replace(header, index=2)
+        second_header = msgspec.structs.replace(
+            second_header, sig=talk.signers[0].sign(second_header.signing_bytes(scope))
+        )
+        sig = liar.sign(vote_signing_bytes(scope, "checkpoint", second_header, state))
+        talk.receive(1, 2, CheckpointVote(second_header, state, 2, sig))
+    assert [proof.kind for proof in talk.replicas[1].status().evidence] == ["double-checkpoint"]

@@ -59,32 +59,36 @@ def test_a_forged_proposal_and_commits_of_non_members_execute_nothing() -> None:
     assert talk.values(1) == []
 
 
-Change = Callable[[Conversation], PrePrepare]
+MakeProposal = Callable[[Conversation], PrePrepare]
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
-        (lambda t: proposal(t, t.signers[1]), "signature"),
-        (lambda t: proposal(t, t.signers[1], epoch=2), "epoch"),
-        (lambda t: proposal(t, t.signers[0], index=10_000), "watermark"),
-        (lambda t: proposal(t, t.signers[0], prev=digest("elsewhere")), "prev"),
-        (lambda t: proposal(t, t.signers[0], batch=digest("other")), "digest"),
-        (lambda t: proposal(t, t.signers[0], Batch(t.now_ms, ())), "empty"),
+        (lambda talk: proposal(talk, talk.signers[1]), "signature"),
+        (lambda talk: proposal(talk, talk.signers[1], epoch=2), "epoch"),
+        (lambda talk: proposal(talk, talk.signers[0], index=10_000), "watermark"),
+        (lambda talk: proposal(talk, talk.signers[0], prev=digest("elsewhere")), "prev"),
+        (lambda talk: proposal(talk, talk.signers[0], batch=digest("other")), "digest"),
+        (lambda talk: proposal(talk, talk.signers[0], Batch(talk.now_ms, ())), "empty"),
         (
-            lambda t: proposal(t, t.signers[0], Batch(9**9, (t.envelope("a", "1"),))),
+            lambda talk: proposal(talk, talk.signers[0], Batch(9**9, (talk.envelope("a", "1"),))),
             "skew",
         ),
         (
-            lambda t: proposal(t, t.signers[0], Batch(t.now_ms, (t.envelope("a", "1", STRANGER),))),
+            lambda talk: proposal(
+                talk, talk.signers[0], Batch(talk.now_ms, (talk.envelope("a", "1", STRANGER),))
+            ),
             "client",
         ),
         (
-            lambda t: proposal(t, t.signers[0], Batch(t.now_ms, (tampered(t.envelope("a", "1")),))),
+            lambda talk: proposal(
+                talk, talk.signers[0], Batch(talk.now_ms, (tampered(talk.envelope("a", "1")),))
+            ),
             "client-signature",
         ),
-        (lambda t: proposal(t, t.signers[0], twice(t)), "twice"),
+        (lambda talk: proposal(talk, talk.signers[0], twice(talk)), "twice"),
     ],
     ids=[
         "not-the-primary",
@@ -99,7 +103,7 @@ Change = Callable[[Conversation], PrePrepare]
         "one-envelope-twice",
     ],
 )
-def test_a_bad_proposal_is_refused(make: Change, reason: str) -> None:
+def test_a_bad_proposal_is_refused(make: MakeProposal, reason: str) -> None:
     talk = Conversation()
     assert refusals(talk, 1, 0, make(talk)) == [reason]
 
@@ -118,12 +122,14 @@ def test_votes_for_another_entry_do_not_add_up() -> None:
     talk = Conversation()
     talk.submit(0, "a", "1")
     sent = talk.step()
-    mine = next(m for _, target, m in sent if target == 1)
-    assert isinstance(mine, PrePrepare)
-    talk.receive(1, 0, mine)
+    proposed = next(message for _, target, message in sent if target == 1)
+    assert isinstance(proposed, PrePrepare)
+    talk.receive(1, 0, proposed)
     scope = scope_of(talk.genesis, talk.genesis)
-    other = msgspec.structs.replace(mine.entry.header, batch=digest("other"))
-    vote = Prepare(other, 2, talk.signers[2].sign(vote_signing_bytes(scope, "prepare", other)))
+    other_header = msgspec.structs.replace(proposed.entry.header, batch=digest("other"))
+    vote = Prepare(
+        other_header, 2, talk.signers[2].sign(vote_signing_bytes(scope, "prepare", other_header))
+    )
     assert refusals(talk, 1, 2, vote) == ["header-signature"]
     assert talk.replicas[1].status().prepared == 0
 
@@ -132,7 +138,9 @@ def test_a_vote_counts_once() -> None:
     """The same commit from one member, many times, is one commit."""
     talk = Conversation()
     talk.submit(0, "a", "1")
-    header = next(m for _, _, m in talk.step() if isinstance(m, PrePrepare)).entry.header
+    header = next(
+        message for _, _, message in talk.step() if isinstance(message, PrePrepare)
+    ).entry.header
     scope = scope_of(talk.genesis, talk.genesis)
     commit = Commit(header, 2, talk.signers[2].sign(vote_signing_bytes(scope, "commit", header)))
     for _ in range(5):
@@ -144,7 +152,9 @@ def test_a_prepare_of_the_primary_is_refused() -> None:
     """Its proposal is its vote, so a prepare would count it twice."""
     talk = Conversation()
     talk.submit(0, "a", "1")
-    header = next(m for _, _, m in talk.step() if isinstance(m, PrePrepare)).entry.header
+    header = next(
+        message for _, _, message in talk.step() if isinstance(message, PrePrepare)
+    ).entry.header
     scope = scope_of(talk.genesis, talk.genesis)
     sig = talk.signers[0].sign(vote_signing_bytes(scope, "prepare", header))
     assert refusals(talk, 1, 0, Prepare(header, 0, sig)) == ["primary-prepares"]

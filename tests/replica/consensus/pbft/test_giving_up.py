@@ -24,7 +24,9 @@ def running(n: int = 4, protocol: Protocol = "pbft", trust: Trust = "Byzantine")
 
 def voting_in(talk: Conversation) -> list[int | None]:
     """The view in which each running member votes."""
-    statuses = [talk.replicas[me].status() for me in range(talk.n) if me not in talk.down]
+    statuses = [
+        talk.replicas[member].status() for member in range(talk.n) if member not in talk.down
+    ]
     assert all(status.epoch == 0 and not status.sealed for status in statuses)
     return [status.view if status.active else None for status in statuses]
 
@@ -45,7 +47,7 @@ def test_fifty_outages_of_followers_change_no_leader(
     for outage in range(50):
         follower = 1 + outage % (n - 1)
         # The others still hear it, so they would count whatever it says against the leader.
-        talk.cut = {(other, follower) for other in range(n)}
+        talk.cut = {(sender, follower) for sender in range(n)}
         talk.submit(follower, "key", str(outage))
         talk.wait(3 * TIMEOUT_MS)
         talk.cut.clear()
@@ -56,7 +58,7 @@ def test_fifty_outages_of_followers_change_no_leader(
 
 def test_a_zone_with_more_than_f_followers_returns_to_the_same_primary() -> None:
     talk = running(6)
-    talk.cut = {(other, member) for other in range(4) for member in (4, 5)}
+    talk.cut = {(sender, member) for sender in range(4) for member in (4, 5)}
     talk.wait(3 * TIMEOUT_MS)
     talk.cut = {(0, 4), (0, 5)}  # the primary's connections return last
     talk.wait(TIMEOUT_MS // 2)
@@ -118,7 +120,7 @@ def test_a_member_that_is_cut_off_during_a_view_change_enters_that_view() -> Non
     talk.hand_over(0)
     talk.deliver_once()
     talk.deliver_once()
-    talk.cut = {(other, 3) for other in range(3)}
+    talk.cut = {(sender, 3) for sender in range(3)}
     talk.wait(5 * TIMEOUT_MS)
     assert voting_in(talk) == [2, 2, 2, None]
     talk.cut.clear()
@@ -155,16 +157,17 @@ def test_the_timeout_doubles_if_a_late_new_view_overtakes_the_suspicions() -> No
     talk.deliver_once()
     new_view = talk.core(1).new_view
     assert new_view is not None
+
     talk.step()
     for member in (0, 2, 3):
         talk.feed(member, Tick(talk.now_ms + TIMEOUT_MS // 2, WALL_MS))
-        for other in {0, 1, 2, 3} - {member}:
-            talk.core(member).hear(other)
+        for sender in {0, 1, 2, 3} - {member}:
+            talk.core(member).hear(sender)
         talk.feed(member, Tick(talk.now_ms + TIMEOUT_MS + 1, WALL_MS))
     talk.receive(2, 1, new_view)
     assert voting_in(talk)[2] == 2
 
-    for other in (0, 3):
-        talk.receive(2, other, peers.status(talk.core(other)))
+    for sender in (0, 3):
+        talk.receive(2, sender, peers.status(talk.core(sender)))
     assert talk.replicas[2].view == 3
     assert talk.core(2).timers.timeout_ms() == 2 * TIMEOUT_MS

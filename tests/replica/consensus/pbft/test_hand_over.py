@@ -8,7 +8,11 @@ from support.consensus.conversation import Conversation
 
 
 def views(talk: Conversation) -> set[int]:
-    return {replica.status().view for i, replica in enumerate(talk.replicas) if i not in talk.down}
+    return {
+        replica.status().view
+        for member, replica in enumerate(talk.replicas)
+        if member not in talk.down
+    }
 
 
 def settled(n: int = 4) -> Conversation:
@@ -41,10 +45,10 @@ def test_only_the_primary_hands_over_and_never_to_itself() -> None:
     assert views(talk) == {1}
 
 
-@pytest.mark.parametrize("gone", [1, 2])
-def test_no_hand_over_starts_if_the_target_or_a_member_before_it_is_down(gone: int) -> None:
+@pytest.mark.parametrize("crashed", [1, 2])
+def test_no_hand_over_starts_if_the_target_or_a_member_before_it_is_down(crashed: int) -> None:
     talk = settled()
-    talk.crash(gone)
+    talk.crash(crashed)
     talk.wait(350)
     talk.hand_over(0, to=2)
     talk.wait(100)

@@ -20,7 +20,9 @@ from support.consensus.conversation import Conversation
 class LossyConversation(Conversation):
     """A conversation in which the test decides which messages are lost."""
 
-    lost: Callable[[int, int, PeerMessage], bool] = staticmethod(lambda s, t, m: False)
+    lost: Callable[[int, int, PeerMessage], bool] = staticmethod(
+        lambda source, target, message: False
+    )
 
     def deliver_once(self) -> None:
         for source, target, message in self.step():
@@ -32,16 +34,18 @@ def waiting_for_bodies(n: int) -> LossyConversation:
     """The last member has NEW-VIEW(2), which member 1 sent only to it, but not the bodies."""
     talk = LossyConversation(n=n, timeout_ms=400)
     last = n - 1
-    talk.lost = lambda s, t, m: last in (s, t)
+    talk.lost = lambda source, target, message: last in (source, target)
     talk.submit(0, "a", "1")
     talk.deliver()
-    talk.lost = lambda s, t, m: last in (s, t) or isinstance(m, Prepare | Commit)
+    talk.lost = lambda source, target, message: (
+        last in (source, target) or isinstance(message, Prepare | Commit)
+    )
     talk.submit(0, "b", "2")
     talk.deliver()
-    talk.lost = lambda s, t, m: (
-        (isinstance(m, NewView) and t != last)
-        or isinstance(m, Bodies | Entries | Prepare | Commit)
-        or (last in (s, t) and not isinstance(m, NewView))
+    talk.lost = lambda source, target, message: (
+        (isinstance(message, NewView) and target != last)
+        or isinstance(message, Bodies | Entries | Prepare | Commit)
+        or (last in (source, target) and not isinstance(message, NewView))
     )
     talk.hand_over(0)
     talk.deliver()
@@ -53,8 +57,9 @@ def waiting_for_bodies(n: int) -> LossyConversation:
 
 def only_catch_up(last: int, silent: int | None = None) -> Callable[[int, int, PeerMessage], bool]:
     """The last member receives only statuses and answers. All messages from `silent` are lost."""
-    return lambda s, t, m: (
-        s == silent or (last in (s, t) and not isinstance(m, Status | Fetch | Entries))
+    return lambda source, target, message: (
+        source == silent
+        or (last in (source, target) and not isinstance(message, Status | Fetch | Entries))
     )
 
 
@@ -78,19 +83,20 @@ def test_a_view_never_goes_back() -> None:
     2 and sign in it after its log has reached view 3 (epochs.md: terms only increase, and nothing
     below the log's last term is signed)."""
     talk = waiting_for_bodies(4)
-    talk.lost = lambda s, t, m: 3 in (s, t)
+    talk.lost = lambda source, target, message: 3 in (source, target)
     talk.wait(150)
     talk.hand_over(1)
     talk.wait(100)
     assert talk.replicas[0].status().view == 3
     assert talk.replicas[0].status().final == 4
+
     talk.lost = only_catch_up(3)
-    seen = 0
+    last_view = 0
     for _ in range(80):
         talk.wait(50)
         core = talk.core(3)
         assert core.phase.halted is None
-        assert core.view.number >= seen, f"view {core.view.number} after {seen}"
+        assert core.view.number >= last_view, f"view {core.view.number} after {last_view}"
         assert not core.phase.active or core.log.tip.term <= core.view.number
-        seen = core.view.number
+        last_view = core.view.number
     assert talk.replicas[3].status().final >= 3

@@ -36,18 +36,20 @@ every_size = pytest.mark.parametrize("n", SIZES)
 
 def views(talk: Conversation) -> set[int]:
     """The views of the members that are up."""
-    return {talk.replicas[m].status().view for m in range(talk.n) if m not in talk.down}
+    return {
+        talk.replicas[member].status().view for member in range(talk.n) if member not in talk.down
+    }
 
 
 def lose(talk: Conversation, lost: Callable[[int, int, PeerMessage], bool]) -> None:
     """Drop every message for which `lost(target, sender, message)` is true."""
     receive = talk.receive
 
-    def maybe(target: int, sender: int, message: PeerMessage) -> None:
+    def receive_unless_lost(target: int, sender: int, message: PeerMessage) -> None:
         if not lost(target, sender, message):
             receive(target, sender, message)
 
-    talk.receive = maybe  # type: ignore[method-assign]
+    talk.receive = receive_unless_lost  # type: ignore[method-assign]
 
 
 def ask_all(
@@ -73,14 +75,16 @@ def test_requests_are_executed_with_a_quorum_and_not_without(n: int) -> None:
     talk.submit(0, "a", "1")
     talk.deliver()
     alive = quorum(n)
-    assert all(talk.values(m) == [b"1"] for m in range(alive))
+    assert all(talk.values(member) == [b"1"] for member in range(alive))
+
     talk.crash(alive - 1)
     talk.submit(0, "b", "2")
     talk.deliver()
-    assert all(talk.values(m) == [b"1"] for m in range(alive - 1))
+    assert all(talk.values(member) == [b"1"] for member in range(alive - 1))
+
     talk.restart(alive - 1)
     talk.wait(3 * TIMEOUT_MS)
-    assert all(talk.values(m) == [b"1", b"2"] for m in range(alive))
+    assert all(talk.values(member) == [b"1", b"2"] for member in range(alive))
 
 
 @every_size
@@ -106,11 +110,16 @@ def test_proposals_are_pipelined_within_a_window_and_the_rest_is_batched(n: int)
     talk = Conversation(n)
     for number in range(20):
         talk.submit(0, "k", str(number))
-    under_way = {m.entry.header.index for _, _, m in talk.inbox if isinstance(m, PrePrepare)}
+    under_way = {
+        message.entry.header.index
+        for _, _, message in talk.inbox
+        if isinstance(message, PrePrepare)
+    }
     assert under_way == set(range(1, IN_FLIGHT_MAX + 1))
     talk.deliver()
     assert [value for _, value in talk.executed[1]] == [b"%d" % i for i in range(20)]
-    assert talk.executed[1][-1][0] < 20 // 2, "what waited was not batched"
+    last_index, _ = talk.executed[1][-1]
+    assert last_index < 20 // 2, "the waiting requests were not batched"
 
 
 @every_size
@@ -118,7 +127,7 @@ def test_a_request_to_a_backup_reaches_the_primary(n: int) -> None:
     talk = Conversation(n)
     talk.submit(n - 1, "a", "1")
     talk.deliver()
-    assert all(talk.values(m) == [b"1"] for m in range(n))
+    assert all(talk.values(member) == [b"1"] for member in range(n))
     assert views(talk) == {1}
 
 
@@ -143,6 +152,7 @@ def test_a_client_with_many_requests_does_not_delay_another() -> None:
         talk.deliver_once()
     before = [proposed[index] for index in range(1, IN_FLIGHT_MAX + 1)]
     assert all(late not in batch for batch in before), "the window was full when it came"
+
     following = proposed[IN_FLIGHT_MAX + 1]
     assert late in following[:2]
     assert len(following) < 100, "it did not have to wait for all that was there before it"
@@ -158,7 +168,7 @@ def test_a_checkpoint_is_taken_every_hundred_entries_by_default() -> None:
     for number in range(101):
         talk.submit(0, "k", str(number))
         talk.deliver()
-    assert {r.status().stable for r in talk.replicas} == {100}
+    assert {replica.status().stable for replica in talk.replicas} == {100}
 
 
 @pytest.mark.thorough
@@ -168,15 +178,15 @@ def test_nothing_is_proposed_above_the_high_water_mark(n: int) -> None:
     talk = Conversation(n, interval=2)
     high = WINDOW_INTERVALS * max(2, IN_FLIGHT_MAX)
     unstable = True
-    lose(talk, lambda _to, _by, m: unstable and isinstance(m, CheckpointVote))
+    lose(talk, lambda _target, _sender, message: unstable and isinstance(message, CheckpointVote))
     for number in range(3 * high):
         talk.submit(0, "k", str(number))
         talk.deliver()
-    assert {r.status().last for r in talk.replicas} == {high}
-    assert {r.status().stable for r in talk.replicas} == {0}
+    assert {replica.status().last for replica in talk.replicas} == {high}
+    assert {replica.status().stable for replica in talk.replicas} == {0}
     unstable = False
     talk.wait(2 * TIMEOUT_MS)
-    assert all(len(talk.values(m)) == 3 * high for m in range(n))
+    assert all(len(talk.values(member)) == 3 * high for member in range(n))
     assert views(talk) == {1}
 
 
@@ -208,7 +218,10 @@ def test_a_replica_that_lost_messages_catches_up_without_a_view_change(
 ) -> None:
     talk = Conversation(n)
     deaf = True
-    lose(talk, lambda to, _by, m: deaf and to == n - 1 and isinstance(m, kind))
+    lose(
+        talk,
+        lambda target, _sender, message: deaf and target == n - 1 and isinstance(message, kind),
+    )
     for number in range(5):
         talk.submit(0, "k", str(number))
         talk.deliver()
@@ -226,13 +239,13 @@ def test_messages_that_all_members_lost_are_resent_without_a_view_change(
 ) -> None:
     talk = Conversation(n)
     first = True
-    lose(talk, lambda _to, _by, m: first and isinstance(m, kind))
+    lose(talk, lambda _target, _sender, message: first and isinstance(message, kind))
     talk.submit(0, "a", "1")
     talk.deliver()
     assert not talk.values(0)
     first = False
     talk.wait(TIMEOUT_MS)
-    assert all(talk.values(m) == [b"1"] for m in range(n))
+    assert all(talk.values(member) == [b"1"] for member in range(n))
     assert views(talk) == {1}
 
 
@@ -250,7 +263,7 @@ def test_view_changes_repeat_until_a_primary_works(n: int) -> None:
     ask_all(talk, "a", "1")
     talk.wait(TIMEOUT_MS * 2 ** (f + 2))
     assert views(talk) == {f + 1}
-    assert all(talk.values(m) == [b"1"] for m in range(f, n))
+    assert all(talk.values(member) == [b"1"] for member in range(f, n))
 
 
 @pytest.mark.thorough
@@ -259,7 +272,7 @@ def test_the_timeout_doubles_with_each_failed_view_change(n: int) -> None:
     talk = Conversation(n, timeout_ms=TIMEOUT_MS)
     talk.crash(0)
     # The next primaries send heartbeats, but hear nothing. Silent ones would be skipped.
-    talk.cut = {(other, member) for member in range(faults(n)) for other in range(n)}
+    talk.cut = {(sender, member) for member in range(faults(n)) for sender in range(n)}
     ask_all(talk, "a", "1")
     began_ms: list[int] = []
     for _ in range(200):
@@ -278,7 +291,12 @@ def test_a_primary_that_ignores_one_request_is_replaced(n: int) -> None:
     """It keeps ordering other requests. The omitted one becomes the oldest, which exposes it."""
     talk = Conversation(n, timeout_ms=TIMEOUT_MS)
     victim = ask_all(talk, "victim", "v", but=frozenset({0}))
-    lose(talk, lambda to, _by, m: to == 0 and isinstance(m, Forward) and victim in m.envelopes)
+    lose(
+        talk,
+        lambda target, _sender, message: (
+            target == 0 and isinstance(message, Forward) and victim in message.envelopes
+        ),
+    )
     served = 0
     for number in range(100):
         talk.submit(0, "k", str(number))
@@ -289,7 +307,7 @@ def test_a_primary_that_ignores_one_request_is_replaced(n: int) -> None:
     assert served >= TIMEOUT_MS // 50 - 1, "it was given up before it had its time"
     assert views(talk) == {2}
     talk.wait(TIMEOUT_MS)
-    assert all(b"v" in talk.values(m) for m in range(n))
+    assert all(b"v" in talk.values(member) for member in range(n))
 
 
 @pytest.mark.slow
@@ -321,18 +339,18 @@ def test_a_new_view_comes_with_a_quorum_of_signed_statements(n: int) -> None:
     talk = Conversation(n, timeout_ms=TIMEOUT_MS)
     talk.submit(0, "a", "1")
     talk.deliver()
-    shown: list[NewView] = []
+    new_views: list[NewView] = []
 
     def note(_target: int, _sender: int, message: PeerMessage) -> bool:
         if isinstance(message, NewView):
-            shown.append(message)
+            new_views.append(message)
         return False
 
     lose(talk, note)
     talk.hand_over(0)
     talk.deliver()
     assert views(talk) == {2}
-    changes = shown[0].election.changes
+    changes = new_views[0].election.changes
     assert len({change.member for change in changes}) == len(changes) == quorum(n)
 
 

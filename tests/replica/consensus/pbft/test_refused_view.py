@@ -51,19 +51,21 @@ def test_a_refused_new_view_changes_nothing() -> None:
     now = talk.now_ms
     first = signed_entry(talk, 0, 1, 1, start, Batch(now, (talk.envelope("a", "1"),)))
     talk.receive(6, 0, PrePrepare(first))
-    changes = {m: signed_change(talk, m, 2) for m in (0, 1)}
+
+    changes = {member: signed_change(talk, member, 2) for member in (0, 1)}
     for member in (2, 3, 4):
         talk.receive(member, 0, changes[0])  # the primary resigns: they ask for view 2
     for _, _, message in talk.step():
         if isinstance(message, ViewChange) and message.view == 2:
             changes[message.member] = message
-    election = ViewCertificate(0, 2, tuple(changes[m] for m in range(5)))
+    election = ViewCertificate(0, 2, tuple(changes[member] for member in range(5)))
     bad = signed_entry(talk, 1, 2, 1, start, Batch(2**60, ()))
     talk.receive(6, 1, NewView(election, bad))
-    other = signed_entry(talk, 0, 1, 1, start, Batch(now, (talk.envelope("a", "2"),)))
+
+    rival = signed_entry(talk, 0, 1, 1, start, Batch(now, (talk.envelope("a", "2"),)))
     talk.step()
-    talk.receive(6, 0, PrePrepare(other))
-    votes = {m.header.hash() for _, _, m in talk.step() if isinstance(m, Prepare)}
+    talk.receive(6, 0, PrePrepare(rival))
+    votes = {message.header.hash() for _, _, message in talk.step() if isinstance(message, Prepare)}
     assert not votes - {first.header.hash()}, "a second vote for one place in one view"
     assert talk.core(6).log.hash_at(1) == first.header.hash(), "the log has changed"
 
@@ -74,7 +76,7 @@ def test_a_long_catch_up_from_a_liar_leaves_a_members_view_change_valid() -> Non
     and then resigns. The member's VIEW-CHANGE used to have too many entries of one term, so all
     refused it as "window". It was resent unchanged forever, and there was no quorum without it."""
     stage = ScriptedLiar(liar=0, interval=4, timeout_ms=2000)
-    stage.lost = lambda s, t, m: 3 in (s, t)
+    stage.lost = lambda source, target, message: 3 in (source, target)
     prev = stage.genesis.start_hash
     entries: list[Entry] = []
     for index in range(1, 16):
@@ -88,21 +90,23 @@ def test_a_long_catch_up_from_a_liar_leaves_a_members_view_change_valid() -> Non
         help_checkpoint(stage, entry.header)
         stage.deliver()
     assert stage.replicas[1].status().final == 15
+
     certificate = stage.core(1).certificates.latest_final
     assert certificate is not None
     assert certificate.kind == "commit"
-    stage.lost = lambda s, t, m: t == 3 and isinstance(m, Entries)
+    stage.lost = lambda source, target, message: target == 3 and isinstance(message, Entries)
     stage.heard.clear()
     status = stage.replicas[1].status()
     stage.receive(
         3, 0, Status(0, 1, active=True, last=15, prepared=15, final=15, stable=status.stable)
     )
     stage.deliver()
-    assert any(isinstance(m, Fetch) for s, m in stage.heard if s == 3)
+    assert any(isinstance(message, Fetch) for source, message in stage.heard if source == 3)
+
     stage.receive(3, 0, Entries(tuple(entries), (), certificate, ()))
     stage.tell([1, 2, 3], stage.change(2, ()))
     stage.deliver()
-    stage.lost = lambda s, t, m: False
+    stage.lost = lambda source, target, message: False
     assert stage.makes_progress(60_000)
 
 

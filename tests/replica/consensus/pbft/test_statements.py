@@ -35,7 +35,7 @@ def makes_progress(talk: Conversation, members: list[int], within_ms: int = 60_0
         talk.feed(member, Submit(envelope))
     for _ in range(0, within_ms, 500):
         talk.wait(500)
-        if all(b"later" in talk.values(m) for m in members):
+        if all(b"later" in talk.values(member) for member in members):
             return True
     return False
 
@@ -53,7 +53,8 @@ def test_a_view_change_sent_during_catch_up_is_accepted() -> None:
     for value in range(6):
         talk.submit(1, "k", "x" * 700_000 + str(value))
         talk.deliver()
-    assert [r.status().stable for r in talk.replicas] == [4, 4, 4, 0]
+    assert [replica.status().stable for replica in talk.replicas] == [4, 4, 4, 0]
+
     talk.cut.clear()
     talk.step()
     while talk.replicas[3].status().final == 0:
@@ -64,6 +65,7 @@ def test_a_view_change_sent_during_catch_up_is_accepted() -> None:
         talk.losing_to = {3}
         talk.deliver_once()
     assert talk.replicas[3].status().final == 3, "the first chunk has come"
+
     talk.crash(1)  # the primary of view 2 never comes back
     talk.losing = (NewView, Entries)  # the next chunk is delayed
     talk.wait(1000)
@@ -82,10 +84,12 @@ def test_a_certificate_of_a_dropped_branch_leaves_a_view_change_valid() -> None:
     stage = ScriptedLiar(liar=0, interval=4, timeout_ms=2000)
     branches = fork(stage)
     enter_view_2(stage, branches)
-    stage.lost = lambda s, t, m: False
+    stage.lost = lambda source, target, message: False
     stage.wait(4000)
-    standings = [stage.replicas[m].status() for m in (1, 2, 3)]
-    assert [(s.view, s.active, s.final, s.stable) for s in standings] == [(2, True, 7, 4)] * 3
+    statuses = [stage.replicas[member].status() for member in (1, 2, 3)]
+    assert [(status.view, status.active, status.final, status.stable) for status in statuses] == [
+        (2, True, 7, 4)
+    ] * 3
     stage.hand_over(1)
     assert stage.makes_progress()
 
@@ -100,11 +104,14 @@ def fork(stage: ScriptedLiar) -> list[ViewChange]:
         prev = entry.header.hash()
         stage.tell(stage.honest, PrePrepare(entry))
         stage.deliver()
-    assert [stage.replicas[m].status().final for m in (1, 2, 3)] == [3, 3, 3]
+    assert [stage.replicas[member].status().final for member in (1, 2, 3)] == [3, 3, 3]
+
     common = stage.log_of(1)
     a_prev = b_prev = prev
     b_log = list(common)
-    stage.lost = lambda s, t, m: (t == 1 and isinstance(m, Prepare)) or isinstance(m, Commit)
+    stage.lost = lambda source, target, message: (
+        (target == 1 and isinstance(message, Prepare)) or isinstance(message, Commit)
+    )
     for index in (4, 5):
         batch = Batch(stamp, (stage.envelope("a", str(index)),))
         entry = stage.entry(1, index, a_prev, batch)
@@ -113,6 +120,7 @@ def fork(stage: ScriptedLiar) -> list[ViewChange]:
         for source, target, message in stage.step():
             if target == 3 and source == 1:
                 stage.receive(3, 1, message)
+
     for index in (4, 5, 6):
         batch = Batch(stamp, (stage.envelope("b", str(index)),))
         entry = stage.entry(1, index, b_prev, batch)
@@ -125,7 +133,7 @@ def fork(stage: ScriptedLiar) -> list[ViewChange]:
 
 def enter_view_2(stage: ScriptedLiar, changes: list[ViewChange]) -> None:
     """Members 1 and 2 continue on branch B, with the liar's help and without member 3."""
-    stage.lost = lambda s, t, m: 3 in (s, t)
+    stage.lost = lambda source, target, message: 3 in (source, target)
     stage.tell([1, 2], changes[0])
     for _ in range(100):
         if stage.replicas[2].status().view == 2 and stage.replicas[2].status().active:

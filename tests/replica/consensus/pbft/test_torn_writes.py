@@ -23,11 +23,19 @@ def torn_catch_up(stage: ScriptedLiar) -> None:
         stage.feed(0, Tick(stage.now_ms, WALL_MS + stage.now_ms))
         stage.step()
         stage.receive(0, 2, Status(0, 2, active=True, last=2, prepared=2, final=2, stable=0))
-        fetches = [m for s, t, m in stage.step() if (s, t) == (0, 2) and isinstance(m, Fetch)]
+        fetches = [
+            message
+            for source, target, message in stage.step()
+            if (source, target) == (0, 2) and isinstance(message, Fetch)
+        ]
         if fetches:
             break
     stage.receive(2, 0, fetches[0])
-    entries = next(m for s, t, m in stage.step() if (s, t) == (2, 0) and isinstance(m, Entries))
+    entries = next(
+        message
+        for source, target, message in stage.step()
+        if (source, target) == (2, 0) and isinstance(message, Entries)
+    )
     ready = stage.replicas[0].step(FromPeer(2, entries))
     assert isinstance(ready.persist[-1], ViewChangeRecord), "it leaves the view, with good reason"
     stage.records[0] += ready.persist[:-1]
@@ -69,7 +77,10 @@ def test_a_mute_member_catches_up_in_a_view_that_started_twice() -> None:
     stage.feed(0, Tick(stage.now_ms, WALL_MS + stage.now_ms))
     stage.receive(0, 1, long)
     assert stage.replicas[0].status().active
-    stage.lost = lambda s, t, m: 0 in (s, t) and not isinstance(m, Status | Fetch | Entries)
+
+    stage.lost = lambda source, target, message: (
+        0 in (source, target) and not isinstance(message, Status | Fetch | Entries)
+    )
     final_among_2_and_3(stage, short)
     stage.wait(3000)
     assert stage.replicas[0].status().final == 2

@@ -17,8 +17,8 @@ def views(talk: Conversation) -> list[int]:
 
 def tick(talk: Conversation, ms: int) -> None:
     talk.now_ms += ms
-    for i in range(talk.n):
-        talk.feed(i, Tick(talk.now_ms, WALL_MS + talk.now_ms))
+    for member in range(talk.n):
+        talk.feed(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
 
 
 @pytest.mark.thorough
@@ -28,7 +28,9 @@ def test_a_request_after_a_long_idle_time_causes_no_view_change() -> None:
     talk.deliver()
     talk.wait(5000)
     talk.submit(0, "b", "2")
-    proposals = [(t, m) for _, t, m in talk.step() if isinstance(m, PrePrepare)]
+    proposals = [
+        (target, message) for _, target, message in talk.step() if isinstance(message, PrePrepare)
+    ]
     for target, message in proposals:
         talk.receive(target, 0, message)
     tick(talk, 100)
@@ -68,7 +70,7 @@ def test_an_entry_prepared_on_one_member_survives_a_view_change() -> None:
     """Only one replica got enough votes to prepare the entry. Its statement is enough."""
     talk = Conversation(timeout_ms=400)
     talk.submit(0, "a", "1")
-    talk.cut = {(i, j) for i in range(4) for j in (1, 2, 3) if i != j}
+    talk.cut = {(source, target) for source in range(4) for target in (1, 2, 3) if source != target}
     for source, target, message in talk.step():  # the proposal reaches 1 and 2
         if target in (1, 2):
             talk.receive(target, source, message)
@@ -76,6 +78,7 @@ def test_an_entry_prepared_on_one_member_survives_a_view_change() -> None:
         if target == 1:
             talk.receive(target, source, message)
     assert talk.replicas[1].status().prepared == 1
+
     talk.crash(0)
     talk.cut.clear()
     talk.inbox.clear()
@@ -98,8 +101,8 @@ def test_a_restarted_primary_never_leads_that_view_again() -> None:
 
 def test_a_view_change_is_resent_unchanged_after_a_restart() -> None:
     talk = Conversation(timeout_ms=400)
-    for i in (1, 2, 3):
-        talk.isolate(i)
+    for member in (1, 2, 3):
+        talk.isolate(member)
     view_change.start(talk.core(3), 2, ViewChangeReason.TIMEOUT)
     talk.wait(1500)
     talk.inbox.clear()
@@ -116,8 +119,8 @@ def test_a_view_change_is_resent_unchanged_after_a_restart() -> None:
 def changes(talk: Conversation, member: int) -> list[ViewChange]:
     talk.now_ms += 150
     talk.feed(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
-    sent = [m for source, target, m in talk.step() if source == member and target == 0]
-    return [m for m in sent if isinstance(m, ViewChange)]
+    sent = [message for source, target, message in talk.step() if source == member and target == 0]
+    return [message for message in sent if isinstance(message, ViewChange)]
 
 
 def test_a_new_view_that_drops_an_entry_is_refused() -> None:
@@ -131,13 +134,16 @@ def test_a_new_view_that_drops_an_entry_is_refused() -> None:
             break
         tick(talk, 50)
         talk.deliver_once()
-    new_view = next(m for _, _, m in talk.inbox if isinstance(m, NewView))
+    new_view = next(message for _, _, message in talk.inbox if isinstance(message, NewView))
     empty = tuple(
-        msgspec.structs.replace(c, log=(), prepared=None) for c in new_view.election.changes
+        msgspec.structs.replace(change, log=(), prepared=None)
+        for change in new_view.election.changes
     )
     forged = NewView(msgspec.structs.replace(new_view.election, changes=empty), new_view.first)
     ready = talk.replicas[2].step(FromPeer(1, forged))
-    assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["signature"]
+    assert [event.reason for event in ready.events if isinstance(event, MessageRefused)] == [
+        "signature"
+    ]
     assert not talk.replicas[2].status().active
 
 

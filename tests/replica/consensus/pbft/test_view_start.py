@@ -65,13 +65,16 @@ def test_a_first_entry_stamped_in_the_past_does_not_stop_the_cluster() -> None:
     stage.submit(0, "a", "1")
     stage.deliver()
     assert stage.values(2) == [b"1"]
+
     stage.hand_over(0)
     stage.deliver()
     changes = {**stage.changes(2), 1: stage.change(2, stage.log_of(0))}
-    election = ViewCertificate(0, 2, tuple(changes[m] for m in (0, 1, 2)))
+    election = ViewCertificate(0, 2, tuple(changes[member] for member in (0, 1, 2)))
     first = stage.entry(2, 2, stage.log_of(0)[-1].hash(), Batch(1, ()))
     stage.tell([0, 3], NewView(election, first))
-    stage.lost = lambda s, t, m: isinstance(m, NewView) and m.election.view == 2
+    stage.lost = lambda source, target, message: (
+        isinstance(message, NewView) and message.election.view == 2
+    )
     assert stage.makes_progress(60_000)
 
 
@@ -111,9 +114,17 @@ def catch_up(stage: ScriptedLiar) -> None:
     for _ in range(2):
         if stage.replicas[0].status().final < 2:
             stage.receive(0, 2, Status(0, 2, active=True, last=2, prepared=2, final=2, stable=0))
-            fetch = next(m for s, t, m in stage.step() if (s, t) == (0, 2) and isinstance(m, Fetch))
+            fetch = next(
+                message
+                for source, target, message in stage.step()
+                if (source, target) == (0, 2) and isinstance(message, Fetch)
+            )
             stage.receive(2, 0, fetch)
-            answers = [m for s, t, m in stage.step() if (s, t) == (2, 0) and isinstance(m, Entries)]
+            answers = [
+                message
+                for source, target, message in stage.step()
+                if (source, target) == (2, 0) and isinstance(message, Entries)
+            ]
             stage.receive(0, 2, answers[0])
     assert stage.replicas[0].status().final == 2
 
@@ -125,7 +136,7 @@ def test_a_second_new_view_halts_nobody() -> None:
     index misses this liar.)"""
     stage = ScriptedLiar(liar=1, timeout_ms=4000)
     short, long = two_starts(stage)
-    stage.lost = lambda s, t, m: 0 in (s, t)
+    stage.lost = lambda source, target, message: 0 in (source, target)
     final_among_2_and_3(stage, short)
     catch_up(stage)
     stage.receive(0, 1, long)
@@ -146,8 +157,9 @@ def test_an_honest_member_is_not_made_to_vote_twice() -> None:
     catch_up(stage)
     propose_three_more(stage, short)
     assert all(len(hashes) == 1 for hashes in prepares.values()), "two prepares for one place"
+
     for member in (0, 2, 3):
-        convicted = [e.member for e in stage.replicas[member].status().evidence]
+        convicted = [proof.member for proof in stage.replicas[member].status().evidence]
         assert convicted in ([], [1]), f"member {member} convicted {convicted}"
 
 
@@ -161,11 +173,11 @@ def test_empty_bodies_answers_cause_no_storm_of_requests() -> None:
     stage.tell(stage.honest, stage.change(2, (entry.header,)))
     stage.hand_over(0)
     for _ in range(100):
-        if any(isinstance(m, FetchBodies) for _, m in stage.heard):
+        if any(isinstance(message, FetchBodies) for _, message in stage.heard):
             break
         stage.wait(100)
-    asked = 0
+    requests = 0
     for _ in range(50):
         stage.receive(1, 0, Bodies(()))
-        asked += sum(isinstance(m, FetchBodies) for _, _, m in stage.step())
-    assert asked <= stage.n - 1, f"{asked} requests because of 50 empty answers"
+        requests += sum(isinstance(message, FetchBodies) for _, _, message in stage.step())
+    assert requests <= stage.n - 1, f"{requests} requests because of 50 empty answers"

@@ -33,7 +33,11 @@ def test_a_copy_with_another_body_does_not_displace_a_proposal_that_came_early()
     talk = Conversation()
     for key in "ab":
         talk.submit(0, key, "A")
-    first, second = (m for _, to, m in talk.step() if to == VICTIM and isinstance(m, PrePrepare))
+    first, second = (
+        message
+        for _, target, message in talk.step()
+        if target == VICTIM and isinstance(message, PrePrepare)
+    )
     talk.receive(VICTIM, LIAR, PrePrepare(Entry(second.entry.header, b"junk")))
     assert talk.replicas[VICTIM].status().unchecked_bytes == 0, "the primary pays for nothing"
     talk.receive(VICTIM, 0, second)

@@ -42,7 +42,7 @@ from dwcp_runtime.wire.peer import (
 from support.consensus.conversation import WALL_MS, Conversation, core_of
 
 Case = dict[str, Any]
-Places = list[list[int]]
+Positions = list[list[int]]
 """A log in the format of the test cases: [index, term], ascending."""
 
 DIFFERENT = {
@@ -62,10 +62,10 @@ class LogBuilder:
         self.genesis = self.talk.genesis
         self.scope = scope_of(self.genesis, self.genesis)
 
-    def entries(self, places: Places, below: list[Entry] | None = None) -> list[Entry]:
+    def entries(self, positions: Positions, below: list[Entry] | None = None) -> list[Entry]:
         """A chain above `below`. The same position always yields the same entry."""
         chain = list(below or [])
-        for index, term in places:
+        for index, term in positions:
             assert index == len(chain) + 1, "a log has no gaps"
             prev = chain[-1].header.hash() if chain else self.genesis.start_hash
             body = msgspec.msgpack.encode(Batch(index, ()))
@@ -81,7 +81,7 @@ class LogBuilder:
         bound = (last.term, last.index, last.hash)
         message = elect_signing_bytes(self.scope, 0, term, bound)
         voters = range(self.talk.n // 2 + 1)
-        votes = tuple(VoteSig(m, self.talk.signers[m].sign(message)) for m in voters)
+        votes = tuple(VoteSig(member, self.talk.signers[member].sign(message)) for member in voters)
         return VoteCertificate(0, term, *bound, votes)
 
     def start(self, chain: list[Entry], index: int) -> Point:
@@ -93,16 +93,18 @@ class LogBuilder:
     def elections(self, chain: list[Entry]) -> list[tuple[VoteCertificate, Point]]:
         certificates = []
         for entry in chain:
-            at = self.start(chain, entry.header.index - 1)
-            if entry.header.term not in (at.term, 1):
-                certificates.append((self.elected(entry.header.term, at), at))
+            previous = self.start(chain, entry.header.index - 1)
+            if entry.header.term not in (previous.term, 1):
+                certificates.append((self.elected(entry.header.term, previous), previous))
         return certificates
 
     def records(self, chain: list[Entry]) -> list[Record]:
         """The disk contents of a member that has followed every leader of this chain."""
         records: list[Record] = []
-        for certificate, at in self.elections(chain):
-            records.append(ElectionRecord(certificate, at.index, at.hash, at.term))
+        for certificate, previous in self.elections(chain):
+            records.append(
+                ElectionRecord(certificate, previous.index, previous.hash, previous.term)
+            )
             records.append(EnteredRecord(certificate.view, certificate.digest()))
         return records + [EntryRecord(entry) for entry in chain]
 
@@ -119,8 +121,8 @@ class LogBuilder:
         return replica
 
 
-def places(replica: Replica) -> Places:
-    return [[s.header.index, s.header.term] for s in core_of(replica).log.after(0)]
+def positions(replica: Replica) -> Positions:
+    return [[logged.header.index, logged.header.term] for logged in core_of(replica).log.after(0)]
 
 
 # --- votes -----------------------------------------------------------------------------------
@@ -133,17 +135,17 @@ def votes(case: Case, monkeypatch: pytest.MonkeyPatch) -> Case:
     builder = LogBuilder()
     chain = builder.entries(given["log"])
     candidate = builder.genesis.primary(term)
-    me = next(m for m in (1, 2) if m != candidate)  # member 0 leads the first term
+    me = next(member for member in (1, 2) if member != candidate)  # member 0 leads the first term
     records = builder.records(chain)
-    shown = Point(given["candidate_last_index"], b"\1" * 32, given["candidate_last_term"])
+    candidate_tip = Point(given["candidate_last_index"], b"\1" * 32, given["candidate_last_term"])
     if given.get("voted_for") is not None:
         same = given["voted_for"] == given.get("candidate", 2)
-        bound = (shown.term, shown.index, shown.hash if same else bytes(32))
+        bound = (candidate_tip.term, candidate_tip.index, candidate_tip.hash if same else bytes(32))
         sig = builder.talk.signers[me].sign(elect_signing_bytes(builder.scope, 0, term, bound))
         records.append(TermRecord(term, Vote(0, term, *bound, me, sig)))
     replica = builder.engine(records, me)
-    monkeypatch.setattr(election, "candidate_log", lambda *_: LogBranch(shown, (), ()))
-    monkeypatch.setattr(election, "shown_tip", lambda *_: shown)
+    monkeypatch.setattr(election, "candidate_log", lambda *_: LogBranch(candidate_tip, (), ()))
+    monkeypatch.setattr(election, "shown_tip", lambda *_: candidate_tip)
     request = VoteRequest(0, term, False, None, (), ())  # noqa: FBT003 - a field
     ready = replica.step(FromPeer(candidate, request))
     granted = any(isinstance(out.message, Vote) for out in ready.send)
@@ -159,8 +161,8 @@ def up_to_date(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     given = case["input"]
     builder = LogBuilder()
     replica = builder.engine(builder.records(builder.entries(given["log"])), 0)
-    shown = Point(given["candidate_last_index"], bytes(32), given["candidate_last_term"])
-    objection = election.log_objection(core_of(replica), LogBranch(shown, (), ()))
+    candidate_tip = Point(given["candidate_last_index"], bytes(32), given["candidate_last_term"])
+    objection = election.log_objection(core_of(replica), LogBranch(candidate_tip, (), ()))
     return {"up_to_date": objection is None}
 
 
@@ -191,28 +193,36 @@ def appended(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     given = case["input"]
     builder = LogBuilder()
     chain = builder.entries(given["log"])
-    at = given["prev_index"]
-    at_term = given["prev_term"]
-    held = at <= len(chain) and (at == 0 or chain[at - 1].header.term == at_term)
-    below = chain[:at] if held else []
-    prev = builder.start(below, at) if held else Point(at, b"\2" * 32, at_term)
-    above = builder.entries(given["entries"], below) if held else []
-    term = max([t for _, t in given["entries"]] + [given["log"][-1][1]])
+    prev_index = given["prev_index"]
+    prev_term = given["prev_term"]
+    has_prev = prev_index <= len(chain) and (
+        prev_index == 0 or chain[prev_index - 1].header.term == prev_term
+    )
+    if has_prev:
+        below = chain[:prev_index]
+        prev = builder.start(below, prev_index)
+        above = builder.entries(given["entries"], below)
+    else:
+        prev = Point(prev_index, b"\2" * 32, prev_term)
+        above = []
+    term = max(entry_term for _, entry_term in [*given["entries"], given["log"][-1]])
+
     records = builder.records(chain)
     if given.get("commit"):
         records.append(committed(builder, chain[given["commit"] - 1].header))
     leader = builder.genesis.primary(term)
-    replica = builder.engine(records, next(m for m in range(3) if m != leader))
+    replica = builder.engine(records, next(member for member in range(3) if member != leader))
     message = Append(
         0,
         term,
         prev.index,
         prev.term,
         prev.hash,
-        tuple(above[at:]),
+        tuple(above[prev_index:]),
         (),
         tuple(certificate for certificate, _ in builder.elections(above)),
     )
+
     ready = replica.step(FromPeer(leader, message))
     if any(isinstance(event, Halted) for event in ready.events):
         return {"fatal": "would overwrite a committed entry"}
@@ -225,16 +235,16 @@ def appended(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
             "last_new_index": None,
             "etcd_reject_hint_index": hint.index,
             "etcd_reject_hint_term": hint.hint_term,
-            "log": places(replica),
+            "log": positions(replica),
         }
-    last = at + len(given["entries"])
-    return {"accepted": True, "last_new_index": last, "log": places(replica)}
+    last = prev_index + len(given["entries"])
+    return {"accepted": True, "last_new_index": last, "log": positions(replica)}
 
 
 def committed(builder: LogBuilder, header: EntryHeader) -> CertificateRecord:
     message = vote_signing_bytes(builder.scope, "prepare", header)
-    voters = [m for m in range(3) if m != builder.genesis.primary(header.term)]
-    sigs = tuple(VoteSig(m, builder.talk.signers[m].sign(message)) for m in voters)
+    voters = [member for member in range(3) if member != builder.genesis.primary(header.term)]
+    sigs = tuple(VoteSig(member, builder.talk.signers[member].sign(message)) for member in voters)
     return CertificateRecord(Certificate("prepare", header, b"", sigs))
 
 
@@ -245,7 +255,11 @@ def first_new(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     log = core_of(builder.engine(builder.records(chain), 0)).log
     lowest = given["entries"][0][0] if given["entries"] else 1
     above = builder.entries(given["entries"], chain[: lowest - 1])[lowest - 1 :]
-    new = [e.header.index for e in above if log.hash_at(e.header.index) != e.header.hash()]
+    new = [
+        entry.header.index
+        for entry in above
+        if log.hash_at(entry.header.index) != entry.header.hash()
+    ]
     return {"index": new[0] if new else 0}
 
 
@@ -272,7 +286,7 @@ def commits(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     core = core_of(builder.engine(builder.records(chain), 0))
     core.view.restore(term)
     core.phase = Phase(EpochPhase.ACTIVE)
-    others = [m for m in range(core.n) if m != core.view.primary]
+    others = [member for member in range(core.n) if member != core.view.primary]
     for member, match in zip(others, matches[1:], strict=True):
         for logged in core.log.after(0, match):
             if logged.header.term == term:
@@ -290,11 +304,11 @@ def repaired(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     talk = builder.talk
     term = given["election_term"]
     leader = builder.genesis.primary(term)
-    follower = next(m for m in range(3) if m != leader)
-    mine = builder.records(builder.entries(given["leader_log"]))
-    theirs = builder.records(builder.entries(given["follower_log"]))
+    follower = next(member for member in range(3) if member != leader)
+    leader_records = builder.records(builder.entries(given["leader_log"]))
+    follower_records = builder.records(builder.entries(given["follower_log"]))
     for member in range(3):
-        talk.records[member][:] = theirs if member == follower else mine
+        talk.records[member][:] = follower_records if member == follower else leader_records
         talk.restart(member)
     for member in range(3):  # only the intended leader times out
         talk.core(member).raft.timer.patience_ms = -1 if member == leader else 10**9
@@ -305,7 +319,7 @@ def repaired(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
         talk.submit(leader, "a", "1")
     talk.wait(1000)
     assert role.leads(core), [replica.status() for replica in talk.replicas]
-    return {"follower_log": places(talk.replicas[follower])}
+    return {"follower_log": positions(talk.replicas[follower])}
 
 
 KINDS: dict[str, Callable[[Case, pytest.MonkeyPatch], Case]] = {
@@ -336,7 +350,7 @@ def test_the_driver_passes_the_independent_raft_cases(
         case = json.loads(line)
         with monkeypatch.context() as patched:
             actual = KINDS[case["kind"]](case, patched)
-        expected = {k: v for k, v in case["expected"].items() if k not in NOT_OURS}
+        expected = {key: value for key, value in case["expected"].items() if key not in NOT_OURS}
         same = all(actual.get(key) == value for key, value in expected.items())
         if same == (case["id"] in DIFFERENT):
             wrong.append((case, actual))

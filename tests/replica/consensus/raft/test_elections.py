@@ -26,18 +26,20 @@ def cluster(n: int = 4, trust: str = "Byzantine") -> Conversation:
     return Conversation(n=n, protocol="raft", trust=trust)  # type: ignore[arg-type]
 
 
-def asked(talk: Conversation, candidate: int, term: int, *, pre: bool = False) -> VoteRequest:
+def vote_request(
+    talk: Conversation, candidate: int, term: int, *, pre: bool = False
+) -> VoteRequest:
     """The vote request that an honest candidate would send now."""
     core = talk.core(candidate)
     campaign = election.Campaign(term, core.log.tip, election.ViewChangeReason.SILENT, None, pre)
     return election.request(core, campaign)
 
 
-def heard(talk: Conversation, member: int, sender: int, message: object) -> tuple[list, list]:  # type: ignore[type-arg]
+def reaction(talk: Conversation, member: int, sender: int, message: object) -> tuple[list, list]:  # type: ignore[type-arg]
     """Deliver a message. Return what the member sends, and its refusal reasons."""
     ready = talk.replicas[member].step(FromPeer(sender, message))  # type: ignore[arg-type]
     talk.records[member] += ready.persist
-    reasons = [e.reason for e in ready.events if isinstance(e, MessageRefused)]
+    reasons = [event.reason for event in ready.events if isinstance(event, MessageRefused)]
     return [out.message for out in ready.send], reasons
 
 
@@ -55,7 +57,7 @@ def test_a_vote_is_durable_and_binds_the_candidates_log() -> None:
     talk.submit(0, "a", "1")
     talk.deliver()
     silence(talk)
-    sent, _ = heard(talk, 1, 2, asked(talk, 2, 3))
+    sent, _ = reaction(talk, 1, 2, vote_request(talk, 2, 3))
     (vote,) = sent
     tip = talk.core(2).log.tip
     assert (vote.term, vote.last_index, vote.last_hash) == (3, tip.index, tip.hash)
@@ -67,12 +69,12 @@ def test_a_member_votes_once_in_a_term_and_repeats_that_vote() -> None:
     talk.submit(0, "a", "1")
     talk.deliver()
     silence(talk)
-    request = asked(talk, 2, 3)
-    first, _ = heard(talk, 1, 2, request)
-    again, _ = heard(talk, 1, 2, request)
+    request = vote_request(talk, 2, 3)
+    first, _ = reaction(talk, 1, 2, request)
+    again, _ = reaction(talk, 1, 2, request)
     assert first == again
     shorter = msgspec.structs.replace(request, log=())
-    assert heard(talk, 1, 2, shorter) == ([], ["term"])
+    assert reaction(talk, 1, 2, shorter) == ([], ["term"])
 
 
 def test_nobody_votes_while_the_leader_is_alive() -> None:
@@ -80,8 +82,8 @@ def test_nobody_votes_while_the_leader_is_alive() -> None:
     talk.submit(0, "a", "1")
     talk.deliver()
     talk.wait(100)
-    assert heard(talk, 1, 2, asked(talk, 2, 3)) == ([], ["leader-lives"])
-    answers, reasons = heard(talk, 1, 2, asked(talk, 2, 3, pre=True))
+    assert reaction(talk, 1, 2, vote_request(talk, 2, 3)) == ([], ["leader-lives"])
+    answers, reasons = reaction(talk, 1, 2, vote_request(talk, 2, 3, pre=True))
     assert [answer.granted for answer in answers] == [False]
     assert reasons == ["leader-lives"]
 
@@ -91,8 +93,8 @@ def test_a_log_that_lacks_an_entry_gets_no_vote() -> None:
     talk.submit(0, "a", "1")
     talk.deliver()
     silence(talk)
-    request = msgspec.structs.replace(asked(talk, 2, 3), log=())
-    assert heard(talk, 1, 2, request) == ([], ["log-behind"])
+    request = msgspec.structs.replace(vote_request(talk, 2, 3), log=())
+    assert reaction(talk, 1, 2, request) == ([], ["log-behind"])
 
 
 def test_a_log_without_the_voters_prepared_entry_gets_no_vote() -> None:
@@ -101,12 +103,12 @@ def test_a_log_without_the_voters_prepared_entry_gets_no_vote() -> None:
     talk.submit(0, "a", "1")
     talk.deliver()
     silence(talk)
-    honest = asked(talk, 2, 3)
+    honest = vote_request(talk, 2, 3)
     (header,) = honest.log
-    other = msgspec.structs.replace(header, batch=bytes(32))
-    sig = talk.signers[0].sign(other.signing_bytes(scope_of(talk.genesis, talk.genesis)))
-    forked = msgspec.structs.replace(honest, log=(msgspec.structs.replace(other, sig=sig),))
-    assert heard(talk, 1, 2, forked) == ([], ["certificate-missing"])
+    rival = msgspec.structs.replace(header, batch=bytes(32))
+    sig = talk.signers[0].sign(rival.signing_bytes(scope_of(talk.genesis, talk.genesis)))
+    forked = msgspec.structs.replace(honest, log=(msgspec.structs.replace(rival, sig=sig),))
+    assert reaction(talk, 1, 2, forked) == ([], ["certificate-missing"])
 
 
 @pytest.mark.parametrize(
@@ -122,8 +124,8 @@ def test_a_vote_request_for_a_wrong_term_or_epoch_is_refused(
 ) -> None:
     talk = cluster()
     silence(talk)
-    request = msgspec.structs.replace(asked(talk, 2, 3), **change)
-    assert heard(talk, 1, 2, request) == ([], [reason])
+    request = msgspec.structs.replace(vote_request(talk, 2, 3), **change)
+    assert reaction(talk, 1, 2, request) == ([], [reason])
 
 
 def test_headers_of_a_candidates_log_are_verified() -> None:
@@ -131,11 +133,11 @@ def test_headers_of_a_candidates_log_are_verified() -> None:
     talk.submit(0, "a", "1")
     talk.deliver()
     silence(talk)
-    request = asked(talk, 2, 3)
+    request = vote_request(talk, 2, 3)
     (header,) = request.log
     forged = msgspec.structs.replace(header, sig=bytes(64))
     lie = msgspec.structs.replace(request, log=(forged,))
-    assert heard(talk, 1, 2, lie) == ([], ["header-signature"])
+    assert reaction(talk, 1, 2, lie) == ([], ["header-signature"])
 
 
 def test_a_log_with_a_term_without_an_election_gets_no_vote() -> None:
@@ -146,12 +148,12 @@ def test_a_log_with_a_term_without_an_election_gets_no_vote() -> None:
     donor = cluster()
     donor.submit(0, "a", "1")
     donor.deliver()
-    (header,) = asked(donor, 2, 3).log
+    (header,) = vote_request(donor, 2, 3).log
     invented = msgspec.structs.replace(header, term=3)
     sig = talk.signers[2].sign(invented.signing_bytes(scope))
     log = (msgspec.structs.replace(invented, sig=sig),)
-    request = msgspec.structs.replace(asked(talk, 2, 7), log=log)
-    sent, reasons = heard(talk, 1, 2, request)
+    request = msgspec.structs.replace(vote_request(talk, 2, 7), log=log)
+    sent, reasons = reaction(talk, 1, 2, request)
     assert reasons == ["elections-missing"]
     assert not any(isinstance(message, Vote) for message in sent)
 
@@ -164,6 +166,7 @@ def test_forged_votes_elect_nobody() -> None:
     talk.wait(700)
     campaign = talk.core(2).raft.campaign
     assert campaign is not None
+
     for member in (1, 3):
         talk.receive(2, member, PreVote(0, campaign.term, granted=True, view=1))
     assert not campaign.pre, "a pre-vote is a hint, and binds nobody"
@@ -172,7 +175,7 @@ def test_forged_votes_elect_nobody() -> None:
     for member in (1, 3):
         sig = talk.signers[2].sign(b"another message")
         vote = Vote(0, campaign.term, *bound, member, sig)
-        _, reasons = heard(talk, 2, member, vote)
+        _, reasons = reaction(talk, 2, member, vote)
         assert reasons == ["signature"]
     assert not talk.replicas[2].status().active
 
@@ -183,17 +186,17 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
     talk.submit(0, "a", "1")
     talk.deliver()
     talk.isolate(0)
-    seen = []
+    events = []
     step = talk.replicas[0].step
 
     def noting(event: object) -> object:
         ready = step(event)  # type: ignore[arg-type]
-        seen.extend(ready.events)
+        events.extend(ready.events)
         return ready
 
     talk.replicas[0].step = noting  # type: ignore[assignment, method-assign]
     talk.wait(6000)
-    assert SteppedDown(1, ViewChangeReason.QUORUM_LOST) in seen
+    assert SteppedDown(1, ViewChangeReason.QUORUM_LOST) in events
     assert not talk.replicas[0].status().active
 
 
@@ -216,13 +219,14 @@ def test_a_vote_survives_a_restart() -> None:
     talk.submit(0, "a", "1")
     talk.deliver()
     silence(talk)
-    request = asked(talk, 2, 3)
-    (vote,), _ = heard(talk, 1, 2, request)
+    request = vote_request(talk, 2, 3)
+    (vote,), _ = reaction(talk, 1, 2, request)
     talk.restart(1)
-    again, _ = heard(talk, 1, 2, request)
+    again, _ = reaction(talk, 1, 2, request)
     assert again == [vote]
-    other = msgspec.structs.replace(request, log=())
-    assert heard(talk, 1, 2, other)[0] == []
+    shorter = msgspec.structs.replace(request, log=())
+    sent, _ = reaction(talk, 1, 2, shorter)
+    assert sent == []
 
 
 def test_a_member_alone_in_a_higher_term_rejoins() -> None:
@@ -250,9 +254,9 @@ def test_a_forged_leadership_transfer_is_refused() -> None:
     forged = Transfer(0, 1, 2, bytes(64))
     sig = talk.signers[2].sign(forged.signing_bytes(scope))
     forged = msgspec.structs.replace(forged, sig=sig)
-    request = msgspec.structs.replace(asked(talk, 2, 3), transfer=forged)
-    assert heard(talk, 1, 2, request) == ([], ["leader-lives"])
-    assert heard(talk, 2, 1, forged) == ([], ["signature"])
+    request = msgspec.structs.replace(vote_request(talk, 2, 3), transfer=forged)
+    assert reaction(talk, 1, 2, request) == ([], ["leader-lives"])
+    assert reaction(talk, 2, 1, forged) == ([], ["signature"])
 
 
 def test_a_leader_hands_over_only_to_a_reachable_member() -> None:
@@ -267,7 +271,7 @@ def test_a_leader_hands_over_only_to_a_reachable_member() -> None:
     assert talk.values(1) == [b"1", b"2"], "nobody waits for the disconnected member"
     talk.hand_over(0, to=3)
     talk.wait(300)
-    assert {talk.replicas[m].status().primary for m in (0, 1, 3)} == {3}
+    assert {talk.replicas[member].status().primary for member in (0, 1, 3)} == {3}
 
 
 def test_a_hand_over_is_quick_and_loses_nothing() -> None:
@@ -326,7 +330,7 @@ def test_a_hand_over_works_after_the_successor_has_asked_for_pre_votes() -> None
     talk.wait(50)  # the others refuse, because the leader works
     talk.hand_over(0, 1)
     talk.deliver()
-    assert {(r.view, r.takes_part) for r in talk.replicas} == {(2, True)}
+    assert {(replica.view, replica.takes_part) for replica in talk.replicas} == {(2, True)}
 
 
 @pytest.mark.parametrize("liar", ["barred", "convicted"])

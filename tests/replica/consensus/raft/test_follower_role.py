@@ -66,23 +66,25 @@ def refusals(talk: Conversation, member: int, sender: int, message: PeerMessage)
 
 
 LIES: dict[str, tuple[Callable[[Conversation], Append], str]] = {
-    "another member's signature": (lambda t: append(t, entry(t, 2)), "signature"),
+    "another member's signature": (lambda talk: append(talk, entry(talk, 2)), "signature"),
     "another body": (
-        lambda t: append(t, Entry(entry(t, 0).header, msgspec.msgpack.encode(Batch(1, ())))),
+        lambda talk: append(
+            talk, Entry(entry(talk, 0).header, msgspec.msgpack.encode(Batch(1, ())))
+        ),
         "digest",
     ),
-    "a gap": (lambda t: append(t, entry(t, 0, index=3)), "link"),
-    "another chain": (lambda t: append(t, entry(t, 0, prev=bytes(32))), "link"),
-    "another term": (lambda t: append(t, entry(t, 0, term=5)), "not-an-extension"),
-    "another epoch": (lambda t: append(t, epoch=2), "epoch"),
-    "an entry of another epoch": (lambda t: append(t, entry(t, 0, epoch=1)), "signature"),
+    "a gap": (lambda talk: append(talk, entry(talk, 0, index=3)), "link"),
+    "another chain": (lambda talk: append(talk, entry(talk, 0, prev=bytes(32))), "link"),
+    "another term": (lambda talk: append(talk, entry(talk, 0, term=5)), "not-an-extension"),
+    "another epoch": (lambda talk: append(talk, epoch=2), "epoch"),
+    "an entry of another epoch": (lambda talk: append(talk, entry(talk, 0, epoch=1)), "signature"),
 }
 
 
-@pytest.mark.parametrize("what", LIES)
-def test_an_invalid_append_is_refused_and_changes_nothing(what: str) -> None:
+@pytest.mark.parametrize("lie", LIES)
+def test_an_invalid_append_is_refused_and_changes_nothing(lie: str) -> None:
     talk = cluster()
-    make, reason = LIES[what]
+    make, reason = LIES[lie]
     assert refusals(talk, 1, 0, make(talk)) == [reason]
 
 
@@ -98,8 +100,10 @@ def certificate(talk: Conversation, voters: int, forged: int = 0) -> VoteCertifi
     scope = scope_of(talk.genesis, talk.genesis)
     unsigned = VoteCertificate(0, 3, tip.term, tip.index, tip.hash, ())
     message = unsigned.signing_bytes(scope)
-    votes = [VoteSig(m, talk.signers[m].sign(message)) for m in range(voters - forged)]
-    votes += [VoteSig(voters - 1 - k, bytes(64)) for k in reversed(range(forged))]
+    votes = [
+        VoteSig(member, talk.signers[member].sign(message)) for member in range(voters - forged)
+    ]
+    votes += [VoteSig(member, bytes(64)) for member in range(voters - forged, voters)]
     return msgspec.structs.replace(unsigned, votes=tuple(votes))
 
 
@@ -110,8 +114,8 @@ def test_a_certificate_of_too_few_votes_elects_nobody(
     voters: int, forged: int, reason: str
 ) -> None:
     talk = cluster()
-    shown = (certificate(talk, voters, forged),)
-    lie = append(talk, entry(talk, 2, term=3), term=3, elections=shown)
+    elections = (certificate(talk, voters, forged),)
+    lie = append(talk, entry(talk, 2, term=3), term=3, elections=elections)
     assert refusals(talk, 1, 2, lie) == [reason, "no-election"]
 
 
@@ -120,14 +124,18 @@ def test_a_term_must_start_with_an_empty_entry_after_the_elected_log() -> None:
     elected = (certificate(talk, 3),)
     full = append(talk, entry(talk, 2, term=3), term=3, elections=elected)
     ready = talk.replicas[1].step(FromPeer(2, full))
-    assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["not-empty"]
+    assert [event.reason for event in ready.events if isinstance(event, MessageRefused)] == [
+        "not-empty"
+    ]
     lower = talk.genesis.start_hash
     first = entry(talk, 2, term=3, index=1, prev=lower)
     unbound = append(
         talk, first, term=3, elections=elected, prev_index=0, prev_term=0, prev_hash=lower
     )
     ready = talk.replicas[1].step(FromPeer(2, unbound))
-    assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["start"]
+    assert [event.reason for event in ready.events if isinstance(event, MessageRefused)] == [
+        "start"
+    ]
     assert not ready.persist
 
 
@@ -140,7 +148,7 @@ def test_two_entries_for_one_index_convict_the_leader() -> None:
     ready = talk.replicas[1].step(FromPeer(0, append(talk, second)))
     broadcast = [type(out.message) for out in ready.send if out.to < 0]
     assert broadcast == [Equivocation, Equivocation, Seal], "the proof, and with it the end"
-    assert [e.member for e in ready.events if isinstance(e, EvidenceFound)] == [0]
+    assert [event.member for event in ready.events if isinstance(event, EvidenceFound)] == [0]
     assert any(isinstance(event, EpochSealed) for event in ready.events)
     assert not any(isinstance(out.message, Prepare) for out in ready.send)
     third = append(talk, entry(talk, 0), prev_index=2, prev_hash=first.header.hash())
@@ -152,12 +160,12 @@ def test_a_certificate_without_a_quorum_is_not_cert_acked() -> None:
     talk = Conversation(protocol="raft")
     talk.submit(0, "a", "1")
     talk.deliver_once()
-    acks = [m for _, _, m in talk.step() if isinstance(m, Prepare)]
+    acks = [message for _, _, message in talk.step() if isinstance(message, Prepare)]
     header = acks[0].header
     genuine = tuple(VoteSig(ack.member, ack.sig) for ack in acks[:2])
     for votes in (genuine[:1], (genuine[0], genuine[0]), (genuine[0], VoteSig(3, bytes(64)))):
-        shown = (Certificate("prepare", header, b"", votes),)
-        lie = Append(0, 1, 1, 1, header.hash(), (), shown)
+        certificates = (Certificate("prepare", header, b"", votes),)
+        lie = Append(0, 1, 1, 1, header.hash(), (), certificates)
         assert refusals(talk, 1, 0, lie) == ["certificate"]
         final = (Certificate("commit", header, b"", votes),)
         assert refusals(talk, 1, 0, msgspec.structs.replace(lie, certificates=final)) == [
@@ -166,7 +174,7 @@ def test_a_certificate_without_a_quorum_is_not_cert_acked() -> None:
     talk.receive(
         1, 0, Append(0, 1, 1, 1, header.hash(), (), (Certificate("prepare", header, b"", genuine),))
     )
-    assert [type(m) for _, to, m in talk.inbox if to == 0] == [Commit]
+    assert [type(message) for _, to, message in talk.inbox if to == 0] == [Commit]
 
 
 def test_a_certificate_for_missing_entries_is_not_cert_acked() -> None:

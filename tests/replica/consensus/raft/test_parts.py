@@ -25,7 +25,8 @@ class Overtaken(Conversation):
         if member != LATE or self.parts < 0 or not isinstance(message, Append | Entries):
             super().receive(member, sender, message)
         elif self.parts and isinstance(message, Append):
-            self.parts -= bool(message.entries)
+            if message.entries:
+                self.parts -= 1
             super().receive(member, sender, message)
         else:
             self.waiting.append((sender, message))
@@ -60,6 +61,7 @@ def test_a_log_that_arrives_in_parts_and_by_catch_up_is_installed_once(
     late = talk.core(LATE)
     assert late.raft.staged is not None
     assert len(late.raft.staged.entries) == 2 * parts
+
     talk.let(Entries)
     assert late.certificates.final == fetched
     talk.parts = -1

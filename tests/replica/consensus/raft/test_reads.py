@@ -81,9 +81,10 @@ def held_back(talk: Conversation, kind: type[PeerMessage]) -> list[Message]:
         for member in range(talk.n):
             talk.feed(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
         while sent := talk.step():
-            late += [one for one in sent if isinstance(one[2], kind)]
             for source, target, message in sent:
-                if not isinstance(message, kind):
+                if isinstance(message, kind):
+                    late.append((source, target, message))
+                else:
                     talk.receive(target, source, message)
     return late
 
@@ -106,7 +107,8 @@ def read_when_others_have_written(talk: Conversation, late: Sequence[Message]) -
 def test_answers_from_before_a_restart_prove_no_leadership() -> None:
     """In a term without writes, the leader restarts while responses are in flight."""
     talk = Conversation(n=3, protocol="raft", trust="Crash")
-    late = [one for one in held_back(talk, Appended) if one[1] == 0]
+    answers = held_back(talk, Appended)
+    late = [(source, target, message) for source, target, message in answers if target == 0]
     talk.restart(0)
     read_when_others_have_written(talk, late)
 
@@ -115,7 +117,8 @@ def test_answers_to_an_earlier_term_prove_no_leadership() -> None:
     """Heartbeats of term 1 arrive after their sender has restarted and leads a later term."""
     talk = Conversation(n=3, protocol="raft", trust="Crash")
     talk.wait(1000)
-    beats = [one for one in held_back(talk, Append) if one[0] == 0]
+    appends = held_back(talk, Append)
+    beats = [(source, target, message) for source, target, message in appends if source == 0]
     talk.crash(0)
     talk.wait(1000)
     talk.restart(0)

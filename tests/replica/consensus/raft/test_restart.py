@@ -35,7 +35,7 @@ def busy_cluster(n: int, trust: str) -> Conversation:
 @pytest.mark.parametrize(("n", "trust"), [(4, "Byzantine"), (3, "Crash")])
 def test_a_member_restarts_from_every_prefix_of_its_log(n: int, trust: str) -> None:
     talk = busy_cluster(n, trust)
-    assert len({tuple(talk.values(m)) for m in range(n)}) == 1
+    assert len({tuple(talk.values(member)) for member in range(n)}) == 1
     assert set(talk.values(0)) == {b"1", b"2", b"3", b"4", b"lost"}
     for member in range(n):
         final = view = 0

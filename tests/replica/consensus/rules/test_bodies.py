@@ -15,7 +15,7 @@ def test_requested_bodies_are_accepted_after_a_later_request() -> None:
     for value in "ab":
         talk.submit(0, "k", value)
         talk.deliver()
-    written = [r.entry for r in talk.records[0] if isinstance(r, EntryRecord)]
+    written = [record.entry for record in talk.records[0] if isinstance(record, EntryRecord)]
     first, second = written[:2]
     core = talk.core(1)
     adoption.ask_bodies(core, 2, (first.header,))

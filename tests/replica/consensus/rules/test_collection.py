@@ -38,8 +38,8 @@ def busy_cluster() -> Stateful:
 
 
 def started(talk: Stateful, member: int, records: list[Record]) -> PbftCore:
-    held = talk.stores[member].storage
-    own = OwnState(talk.checkpoints[member].saved, held.digest())
+    storage = talk.stores[member].storage
+    own = OwnState(talk.checkpoints[member].saved, storage.digest())
     engine = Replica(
         genesis=talk.genesis,
         me=member,
@@ -55,15 +55,14 @@ def started(talk: Stateful, member: int, records: list[Record]) -> PbftCore:
 def promises(core: PbftCore) -> tuple[object, ...]:
     """The state that must survive a restart, except for the index at which the log starts."""
     low = core.checkpoints.low
+    prepared = core.certificates.highest_prepared
+    is_above_checkpoint = prepared and prepared.header.index > low
     return (
         core.view.number,
         core.phase.active,
         core.pbft.changes.mine,
-        core.certificates.highest_prepared,
-        core.certificates.branch
-        if core.certificates.highest_prepared
-        and core.certificates.highest_prepared.header.index > low
-        else (),
+        prepared,
+        core.certificates.branch if is_above_checkpoint else (),
         core.checkpoints.stable,
         core.certificates.final,
         core.view.start,
@@ -80,13 +79,13 @@ def test_a_crash_during_log_compaction_keeps_all_promises(member: int) -> None:
     talk = busy_cluster()
     assert len(set(talk.digests())) == 1
     old = talk.records[member]
-    anew = talk.replicas[member].durable()
+    compacted = talk.replicas[member].durable()
     expected = promises(started(talk, member, old))
-    for kept in range(len(anew) + 1):
-        assert promises(started(talk, member, old + anew[:kept])) == expected, kept
-    alone = started(talk, member, anew)
+    for length in range(len(compacted) + 1):
+        assert promises(started(talk, member, old + compacted[:length])) == expected, length
+    alone = started(talk, member, compacted)
     assert promises(alone) == expected
-    assert durable(alone) == anew
+    assert durable(alone) == compacted
     assert not alone.execution.stateless
 
 
@@ -105,11 +104,12 @@ def test_a_crash_during_log_compaction_keeps_all_promises_in_a_later_epoch(membe
     status = talk.replicas[member].status()
     assert status.epoch == 1
     assert status.view > 1
+
     old = talk.records[member]
-    anew = talk.replicas[member].durable()
+    compacted = talk.replicas[member].durable()
     expected = promises(started(talk, member, old))
-    for kept in range(len(anew) + 1):
-        assert promises(started(talk, member, old + anew[:kept])) == expected, kept
+    for length in range(len(compacted) + 1):
+        assert promises(started(talk, member, old + compacted[:length])) == expected, length
 
 
 @pytest.mark.thorough
@@ -134,14 +134,17 @@ def test_the_log_in_memory_stays_short() -> None:
     for number in range(200):
         talk.put(number % 7, number % 7 + 1)
         core = talk.core(1)
-        counts = (
+        tables = (
             core.checkpoints.by_index,
             core.checkpoints.my_states,
             core.elections.verified,
             core.elections.saved,
+            core.checkpoints.headers,
+            core.evidence.headers,
+            core.pbft.backlog,
+            core.bodies,
         )
-        counts += (core.checkpoints.headers, core.evidence.headers, core.pbft.backlog, core.bodies)  # type: ignore[assignment]
-        sizes.append((core.log.last - core.log.base.index, sum(map(len, counts))))
+        sizes.append((core.log.last - core.log.base.index, sum(map(len, tables))))
     assert max(length for length, _ in sizes) <= 2 * 8 + 4
     assert max(count for _, count in sizes) <= 20
 
@@ -166,8 +169,8 @@ def test_entries_above_the_saved_state_are_kept() -> None:
     """The state on disk lags. Entries above it are kept, even if they are stable."""
     talk = Stateful(interval=2)
     talk.open()
-    held = talk.stores[1].storage
-    held.write = lambda upto: None  # type: ignore[method-assign, assignment]
+    storage = talk.stores[1].storage
+    storage.write = lambda upto: None  # type: ignore[method-assign, assignment]
     for number in range(20):
         talk.put(number, number + 1)
     status = talk.replicas[1].status()
@@ -200,4 +203,4 @@ def test_a_restarted_engine_votes_for_its_checkpoint_again() -> None:
         talk.restart(member)
         talk.replicas[member].step(Tick(talk.now_ms, WALL_MS + talk.now_ms))
     talk.wait(500)
-    assert {talk.replicas[m].status().stable for m in range(4)} == {2}
+    assert {talk.replicas[member].status().stable for member in range(4)} == {2}

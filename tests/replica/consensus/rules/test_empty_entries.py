@@ -53,12 +53,14 @@ def test_a_liar_cannot_fill_the_log_with_empty_entries() -> None:
     talk.receive(1, 0, empty_entry(talk, 2, tip.hash, stamp_ms + GAP_MS - 1))
     assert core.log.last == 1
     assert any("empty" in line for line in talk.transcript)
+
     first = empty_entry(talk, 2, tip.hash, stamp_ms + GAP_MS)
     talk.receive(1, 0, first)
     assert core.log.last == 2
     second = empty_entry(talk, 3, first.entry.header.hash(), stamp_ms + 2 * GAP_MS - 1)
     talk.receive(1, 0, second)
     assert core.log.last == 2
+
     core.execution.has_garbage = False
     talk.receive(1, 0, empty_entry(talk, 3, first.entry.header.hash(), stamp_ms + 2 * GAP_MS))
     assert core.log.last == 2

@@ -69,9 +69,11 @@ class TwoChains:
             if self.protocol == "pbft":
                 self.tell(PrePrepare(entry))
             else:
-                at = header.index - 1
-                term = min(1, header.index - 1)
-                self.tell(Append(0, 1, at, term, header.prev, (entry,), (), (), 0))
+                previous_index = header.index - 1
+                previous_term = min(1, header.index - 1)
+                self.tell(
+                    Append(0, 1, previous_index, previous_term, header.prev, (entry,), (), (), 0)
+                )
 
     def tell(self, message: PeerMessage, sender: int = LIAR) -> None:
         """Deliver a message from the liar to member 3."""
@@ -80,7 +82,7 @@ class TwoChains:
     def checkpoint(self, index: int) -> StableCheckpoint:
         """A genuine stable checkpoint that the others have made."""
         core = self.talk.core(1)
-        body = next(e.body for e in self.agreed if e.header.index == index)
+        body = next(entry.body for entry in self.agreed if entry.header.index == index)
         return StableCheckpoint(core.checkpoints.by_index[index], body)
 
     def entries(self) -> Entries:
@@ -110,8 +112,8 @@ def votes(talk: Stateful, member: int) -> Iterator[tuple[tuple[object, ...], byt
 def never_voted_twice(talk: Stateful, member: int = VICTIM) -> None:
     """Assert that no two votes of a member convict it."""
     first_votes: dict[tuple[object, ...], bytes] = {}
-    for place, hash_ in votes(talk, member):
-        assert first_votes.setdefault(place, hash_) == hash_, f"voted twice at {place}"
+    for position, hash_ in votes(talk, member):
+        assert first_votes.setdefault(position, hash_) == hash_, f"voted twice at {position}"
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
@@ -133,10 +135,10 @@ def test_catching_up_to_another_chain_does_not_make_a_member_vote_twice(
     talk.cut.clear()
     talk.wait(5000)
     never_voted_twice(talk)
-    standings = [replica.status() for replica in talk.replicas]
-    assert [one.halted for one in standings] == [None] * 4
-    assert len({one.final for one in standings[1:]}) == 1, "it takes part again"
-    assert {proof.member for one in standings for proof in one.evidence} == {LIAR}
+    statuses = [replica.status() for replica in talk.replicas]
+    assert [status.halted for status in statuses] == [None] * 4
+    assert len({status.final for status in statuses[1:]}) == 1, "it takes part again"
+    assert {proof.member for status in statuses for proof in status.evidence} == {LIAR}
 
 
 def test_a_restart_after_a_state_transfer_stays_in_the_view() -> None:
@@ -146,13 +148,15 @@ def test_a_restart_after_a_state_transfer_stays_in_the_view() -> None:
     talk.hand_over(0)
     talk.deliver()
     talk.put(0, 100)
-    assert {r.status().view for r in talk.replicas} == {2}
+    assert {replica.status().view for replica in talk.replicas} == {2}
+
     talk.isolate(3)
     for number in range(12):
         talk.put(number, number + 1, b"later %d" % number)
     talk.cut.clear()
     talk.wait(2500)
     assert len(talk.of(3, TransferDone)) == 1
+
     talk.put(0, 1, b"together")
     before = talk.replicas[3].status()
     assert (before.view, before.active) == (2, True)

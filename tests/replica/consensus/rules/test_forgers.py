@@ -67,6 +67,7 @@ def test_a_member_that_lags_drops_a_proof_with_a_retired_key(retired: int) -> No
     for member in range(4):
         talk.feed(member, framing)
     assert liars(talk) == [[], [], [], [0]]
+
     talk.cut.clear()
     talk.wait(1000)
     assert liars(talk) == [[]] * 4

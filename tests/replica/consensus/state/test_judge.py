@@ -21,7 +21,7 @@ LEADING, _, WAITING, OTHER = (clients_of(site)[0].public_key for site in NAMES)
 NUMBERS = count()
 PUT_BYTES = 300
 
-both = pytest.mark.parametrize("record", [PLAIN, SITES], ids=["plain", "sites"])
+with_and_without_sites = pytest.mark.parametrize("record", [PLAIN, SITES], ids=["plain", "sites"])
 
 
 def requests(client: bytes, how_many: int, size: int = 8) -> list[Envelope]:
@@ -41,15 +41,15 @@ class Backup:
         self.judge.follow(record, 0)
 
     def forward(self, batch: list[Envelope], backlog: int = 0) -> list[Envelope]:
-        for one in batch:
-            self.pool.add(one.digest())
-            self.judge.start(one, Timing(self.now_ms, self.own_ms), backlog)
+        for request in batch:
+            self.pool.add(request.digest())
+            self.judge.start(request, Timing(self.now_ms, self.own_ms), backlog)
         return batch
 
     def entry(self, batch: Sequence[Envelope], took_ms: float = 100, own_ms: float = 0) -> None:
         self.now_ms += took_ms
         self.own_ms += own_ms
-        self.pool.difference_update(one.digest() for one in batch)
+        self.pool.difference_update(request.digest() for request in batch)
         executed = Executed(tuple(batch), Timing(self.now_ms, self.own_ms), self.rtts_ms)
         self.suspects |= self.judge.is_too_slow(executed)
 
@@ -60,8 +60,8 @@ class Backup:
         end_ms = self.now_ms + 30_000
         self.suspects = False
         while self.now_ms < end_ms and not self.suspects:
-            for one in (*ahead, *self.forward(requests(WAITING, 1, PUT_BYTES), backlog)):
-                self.entry([one], took_ms, own_ms)
+            for request in (*ahead, *self.forward(requests(WAITING, 1, PUT_BYTES), backlog)):
+                self.entry([request], took_ms, own_ms)
         return self.suspects
 
     def suspects_a_queue(self, client: bytes, beside: Sequence[Envelope] = ()) -> bool:
@@ -74,7 +74,7 @@ class Backup:
         return self.suspects
 
 
-@both
+@with_and_without_sites
 def test_a_delay_counts_only_if_neither_links_nor_own_work_explain_it(record: EpochRecord) -> None:
     assert Backup(record).suspects_delays(100)
     assert not Backup(record).suspects_delays(100, own_ms=50)
@@ -96,7 +96,7 @@ def test_two_long_stalls_do_not_make_a_leader_suspected() -> None:
 
 
 @pytest.mark.thorough
-@both
+@with_and_without_sites
 def test_only_a_few_new_entries_excuse_a_wait(record: EpochRecord) -> None:
     assert not Backup(record).suspects_delays(10, 10, requests(OTHER, 12))
     assert Backup(record).suspects_delays(10, 10, requests(OTHER, 60))
@@ -104,7 +104,7 @@ def test_only_a_few_new_entries_excuse_a_wait(record: EpochRecord) -> None:
 
 
 @pytest.mark.thorough
-@both
+@with_and_without_sites
 @pytest.mark.parametrize("sender", [LEADING, WAITING, OTHER], ids=["leading", "own", "other"])
 @pytest.mark.parametrize("size", [40_000, 10**6])
 def test_megabytes_on_a_slow_link_excuse_a_wait(
@@ -119,7 +119,7 @@ def test_bytes_that_the_leader_signs_itself_excuse_nothing() -> None:
     assert Backup(PLAIN).suspects_delays(500, ahead=requests(PLAIN.members[0].identity, 1, 65_000))
 
 
-@both
+@with_and_without_sites
 def test_only_a_full_batch_excuses_a_queue(record: EpochRecord) -> None:
     assert Backup(record).suspects_a_queue(WAITING)
     assert not Backup(record).suspects_a_queue(WAITING, requests(OTHER, 127))

@@ -90,18 +90,18 @@ def test_a_source_that_sends_an_ended_epoch_entry_by_entry_is_replaced() -> None
     talk.receive(BEHIND, 1, RecordsPage(talk.replicas[1].certified))
     talk.wait(600)
     late = talk.replicas[BEHIND]
-    asked = manager_of(late)._fetch_from
-    talk.receive(BEHIND, asked, History(0, (first,), tuple(one.header for one in rest), None))
+    source = manager_of(late)._fetch_from
+    talk.receive(BEHIND, source, History(0, (first,), tuple(entry.header for entry in rest), None))
     assert manager_of(late).past.final == 1
-    (following,) = [to for _, to, message in talk.step() if isinstance(message, FetchHistory)]
-    assert following != asked
+    (next_source,) = [to for _, to, message in talk.step() if isinstance(message, FetchHistory)]
+    assert next_source != source
 
 
 def test_a_member_halts_if_certified_entries_contradict_its_final_ones() -> None:
     """Two clusters with the same keys stand for more than f liars."""
     talk = Conversation()
-    other = Conversation()
-    for cluster, value in ((talk, "one"), (other, "another")):
+    rival = Conversation()
+    for cluster, value in ((talk, "one"), (rival, "another")):
         for key in "abc":
             cluster.submit(0, key, value)
             cluster.deliver()
@@ -109,6 +109,6 @@ def test_a_member_halts_if_certified_entries_contradict_its_final_ones() -> None
         talk.alarm(member)
     talk.deliver_once()  # a member that votes would first leave its view
     talk.core(BEHIND).catch_up.ask(1)
-    talk.receive(BEHIND, 1, final_run(other))
+    talk.receive(BEHIND, 1, final_run(rival))
     assert "final here" in (talk.replicas[BEHIND].status().halted or "")
     assert talk.values(BEHIND) == [b"one"] * 3

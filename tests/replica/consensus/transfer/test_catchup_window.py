@@ -25,6 +25,7 @@ def test_a_long_catch_up_without_checkpoints_stops_no_member(protocol: Protocol)
     talk.wait(600)
     run = final_run(talk)
     assert len(run.entries) > 20
+
     last = run.certificate.header.index
     ahead = Status(0, 1, active=True, last=last, prepared=last, final=last, stable=0, mute=False)
     talk.feed(BEHIND, FromPeer(LIAR, ahead))
@@ -35,6 +36,7 @@ def test_a_long_catch_up_without_checkpoints_stops_no_member(protocol: Protocol)
         if type(message).__name__ == "Panic":
             talk.feed(BEHIND, FromPeer(message.member, message))  # type: ignore[union-attr]
     assert talk.replicas[BEHIND].status().final == last
+
     talk.cut.clear()
     talk.wait(4000)
     assert [replica.status().epoch for replica in talk.replicas] == [1] * 4

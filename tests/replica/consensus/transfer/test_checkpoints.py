@@ -27,7 +27,11 @@ def executed_two() -> Conversation:
     for key in "ab":
         talk.submit(0, key, "1")
         while talk.inbox:
-            talk.inbox = [m for m in talk.inbox if not isinstance(m[2], CheckpointVote)]
+            talk.inbox = [
+                (source, target, message)
+                for source, target, message in talk.inbox
+                if not isinstance(message, CheckpointVote)
+            ]
             talk.deliver_once()
     assert all(len(talk.values(member)) == 2 for member in range(4))
     return talk
@@ -57,15 +61,15 @@ def test_one_member_has_one_vote() -> None:
 
 def test_a_replica_whose_state_differs_reports_it_and_halts() -> None:
     talk = executed_two()
-    other = digest("other")
+    other_state = digest("other")
     events = []
     for member in (1, 2, 3):
-        ready = talk.replicas[0].step(FromPeer(member, vote(talk, member, other, 2)))
+        ready = talk.replicas[0].step(FromPeer(member, vote(talk, member, other_state, 2)))
         events += ready.events
     kinds = [type(event) for event in events]
     assert StateDiverged in kinds
     assert Halted in kinds
-    assert not talk.replicas[0].step(FromPeer(1, vote(talk, 1, other, 2)))
+    assert not talk.replicas[0].step(FromPeer(1, vote(talk, 1, other_state, 2)))
 
 
 def test_stable_checkpoints_only_go_up() -> None:

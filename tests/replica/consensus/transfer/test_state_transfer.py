@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 import pytest
@@ -39,10 +40,10 @@ def tapped(talk: Stateful, sender: int, change: Change) -> None:
     """Pass the messages of member `sender` through `change`."""
     receive = talk.receive
 
-    def heard(member: int, source: int, message: PeerMessage) -> None:
+    def intercept(member: int, source: int, message: PeerMessage) -> None:
         receive(member, source, change(message) if source == sender else message)
 
-    talk.receive = heard  # type: ignore[method-assign]
+    talk.receive = intercept  # type: ignore[method-assign]
 
 
 def counted(talk: Stateful) -> Counter[int]:
@@ -50,12 +51,12 @@ def counted(talk: Stateful) -> Counter[int]:
     sizes: Counter[int] = Counter()
     receive = talk.receive
 
-    def heard(member: int, source: int, message: PeerMessage) -> None:
+    def intercept(member: int, source: int, message: PeerMessage) -> None:
         if member == 3 and isinstance(message, StateChunk):
             sizes[source] += len(msgspec.msgpack.encode(message))
         receive(member, source, message)
 
-    talk.receive = heard  # type: ignore[method-assign]
+    talk.receive = intercept  # type: ignore[method-assign]
     return sizes
 
 
@@ -71,7 +72,7 @@ def test_a_lagging_member_fetches_only_the_parts_that_differ() -> None:
     assert len(set(talk.digests())) == 1
     assert talk.replicas[3].status().final == talk.replicas[0].status().final
     assert len(sizes) > 1, "several members help at once"
-    whole = sum(len(k) + len(v) for k, v in talk.stores[0].state_records())
+    whole = sum(len(key) + len(value) for key, value in talk.stores[0].state_records())
     assert sizes.total() < whole / 2
 
 
@@ -94,7 +95,7 @@ def test_sessions_come_with_the_state() -> None:
     talk = left_behind()
     talk.restart(3)
     talk.wait(3000)
-    assert [talk.stores[m].revision for m in range(4)] == [talk.stores[0].revision] * 4
+    assert [talk.stores[member].revision for member in range(4)] == [talk.stores[0].revision] * 4
     for member in range(3):
         talk.crash(member)
         talk.restart(member)
@@ -102,6 +103,17 @@ def test_sessions_come_with_the_state() -> None:
     talk.write(PutRequest(b"x", b"1"))
     talk.wait(2000)
     assert len(set(talk.digests())) == 1
+
+
+def recorded_in(messages: list[Any], kind: type[PeerMessage]) -> Change:
+    """Change nothing, but collect the messages of this kind."""
+
+    def record(message: PeerMessage) -> PeerMessage:
+        if isinstance(message, kind):
+            messages.append(message)
+        return message
+
+    return record
 
 
 def _chunks(change: Callable[[StateChunk], StateChunk]) -> Change:
@@ -150,16 +162,17 @@ def test_a_lying_source_is_reported_and_others_are_used(lie: Change) -> None:
     liars: list[int] = []
     receive = talk.receive
 
-    def heard(member: int, source: int, message: PeerMessage) -> None:
+    def intercept(member: int, source: int, message: PeerMessage) -> None:
         if not liars and lie(message) != message:
             liars.append(source)
         receive(member, source, lie(message) if source in liars else message)
 
-    talk.receive = heard  # type: ignore[method-assign]
+    talk.receive = intercept  # type: ignore[method-assign]
     talk.restart(3)
     talk.wait(6000)
     assert len(talk.of(3, TransferDone)) == 1
     assert len(liars) == 1
+
     reported = [event.member for event in talk.of(3, SourceLied)]  # type: ignore[union-attr]
     assert reported == liars, "it is not asked again"
     assert len(set(talk.digests())) == 1
@@ -170,13 +183,13 @@ def test_a_liar_cannot_fill_the_log_with_answers_that_nobody_asked_for() -> None
     talk = left_behind()
     receive = talk.receive
 
-    def heard(member: int, source: int, message: PeerMessage) -> None:
+    def intercept(member: int, source: int, message: PeerMessage) -> None:
         if isinstance(message, StateChunk):
             for _ in range(10):
                 receive(member, 1, LIES["nothing"](message))
         receive(member, source, message)
 
-    talk.receive = heard  # type: ignore[method-assign]
+    talk.receive = intercept  # type: ignore[method-assign]
     talk.restart(3)
     talk.wait(6000)
     assert len(talk.of(3, TransferDone)) == 1
@@ -186,7 +199,7 @@ def test_a_liar_cannot_fill_the_log_with_answers_that_nobody_asked_for() -> None
 @pytest.mark.thorough
 def test_records_and_ranges_that_were_deleted_meanwhile_are_removed() -> None:
     talk = left_behind(keys=1500)
-    before = {one.low for one in talk.stores[3].storage.ranges().table().ranges}
+    before = {span.low for span in talk.stores[3].storage.ranges().table().ranges}
     assert len(before) > 1
     talk.write(DeleteRangeRequest(b"\0", b"\0"))
     talk.write(CompactionRequest(talk.stores[0].revision))
@@ -196,7 +209,7 @@ def test_records_and_ranges_that_were_deleted_meanwhile_are_removed() -> None:
     talk.wait(4000)
     assert len(talk.of(3, TransferDone)) == 1
     assert len(set(talk.digests())) == 1
-    assert before - {one.low for one in talk.stores[3].storage.ranges().table().ranges}
+    assert before - {span.low for span in talk.stores[3].storage.ranges().table().ranges}
 
 
 def _checkpoint(change: Callable[[StableCheckpoint], StableCheckpoint]) -> Change:
@@ -206,28 +219,28 @@ def _checkpoint(change: Callable[[StableCheckpoint], StableCheckpoint]) -> Chang
     return lie
 
 
-def _forged_votes(shown: StableCheckpoint) -> StableCheckpoint:
+def _forged_votes(checkpoint: StableCheckpoint) -> StableCheckpoint:
     votes = tuple(VoteSig(member, bytes(64)) for member in range(4))
-    certificate = replace(shown.certificate, votes=votes)
-    return replace(shown, certificate=certificate)
+    certificate = replace(checkpoint.certificate, votes=votes)
+    return replace(checkpoint, certificate=certificate)
 
 
-def _other_state(shown: StableCheckpoint) -> StableCheckpoint:
-    certificate = replace(shown.certificate, state=bytes(32))
-    return replace(shown, certificate=certificate)
+def _other_state(checkpoint: StableCheckpoint) -> StableCheckpoint:
+    certificate = replace(checkpoint.certificate, state=bytes(32))
+    return replace(checkpoint, certificate=certificate)
 
 
-def _too_few(shown: StableCheckpoint) -> StableCheckpoint:
-    votes = shown.certificate.votes[:2]
-    certificate = replace(shown.certificate, votes=votes)
-    return replace(shown, certificate=certificate)
+def _too_few(checkpoint: StableCheckpoint) -> StableCheckpoint:
+    votes = checkpoint.certificate.votes[:2]
+    certificate = replace(checkpoint.certificate, votes=votes)
+    return replace(checkpoint, certificate=certificate)
 
 
 FORGED = {
     "votes": (_forged_votes, "certificate"),
     "state": (_other_state, "certificate"),
     "too few": (_too_few, "certificate"),
-    "body": (lambda shown: replace(shown, body=b"\x90"), "digest"),
+    "body": (lambda checkpoint: replace(checkpoint, body=b"\x90"), "digest"),
 }
 
 
@@ -242,24 +255,24 @@ def test_a_checkpoint_that_no_quorum_signed_starts_no_transfer(
     talk.restart(3)
     talk.wait(4000)
     assert not talk.of(3, TransferStarted)
-    assert reason in {e.reason for e in talk.of(3, MessageRefused)}  # type: ignore[union-attr]
+    assert reason in {event.reason for event in talk.of(3, MessageRefused)}  # type: ignore[union-attr]
     assert not talk.stores[3].is_fetching_state
 
 
 @pytest.mark.thorough
 def test_unrequested_state_is_refused() -> None:
     talk = left_behind()
-    shown: list[StableCheckpoint] = []
-    tapped(talk, 0, _checkpoint(lambda message: (shown.append(message), message)[1]))
+    checkpoints: list[StableCheckpoint] = []
+    tapped(talk, 0, recorded_in(checkpoints, StableCheckpoint))
     talk.restart(3)
     talk.wait(3000)
-    state = shown[0].certificate.state
-    chunk = StateChunk(shown[0].certificate.header.index, state, b"")
-    for message in (chunk, shown[0]):
+    state = checkpoints[0].certificate.state
+    chunk = StateChunk(checkpoints[0].certificate.header.index, state, b"")
+    for message in (chunk, checkpoints[0]):
         ready = talk.replicas[3].step(FromPeer(0, message))
         assert not ready.persist, message
         assert ready.transfer is None, message
-        assert [e.reason for e in ready.events] == ["not-asked"]  # type: ignore[union-attr]
+        assert [event.reason for event in ready.events] == ["not-asked"]  # type: ignore[union-attr]
 
 
 @pytest.mark.slow
@@ -301,10 +314,11 @@ def test_large_values_and_long_keys_are_fetched_in_parts_of_limited_size() -> No
     talk.wait(500)
     chunks: list[StateChunk] = []
     for member in range(3):
-        tapped(talk, member, _chunks(lambda chunk: (chunks.append(chunk), chunk)[1]))
+        tapped(talk, member, recorded_in(chunks, StateChunk))
     talk.restart(3)
     talk.wait(4000)
     assert len(set(talk.digests())) == 1
+
     sizes = [len(msgspec.msgpack.encode(chunk)) for chunk in chunks]
     assert sum(sizes) > 8_000_000
     assert max(sizes) < 2_200_000
@@ -320,6 +334,7 @@ def test_a_lost_state_is_fetched_if_the_log_is_compacted() -> None:
     talk.wait(500)
     base = talk.replicas[3].status().log_base
     assert base > 0
+
     talk.crash(3)
     talk.committed[3] = None
     talk.records[3] = talk.replicas[3].durable()
@@ -351,7 +366,8 @@ def test_state_sent_to_one_peer_is_rate_limited() -> None:
     """However often a peer asks, it is sent no more than its allowance."""
     talk = left_behind()
     core = talk.core(0)
-    index, state = core.checkpoints.low, core.checkpoints.stable.state  # type: ignore[union-attr]
+    index = core.checkpoints.low
+    state = core.checkpoints.stable.state
     sent = 0
     for _ in range(20_000):
         ask = FetchState(index, state, root=True, ranges=(WantedRange(0, b""),))
@@ -372,7 +388,7 @@ def test_a_request_for_a_part_that_does_not_exist_is_refused(
         talk.replicas[0].stable_index, bytes(32), root=False, pages=pages, ranges=ranges
     )
     ready = talk.replicas[0].step(FromPeer(3, ask))
-    assert [e.reason for e in ready.events] == ["place"]  # type: ignore[union-attr]
+    assert [event.reason for event in ready.events] == ["place"]  # type: ignore[union-attr]
     assert not ready.send
 
 
@@ -390,7 +406,12 @@ def test_a_transfer_moves_to_newer_checkpoints_until_it_completes(
     talk = left_behind(keys=1200)
     talk.restart(3)
     deliver = talk.deliver
-    talk.deliver = lambda: [talk.deliver_once() for _ in range(4)]  # type: ignore[assignment, func-returns-value, return-value]
+
+    def deliver_four_rounds() -> None:
+        for _ in range(4):
+            talk.deliver_once()
+
+    talk.deliver = deliver_four_rounds
     for number in range(60):
         talk.put(number, number + 2, b"busy %d" % number)
         talk.wait(50)
@@ -408,7 +429,7 @@ def test_entries_are_fetched_instead_of_the_state_while_the_log_has_them() -> No
     for number in range(5):
         talk.put(number, number + 1)
     entries: list[Entries] = []
-    tapped(talk, 0, lambda m: (entries.append(m), m)[1] if isinstance(m, Entries) else m)
+    tapped(talk, 0, recorded_in(entries, Entries))
     talk.restart(3)
     talk.wait(3000)
     assert not talk.of(3, TransferStarted)
@@ -424,24 +445,26 @@ def test_a_primary_starts_its_view_as_soon_as_its_transfer_completes() -> None:
     held: list[PeerMessage] = []
     receive = talk.receive
 
-    def heard(member: int, source: int, message: PeerMessage) -> None:
+    def intercept(member: int, source: int, message: PeerMessage) -> None:
         if member == 3 and isinstance(message, StateChunk):
             held.append(message)
         else:
             receive(member, source, message)
 
-    talk.receive = heard  # type: ignore[method-assign]
+    talk.receive = intercept  # type: ignore[method-assign]
     talk.restart(3)
     talk.wait(1500)
     assert held
+
     for primary in (0, 1, 2):
         talk.hand_over(primary)
         talk.deliver()
-    standings = [replica.status() for replica in talk.replicas]
-    assert {(s.view, s.primary, s.active) for s in standings} == {(4, 3, False)}
-    assert standings[3].transfer is not None
+    statuses = [replica.status() for replica in talk.replicas]
+    assert {(status.view, status.primary, status.active) for status in statuses} == {(4, 3, False)}
+    assert statuses[3].transfer is not None
+
     talk.receive = receive  # type: ignore[method-assign]
     talk.wait(2500)  # withheld parts are requested again after a second
-    standings = [replica.status() for replica in talk.replicas]
-    assert {(s.view, s.active) for s in standings} == {(4, True)}
+    statuses = [replica.status() for replica in talk.replicas]
+    assert {(status.view, status.active) for status in statuses} == {(4, True)}
     assert len(set(talk.digests())) == 1
