@@ -58,9 +58,8 @@ def test_a_client_whose_epoch_is_not_executed_yet_has_reached_no_limit() -> None
 def test_a_members_request_is_not_taken_from_a_client_connection() -> None:
     body = msgspec.msgpack.encode(EnvelopeBody(0, 0, 0, (NetworkReport(1),)))
     report = Envelope(GENESIS.members[0].identity, body, bytes(64))
-    refusal = AdmissionRules(Store(GENESIS, records=MemoryRecords()), RequestPool().has_room).check(
-        report, is_client=False
-    )
+    rules = AdmissionRules(Store(GENESIS, records=MemoryRecords()), RequestPool().has_room)
+    refusal = rules.check(report, is_client=False)
     assert isinstance(refusal, Refusal)
     assert "key of a member" in refusal.failure.message
 
@@ -71,4 +70,4 @@ def test_copies_of_a_request_reach_the_engine_once_a_second_but_one_is_timed() -
     envelope = Envelope(GENESIS.clients[0].key, msgspec.msgpack.encode(body), bytes(64))
     copies = [(0.0, False), (0.1, False), (0.2, True), (0.3, True), (1.5, True)]
     verdicts = [rules.take(envelope, body, at_s, is_timed=timed) for at_s, timed in copies]
-    assert [one is Verdict.SUBMIT for one in verdicts] == [True, False, True, False, True]
+    assert [verdict is Verdict.SUBMIT for verdict in verdicts] == [True, False, True, False, True]

@@ -170,8 +170,8 @@ def test_commands_that_the_quota_refuses_in_another_order_change_the_basis(
     settings = replace(RECORD.settings, machine=BANK_1, quota_bytes=quota_bytes)
     stores = [started(replace(RECORD, encoded_settings=settings.encoded())) for _ in range(2)]
     commands = envelope(1, 1, Command(b""), Command(b""))
-    (here,) = execute(stores[0], commands)
-    (there,) = execute(stores[1], commands)
+    (first,) = execute(stores[0], commands)
+    (second,) = execute(stores[1], commands)
     assert stores[0].machine.latest() == stores[1].machine.latest()
-    assert here.results != there.results
-    assert here.basis != there.basis
+    assert first.results != second.results
+    assert first.basis != second.basis

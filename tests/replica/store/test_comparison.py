@@ -107,10 +107,10 @@ def test_members_that_write_different_things_give_different_answers() -> None:
 
 def test_a_sample_between_two_changes_of_the_mode_leaves_no_trace() -> None:
     sampled = SmallStore(modes=ModePolicy(first="Internet"))
-    other = SmallStore(modes=ModePolicy(first="Internet"))
+    unsampled = SmallStore(modes=ModePolicy(first="Internet"))
     for policy in (ModePolicy(first="Datacenter"), ModePolicy(first="Internet")):
-        for log in (sampled, other):
+        for log in (sampled, unsampled):
             log.change(modes=policy)
             log.run(PUT)
         sampled.store.digest()
-    assert sampled.store.digest() == other.store.digest()
+    assert sampled.store.digest() == unsampled.store.digest()

@@ -79,6 +79,11 @@ def test_an_envelope_of_reads_does_not_stop_the_cluster() -> None:
     assert len(ran) + len(refused) == READS
 
 
+def result_of(store: KeyStore, operation: Any) -> Any:
+    result, _ = store.execute(operation, ANSWER_BYTES)
+    return result
+
+
 def filled(count: int, value: bytes = b"", limits: KeyLimits | None = None) -> KeyStore:
     store = KeyStore(MemoryRecords(), limits)
     for number in range(count):
@@ -110,20 +115,21 @@ def test_repeated_scans_in_a_transaction_exceed_its_budget(compares: bool, value
         else:
             nothing = RangeRequest(b"0", b"1", min_mod_revision=2**40)
             request = TxnRequest(success=(marker, *(nothing,) * count))
-        return store.execute(request, ANSWER_BYTES)[0]
+        return result_of(store, request)
 
     revision = store.revision
     used = store.meter.used
     assert passes(100) == failures.OVER_BUDGET
     assert store.meter.used - used <= 1500 + 10
-    assert (store.revision, store.keys.live(b"marker")) == (revision, None)
+    assert store.revision == revision
+    assert store.keys.live(b"marker") is None
     assert isinstance(passes(10), Failure if value else TxnResponse)
 
 
 def test_a_transaction_may_delete_any_number_of_keys() -> None:
     store = filled(100, limits=KeyLimits(operation_budget=50))
     request = TxnRequest(success=(DeleteRangeRequest(b"0", b"1"), PutRequest(b"marker")))
-    assert isinstance(store.execute(request, ANSWER_BYTES)[0], TxnResponse)
+    assert isinstance(result_of(store, request), TxnResponse)
 
 
 def test_duplicate_keys_are_found_without_comparing_all_pairs() -> None:
@@ -163,15 +169,17 @@ def test_a_read_never_holds_its_whole_range_in_memory(
     tracemalloc.start()
     try:
         result, _ = store.execute(RangeRequest(b"0", b"1", revision=revision, **options), 100_000)
-        peak_bytes = tracemalloc.get_traced_memory()[1]
+        _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert peak_bytes < 1_000_000
+
     if keys is None:
         assert result == failures.ANSWER_TOO_LARGE
     else:
         assert isinstance(result, RangeResponse)
-        assert ([int(kv.key) for kv in result.kvs], result.count) == (keys, 399)
+        assert [int(kv.key) for kv in result.kvs] == keys
+        assert result.count == 399
 
 
 SMALL = KeyLimits(operation_budget=1000)
@@ -179,7 +187,7 @@ EVERYTHING = (b"\0", b"\0")
 
 
 def nested(operations: list[Any]) -> TxnRequest:
-    groups = (tuple(operations[at : at + 40]) for at in range(0, len(operations), 40))
+    groups = (tuple(operations[start : start + 40]) for start in range(0, len(operations), 40))
     return TxnRequest(success=tuple(TxnRequest(success=group) for group in groups))
 
 
@@ -207,10 +215,10 @@ def test_an_operation_over_its_budget_is_refused_and_changes_nothing(operation: 
     store.save()
     before = records.digest()
     limited = KeyStore(records, SMALL)
-    assert limited.execute(operation, ANSWER_BYTES)[0] == failures.OVER_BUDGET
+    assert result_of(limited, operation) == failures.OVER_BUDGET
     limited.save()
     assert records.digest() == before
-    assert not isinstance(store.execute(operation, ANSWER_BYTES)[0], Failure)
+    assert not isinstance(result_of(store, operation), Failure)
 
 
 @pytest.mark.thorough
@@ -224,11 +232,12 @@ def test_a_range_far_larger_than_the_budget_can_be_paged_and_counted(order: Any)
         store.execute(PutRequest(b"other"), ANSWER_BYTES)
     for revision in (0, began):
         page = RangeRequest(b"0", b"9", limit=500, revision=revision, sort_order=order)
-        result = store.execute(page, ANSWER_BYTES)[0]
+        result = result_of(store, page)
         filtered = msgspec.structs.replace(page, min_mod_revision=1)
-        assert store.execute(filtered, ANSWER_BYTES)[0] == result
+        assert result_of(store, filtered) == result
         assert isinstance(result, RangeResponse)
-        assert (len(result.kvs), result.count) == (500, 6900)
+        assert len(result.kvs) == 500
+        assert result.count == 6900
         assert result.kvs[0].key == (b"8999" if order == "DESCEND" else b"0000")
 
 
@@ -238,9 +247,10 @@ def test_the_keys_of_a_large_delete_can_be_counted_at_an_earlier_revision() -> N
     for later in (PutRequest(b"1000/new"), DeleteRangeRequest(b"0", b"2900"), PutRequest(b"2000")):
         store.execute(later, ANSWER_BYTES)
     for key, end, count in ((b"0", b"\0", 3000), (b"0700", b"2500", 1800)):
-        result = store.execute(RangeRequest(key, end, limit=5, revision=began), ANSWER_BYTES)[0]
+        result = result_of(store, RangeRequest(key, end, limit=5, revision=began))
         assert isinstance(result, RangeResponse), result
-        assert (len(result.kvs), result.count) == (5, count)
+        assert len(result.kvs) == 5
+        assert result.count == count
 
 
 @pytest.mark.thorough
@@ -255,13 +265,19 @@ def test_a_limited_range_is_counted_without_passing_its_keys(tmp_path: Path, lim
     store.execute(now, ANSWER_BYTES)  # builds the index
     store.execute(DeleteRangeRequest(b"1000", b"1300"), ANSWER_BYTES)
     assert store.keys.records.pending_count
+
     before = msgspec.structs.replace(now, revision=store.revision)
     for request, count in ((before, 1090), (now, 1092)):
         write = PutRequest(b"0500/%d" % count)
         with cProfile.Profile() as profile:
-            result: Any = store.execute(TxnRequest(success=(write, request)), ANSWER_BYTES)[0]
-        assert (len(result.responses[1].kvs), result.responses[1].count) == (limit, count)
-        passed = sum(e.callcount for e in profile.getstats() if e.code is records._merged.__code__)
+            result = result_of(store, TxnRequest(success=(write, request)))
+        assert len(result.responses[1].kvs) == limit
+        assert result.responses[1].count == count
+        passed = sum(
+            entry.callcount
+            for entry in profile.getstats()
+            if entry.code is records._merged.__code__
+        )
         assert limit < passed < limit + 80
     records.close()
 
@@ -310,6 +326,7 @@ def test_records_that_were_deleted_since_the_last_commit_are_skipped_at_once(
     for number in range(1, 999):
         records.remove(b"%04d" % number)
     assert len(list(records.scan(b"0", b"1", reverse=reverse))) == 2
+
     lookups = 0
     for number in range(1, 101):
         assert list(records.scan(b"%04d" % number, b"0900", reverse=reverse)) == []
@@ -321,44 +338,50 @@ def test_checking_many_grants_counts_towards_the_budget() -> None:
     store = KeyStore(MemoryRecords(), KeyLimits(operation_budget=400))
     unused = TxnRequest(failure=(RangeRequest(b"0000"),) * 100)
     enter_clients(store, ClientRights(read=("0000",)))
-    assert store.execute(unused, ANSWER_BYTES, USER)[0].succeeded
+    result, _ = store.execute(unused, ANSWER_BYTES, USER)
+    assert result.succeeded
+
     prefixes = tuple(f"{number:04}" for number in range(2 * CLIENT_PREFIXES_MAX))
     enter_clients(store, ClientRights(read=prefixes[::2], write=prefixes[1::2]))
-    assert store.execute(unused, ANSWER_BYTES, USER)[0] == failures.OVER_BUDGET
+    result, _ = store.execute(unused, ANSWER_BYTES, USER)
+    assert result == failures.OVER_BUDGET
 
 
 def test_a_client_that_has_used_up_its_share_of_an_entry_gets_only_cheap_operations() -> None:
     driver = Driver(StoreLimits(entry_budget=1500))
-    mine = driver.open()
-    other = driver.open(BOB)
-    driver.one(signed(mine, 1, *(PutRequest(b"%d" % number) for number in range(1000))))
+    alice = driver.open()
+    bob = driver.open(BOB)
+    driver.one(signed(alice, 1, *(PutRequest(b"%d" % number) for number in range(1000))))
     scan = RangeRequest(*EVERYTHING, min_mod_revision=2**40)
     operations = (scan, scan, scan, DeleteRangeRequest(*EVERYTHING), PutRequest(b"k"))
     outcomes = driver.apply(
-        *(signed(mine, 2 + at, one, signer=ALICE) for at, one in enumerate(operations)),
-        signed(other, 1, scan, signer=BOB),
+        *(
+            signed(alice, 2 + position, operation, signer=ALICE)
+            for position, operation in enumerate(operations)
+        ),
+        signed(bob, 1, scan, signer=BOB),
     )
     kinds = [type(results_of(outcome)[0]) for outcome in outcomes]
     assert kinds == [RangeResponse, RangeResponse, Deferred, Deferred, PutResponse, RangeResponse]
-    assert results_of(driver.one(signed(mine, 9, scan))) == (RangeResponse(count=1001),)
+    assert results_of(driver.one(signed(alice, 9, scan))) == (RangeResponse(count=1001),)
 
 
 def test_a_client_cannot_fill_every_entry_with_expensive_work() -> None:
     limits = StoreLimits(envelope_budget=250, entry_budget=500)
     driver = Driver(limits)
-    mine = driver.open()
-    other = driver.open(BOB)
-    for at in range(100):
-        puts = (PutRequest(b"%d/%d" % (at, number)) for number in range(10))
-        driver.one(signed(other, 1 + at, *puts, acked=at, signer=BOB))
+    alice = driver.open()
+    bob = driver.open(BOB)
+    for turn in range(100):
+        puts = (PutRequest(b"%d/%d" % (turn, number)) for number in range(10))
+        driver.one(signed(bob, 1 + turn, *puts, acked=turn, signer=BOB))
     scan = RangeRequest(*EVERYTHING, min_mod_revision=2**40)  # four times the share of an entry
     kinds = []
-    for at in range(20):
-        kinds.append(type(results_of(driver.one(signed(mine, 1 + at, scan)))[0]))
+    for turn in range(20):
+        outcome = driver.one(signed(alice, 1 + turn, scan))
+        kinds.append(type(results_of(outcome)[0]))
         driver.store.commit()
-        driver.store = Store(
-            GENESIS, limits, records=driver.store.storage
-        )  # a restart forgives nothing
+        # A restart must not reset the client's debt.
+        driver.store = Store(GENESIS, limits, records=driver.store.storage)
     assert set(kinds) == {RangeResponse, Deferred}
     assert 2 <= kinds.count(RangeResponse) <= 6
 
@@ -368,8 +391,8 @@ def test_a_page_of_a_watch_ends_early_if_the_events_it_skips_are_large() -> None
     for _ in range(50):
         store.execute(PutRequest(b"other", bytes(100_000)), ANSWER_BYTES)
     pull = Pull(0, b"k", b"", (0, LAST))
-    seen = read_page(store.keys, pull, bytes_max=2**20, events_max=10_000, budget=100)
-    assert seen.upto < (10, 0)
+    page = read_page(store.keys, pull, bytes_max=2**20, events_max=10_000, budget=100)
+    assert page.upto < (10, 0)
 
 
 def test_a_waiting_pull_is_small() -> None:

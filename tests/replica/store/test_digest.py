@@ -31,20 +31,23 @@ def check_ranges(records: MemoryRecords) -> None:
     """Compare each range with the records, and check that the ranges cover all keys."""
     digest = records.ranges()
     ranges = digest.table().ranges
-    assert [b"", *(one.high for one in ranges)] == [*(one.low for one in ranges), None]
-    for one in ranges:
-        inside = list(records.scan(one.low, one.high))
-        assert digest.listing(one) == listing_of(inside)
-        assert one.listing == listing_hash(listing_of(inside))
-        assert (one.count, one.size_bytes) == (len(inside), sum(record_size(*r) for r in inside))
+    assert [b"", *(span.high for span in ranges)] == [*(span.low for span in ranges), None]
+    for span in ranges:
+        inside = list(records.scan(span.low, span.high))
+        assert digest.listing(span) == listing_of(inside)
+        assert span.listing == listing_hash(listing_of(inside))
+        assert span.count == len(inside)
+        assert span.size_bytes == sum(record_size(*record) for record in inside)
     records.commit()
     assert len(records.committed.nodes) <= 2 * len(ranges), "merged ranges leave nothing behind"
 
 
 def check_limits(records: MemoryRecords) -> None:
     ranges = records.ranges().table().ranges
-    assert all(one.size_bytes <= RANGE_SIZE_MAX or one.count == 1 for one in ranges)
-    assert all(a.size_bytes + b.size_bytes > RANGE_SIZE_MAX // 2 for a, b in pairwise(ranges))
+    assert all(span.size_bytes <= RANGE_SIZE_MAX or span.count == 1 for span in ranges)
+    assert all(
+        left.size_bytes + right.size_bytes > RANGE_SIZE_MAX // 2 for left, right in pairwise(ranges)
+    )
 
 
 VALUES = [b"", b"x" * 30_000, b"y" * 100_000, b"z" * (RANGE_SIZE_MAX + 1), None, None]
@@ -60,21 +63,25 @@ def test_members_agree_whenever_they_digest_commit_and_restart(
     steps: list[tuple[int, int, int, bool]],
 ) -> None:
     """Each step sets or removes a run of records, so that ranges split and merge."""
-    calm = MemoryRecords()
-    busy = MemoryRecords()
+    steady = MemoryRecords()
+    restarting = MemoryRecords()
     for start, count, kind, is_checkpoint in steps:
         value = VALUES[kind]
-        run = [key_of(start + n) for n in range(1 if kind == 3 else count)]
-        for records, keys in ((calm, run), (busy, run[::-1])):
+        is_oversized = value is not None and len(value) > RANGE_SIZE_MAX
+        run = [key_of(start + n) for n in range(1 if is_oversized else count)]
+        for records, keys in ((steady, run), (restarting, run[::-1])):
             for key in keys:
-                records.remove(key) if value is None else records.set(key, value)
-        busy.commit()
-        busy = MemoryRecords(busy.committed)
+                if value is None:
+                    records.remove(key)
+                else:
+                    records.set(key, value)
+        restarting.commit()
+        restarting = MemoryRecords(restarting.committed)
         if is_checkpoint:
-            assert calm.seal(1) == busy.seal(1)
-            check_limits(calm)
-    assert calm.digest() == busy.digest()
-    check_ranges(calm)
+            assert steady.seal(1) == restarting.seal(1)
+            check_limits(steady)
+    assert steady.digest() == restarting.digest()
+    check_ranges(steady)
 
 
 @pytest.mark.thorough
@@ -90,10 +97,10 @@ def test_members_agree_whenever_they_digest_commit_and_restart(
 def test_ranges_split_and_merge_whatever_the_keys(count: int, key: Callable[[int], bytes]) -> None:
     records = filled(count, key)
     assert len(records.ranges().table().ranges) > 5
-    for step in (lambda number: number % 5, lambda _: True):
+    for is_removed in (lambda number: number % 5, lambda _: True):
         check_limits(records)
         check_ranges(records)
-        for number in filter(step, range(count)):
+        for number in filter(is_removed, range(count)):
             records.remove(key(number))
         records.seal(2)
     assert records.digest() == MemoryRecords().digest()
@@ -111,13 +118,13 @@ def test_any_changed_byte_changes_the_digest() -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("mine", "theirs"), [(1, 2000), (2000, 3), (1500, 2600)])
-def test_aligned_ranges_have_the_bounds_of_another_state(mine: int, theirs: int) -> None:
-    records = filled(mine)
-    wanted = filled(theirs).ranges().table().ranges
+@pytest.mark.parametrize(("own_count", "peer_count"), [(1, 2000), (2000, 3), (1500, 2600)])
+def test_aligned_ranges_have_the_bounds_of_another_state(own_count: int, peer_count: int) -> None:
+    records = filled(own_count)
+    wanted = filled(peer_count).ranges().table().ranges
     for start in range(0, len(wanted), 2):
         records.ranges().align(wanted[start : start + 2])
-    assert [one.low for one in records.ranges().table().ranges] == [one.low for one in wanted]
+    assert [span.low for span in records.ranges().table().ranges] == [span.low for span in wanted]
     check_ranges(records)
 
 
@@ -134,7 +141,8 @@ def test_the_cost_of_a_change_does_not_depend_on_the_number_of_records() -> None
         records.commit()
         calls = {entry.code: entry.callcount for entry in profile.getstats()}
         nodes = records.committed.nodes.items()
-        return calls[record_hash.__code__], sum(len(n) for at, n in nodes if before[at] != n)
+        changed_bytes = sum(len(node) for key, node in nodes if before[key] != node)
+        return calls[record_hash.__code__], changed_bytes
 
     for count in (1000, 30_000):
         hashed, stored_bytes = cost(count)

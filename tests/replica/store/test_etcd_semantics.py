@@ -142,12 +142,12 @@ class Etcd:
             else:
                 assert not isinstance(self.run(request), Failure)
         pull = Pull(0, *interval, after, filters, prev_kv)
-        seen = read_page(self.store.keys, pull, bytes_max=UNLIMITED, events_max=UNLIMITED)
-        if seen.compact_revision:
-            ended = {"canceled": True, "compact_revision": seen.compact_revision}
+        page = read_page(self.store.keys, pull, bytes_max=UNLIMITED, events_max=UNLIMITED)
+        if page.compact_revision:
+            ended = {"canceled": True, "compact_revision": page.compact_revision}
             return created | ended | {"events": [], "no_more_events": True}
-        events = [show_event(event) for event in seen.events]
-        no_more = {"no_more_events": seen.upto == (self.store.revision, LAST)}
+        events = [show_event(event) for event in page.events]
+        no_more = {"no_more_events": page.upto == (self.store.revision, LAST)}
         return created | {"canceled": False, "events": events} | no_more | progress
 
     def show(self, result: Result | None) -> Case:
@@ -217,7 +217,8 @@ def differs(actual: Case, wanted: Case) -> str | None:
             if len(actual[name]) != len(value):
                 return f"{len(actual[name])} responses, wanted {len(value)}"
             for inner_actual, inner_wanted in zip(actual[name], value, strict=True):
-                if (difference := differs(inner_actual, inner_wanted)) is not None:
+                difference = differs(inner_actual, inner_wanted)
+                if difference is not None:
                     return difference
         elif actual.get(name) != value:
             return f"{name}: {actual.get(name)!r}, wanted {value!r}"
@@ -228,7 +229,8 @@ def assert_answer(etcd: Etcd, step: Case) -> None:
     request = step["request"]
     actual = etcd.watch(request) if request["op"] == "watch" else etcd.show(etcd.run(request))
     for wanted in (step["expect"], step.get("observed", {})):
-        assert (difference := differs(actual, wanted)) is None, difference
+        difference = differs(actual, wanted)
+        assert difference is None, difference
 
 
 def test_a_false_expectation_is_noticed() -> None:

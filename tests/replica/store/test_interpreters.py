@@ -27,25 +27,25 @@ PATHS = [
 
 
 @dataclass(frozen=True)
-class Way:
+class Variant:
     """Options and environment of one interpreter."""
 
     options: tuple[str, ...] = ()
     environment: dict[str, str] = field(default_factory=dict)
 
 
-WAYS = {
-    "hash seed 0": Way(environment={"PYTHONHASHSEED": "0"}),
-    "hash seed 1": Way(environment={"PYTHONHASHSEED": "1"}),
-    "hash seed 4242": Way(environment={"PYTHONHASHSEED": "4242"}),
-    "no asserts": Way(options=("-O",)),
-    "no docstrings": Way(options=("-OO",)),
-    "developer mode": Way(options=("-X", "dev")),
-    "another locale": Way(
+VARIANTS = {
+    "hash seed 0": Variant(environment={"PYTHONHASHSEED": "0"}),
+    "hash seed 1": Variant(environment={"PYTHONHASHSEED": "1"}),
+    "hash seed 4242": Variant(environment={"PYTHONHASHSEED": "4242"}),
+    "no asserts": Variant(options=("-O",)),
+    "no docstrings": Variant(options=("-OO",)),
+    "developer mode": Variant(options=("-X", "dev")),
+    "another locale": Variant(
         environment={"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     ),
-    "another time zone": Way(environment={"TZ": "Pacific/Kiritimati"}),
-    "another allocator": Way(environment={"PYTHONMALLOC": "malloc"}),
+    "another time zone": Variant(environment={"TZ": "Pacific/Kiritimati"}),
+    "another allocator": Variant(environment={"PYTHONMALLOC": "malloc"}),
 }
 """Variants that work on every machine: they need only the Python that runs the tests."""
 
@@ -72,24 +72,26 @@ for path in files_in():
 """
 
 
-def output_of(python: str, way: Way, *program: str, more_paths: tuple[str, ...] = ()) -> str:
+def output_of(
+    python: str, variant: Variant, *program: str, more_paths: tuple[str, ...] = ()
+) -> str:
     """What a program prints in another process: by default, the differences from the logs."""
     path = os.pathsep.join((*PATHS, *more_paths))
-    done = subprocess.run(
-        [python, *way.options, *(program or ("-c", DIFFERENCES))],
-        env=os.environ | {"PYTHONPATH": path} | way.environment,
+    result = subprocess.run(
+        [python, *variant.options, *(program or ("-c", DIFFERENCES))],
+        env=os.environ | {"PYTHONPATH": path} | variant.environment,
         check=True,
         capture_output=True,
         text=True,
         timeout=240,
     )
-    return done.stdout.strip()
+    return result.stdout.strip()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", WAYS)
+@pytest.mark.parametrize("name", VARIANTS)
 def test_digest_does_not_depend_on_how_python_is_run(name: str) -> None:
-    assert output_of(sys.executable, WAYS[name]) == ""
+    assert output_of(sys.executable, VARIANTS[name]) == ""
 
 
 @pytest.mark.slow
@@ -97,8 +99,11 @@ def test_digest_does_not_depend_on_how_python_is_run(name: str) -> None:
 def test_a_planted_dependency_on_the_environment_is_detected(name: str) -> None:
     """Plant a dependency in the digest, and compare the matching variants with a baseline."""
     program = ("-c", PLANTED.format(dependency=DEPENDENCIES[name]))
-    ways = [way for known, way in WAYS.items() if known.startswith(name)][:2]
-    digests = {output_of(sys.executable, way, *program) for way in (*ways, WAYS["hash seed 0"])}
+    variants = [variant for known, variant in VARIANTS.items() if known.startswith(name)][:2]
+    digests = {
+        output_of(sys.executable, variant, *program)
+        for variant in (*variants, VARIANTS["hash seed 0"])
+    }
     assert len(digests) > 1, "all agree, though they must not"
 
 
@@ -110,25 +115,32 @@ def interpreters() -> list[tuple[str, tuple[str, ...]]]:
     paths |= set(Path.home().glob(".pyenv/versions/*/bin/python3"))
     paths |= set(Path.home().glob(".local/share/uv/python/*/bin/python3"))
     paths |= set(map(Path, filter(None, os.environ.get("DWCP_PYTHONS", "").split(os.pathsep))))
-    ours = str(Path(msgspec.__file__).parents[1])
-    mine = Path(sys.executable).resolve()
-    others = sorted({path.resolve() for path in paths} - {mine})
-    ways = [(str(path), libraries) for path in others for libraries in ((), (ours,))]
-    return [way for way in ways if _is_able(*way)]
+    our_libraries = str(Path(msgspec.__file__).parents[1])
+    this_python = Path(sys.executable).resolve()
+    others = sorted({path.resolve() for path in paths} - {this_python})
+    candidates = [(str(path), libraries) for path in others for libraries in ((), (our_libraries,))]
+    return [
+        (python, libraries) for python, libraries in candidates if _has_libraries(python, libraries)
+    ]
 
 
-def _is_able(python: str, libraries: tuple[str, ...]) -> bool:
+def _has_libraries(python: str, libraries: tuple[str, ...]) -> bool:
     needs = "import msgspec, sortedcontainers, nacl, cryptography"
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(libraries)}
-    done = subprocess.run([python, "-c", needs], capture_output=True, check=False, env=environment)
-    return done.returncode == 0
+    result = subprocess.run(
+        [python, "-c", needs], capture_output=True, check=False, env=environment
+    )
+    return result.returncode == 0
 
 
 @pytest.mark.slow
 def test_digest_does_not_depend_on_the_interpreter(tell: Callable[[str], None]) -> None:
     """Tries every other Python that has our libraries or can use this one's. DWCP_PYTHONS adds
     more. If there are none, only the variants above are checked."""
-    able = interpreters()
-    for python, libraries in able:
-        assert output_of(python, Way(), more_paths=libraries) == "", python
-    tell(f"state digest: equal in {len(able)} interpreters besides this one, and {len(WAYS)} ways")
+    pythons = interpreters()
+    for python, libraries in pythons:
+        assert output_of(python, Variant(), more_paths=libraries) == "", python
+    tell(
+        f"state digest: equal in {len(pythons)} interpreters besides this one, "
+        f"and {len(VARIANTS)} ways"
+    )

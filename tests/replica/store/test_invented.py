@@ -36,14 +36,14 @@ MEMBER = GENESIS.members[1].identity
 """Members send their network reports in separate envelopes."""
 
 
-def opened(driver: Driver, nonce: int) -> int:
+def open_session(driver: Driver, nonce: int) -> int:
     """Open a new session for Alice."""
     result = decode_results(driver.one(open_envelope(nonce, driver.stamp_ms)).results)[0]
     assert isinstance(result, SessionOpened), result
     return result.session
 
 
-def operations(draw: Random, shape: Any, count: int) -> tuple[Operation, ...]:
+def draw_operations(draw: Random, shape: Any, count: int) -> tuple[Operation, ...]:
     """A few operations that the decoder accepts."""
     while True:
         with suppress(msgspec.ValidationError):
@@ -55,26 +55,26 @@ def operations(draw: Random, shape: Any, count: int) -> tuple[Operation, ...]:
 def test_every_signed_envelope_with_random_operations_is_answered(seed: int) -> None:
     draw = Random(seed)
     driver = Driver()
-    session = opened(driver, seed)
+    session = open_session(driver, seed)
     sequence = 0
     answers: Counter[str] = Counter()
     for number in range(ENVELOPES):
         shape = Operation if draw.random() < 0.1 else KeyOperation | Command | HandOverRequest
-        asked = operations(draw, shape, draw.choice((1, 1, 2, 5)))
+        operations = draw_operations(draw, shape, draw.choice((1, 1, 2, 5)))
         sequence += 1
         acked = draw.randint(max(0, sequence - 5), sequence - 1)
-        shown = session if draw.random() < 0.9 else draw.randint(0, session + 1)
-        envelope = seal(EnvelopeBody(shown, sequence, acked, asked))
+        claimed_session = session if draw.random() < 0.9 else draw.randint(0, session + 1)
+        envelope = seal(EnvelopeBody(claimed_session, sequence, acked, operations))
         if draw.random() < 0.1:
-            body = EnvelopeBody(0, 0, 0, operations(draw, MemberOperation, 1))
+            body = EnvelopeBody(0, 0, 0, draw_operations(draw, MemberOperation, 1))
             envelope = Envelope(MEMBER, msgspec.msgpack.encode(body), bytes(64))
         driver.stamp_ms += draw.choice((0, 1, 1000))
         results = decode_results(driver.one(envelope).results)
         answers.update(type(result).__name__ for result in results)
-        if any(isinstance(one, SessionClosed) for one in results):
-            session = opened(driver, 1000 * seed + number + 10)
+        if any(isinstance(result, SessionClosed) for result in results):
+            session = open_session(driver, 1000 * seed + number + 10)
             sequence = 0
-        elif any(isinstance(one, EnvelopeFailure) for one in results):
+        elif any(isinstance(result, EnvelopeFailure) for result in results):
             sequence -= 1  # nothing was executed
         if number % 50 == 0:
             driver.store.digest()

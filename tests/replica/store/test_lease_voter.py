@@ -37,7 +37,7 @@ from support.store.driver import ALICE, BOB, GENESIS, NOW_MS
 
 TTL_MS = TTL_S * 1000
 PROMPT_MS = 300
-BOTH = pytest.mark.parametrize("protocol", ["pbft", "raft"])
+both_protocols = pytest.mark.parametrize("protocol", ["pbft", "raft"])
 
 
 class Alone:
@@ -59,8 +59,8 @@ class Alone:
     def wait(self, for_ms: int) -> None:
         for _ in range(for_ms // POLL_MS):
             self.now_ms += POLL_MS
-            if (vote := self.voter.poll(self.now_ms, self.signer)) not in {None, *self.lost}:
-                assert vote is not None
+            vote = self.voter.poll(self.now_ms, self.signer)
+            if vote is not None and vote not in self.lost:
                 self.votes.append(vote)
                 self.store.apply(self.store.applied_index + 1, Batch(self.stamp_ms, (vote,)))
 
@@ -68,8 +68,8 @@ class Alone:
 @pytest.mark.thorough
 def test_many_leases_end_in_few_votes_and_do_not_delay_those_of_another_client() -> None:
     alone = Alone()
-    for id_ in range(1, 3 * RENEWALS_PER_VOTE):
-        alone.keys.execute(LeaseGrantRequest(2, id_), 1000, BOB.public_key)
+    for lease_id in range(1, 3 * RENEWALS_PER_VOTE):
+        alone.keys.execute(LeaseGrantRequest(2, lease_id), 1000, BOB.public_key)
     alone.keys.execute(LeaseGrantRequest(2, -1), 1000, ALICE.public_key)
     alone.wait(2000)
     assert alone.keys.keys.head.leases == 3 * RENEWALS_PER_VOTE
@@ -77,13 +77,14 @@ def test_many_leases_end_in_few_votes_and_do_not_delay_those_of_another_client()
     alone.wait(2 * POLL_MS)
     assert alone.keys.leases.get(-1) is None
     alone.wait(1000)
-    assert (alone.keys.keys.head.leases, len(alone.votes)) == (0, 4)
+    assert alone.keys.keys.head.leases == 0
+    assert len(alone.votes) == 4
 
 
 def test_a_vote_deletes_a_limited_number_of_keys_and_the_rest_is_repeated() -> None:
     alone = Alone(StoreLimits(keys=KeyLimits(vote_budget=1600)))
-    for id_ in (1, 2):
-        alone.keys.execute(LeaseGrantRequest(2, id_), 1000)
+    for lease_id in (1, 2):
+        alone.keys.execute(LeaseGrantRequest(2, lease_id), 1000)
     for number in range(100):
         alone.keys.execute(PutRequest(b"%d" % number, lease=1), 1000)
     alone.wait(2000 + 2 * POLL_MS)
@@ -97,11 +98,11 @@ def test_renewed_and_revoked_leases_cost_no_votes_and_leave_no_timers() -> None:
     alone = Alone()
     alone.keys.execute(LeaseGrantRequest(3, 1), 1000)
     for _ in range(20):
-        for id_ in range(2, 200):
-            alone.keys.execute(LeaseGrantRequest(10**9, id_), 1000)
+        for lease_id in range(2, 200):
+            alone.keys.execute(LeaseGrantRequest(10**9, lease_id), 1000)
         alone.wait(1000)
-        for id_ in range(2, 200):
-            alone.keys.execute(LeaseRevokeRequest(id_), 1000)
+        for lease_id in range(2, 200):
+            alone.keys.execute(LeaseRevokeRequest(lease_id), 1000)
         alone.keys.execute(LeaseKeepAliveRequest(1), 1000)
     assert len(alone.votes) == 1, "only the member's first vote"
     assert alone.voter.timers < 2 * RENEWALS_PER_VOTE
@@ -121,9 +122,9 @@ def test_each_lease_gets_its_timers_once_also_after_a_state_transfer(
 ) -> None:
     monkeypatch.setattr("dwcp_replica.store.lease_voter.RENEWALS_PER_POLL", 4)
     alone = Alone()
-    for id_ in range(20, 0, -1):
-        alone.keys.execute(LeaseGrantRequest(4, id_), 1000)
-        if id_ == 11:
+    for lease_id in range(20, 0, -1):
+        alone.keys.execute(LeaseGrantRequest(4, lease_id), 1000)
+        if lease_id == 11:
             alone.wait(500)
     alone.store.begin_transfer((alone.store.applied_index, alone.store.digest()))
     alone.store.end_transfer()
@@ -178,7 +179,7 @@ def scaled() -> Iterator[None]:
 
 
 def leased(protocol: Protocol, *, liar: bool = False, timeout_ms: int = 500) -> Simulation:
-    """Four members with one lease. A liar leads, and votes only if the seed says so: here, not."""
+    """Four members with one lease. With `liar`, the leader censors votes and casts none."""
     liars = {0: VOTE_CENSOR} if liar else {}
     setting = Setting(4, 1, liars=liars, faults=(), protocol=protocol, clients=1, leases=True)
     scenario = replace(setting.scenario(3), machines=(Machine(),) * 4, timeout_ms=timeout_ms)
@@ -199,7 +200,7 @@ def ended(sim: Simulation) -> tuple[int, int]:
 
 
 @pytest.mark.thorough
-@BOTH
+@both_protocols
 @pytest.mark.usefixtures("scaled")
 def test_honest_members_end_a_lease_promptly_while_one_is_down(protocol: Protocol) -> None:
     sim = leased(protocol)
@@ -209,7 +210,7 @@ def test_honest_members_end_a_lease_promptly_while_one_is_down(protocol: Protoco
 
 
 @pytest.mark.thorough
-@BOTH
+@both_protocols
 @pytest.mark.usefixtures("scaled")
 def test_a_leader_that_ignores_votes_is_replaced(protocol: Protocol) -> None:
     sim = leased(protocol, liar=True, timeout_ms=2000)
@@ -220,7 +221,12 @@ def test_a_leader_that_ignores_votes_is_replaced(protocol: Protocol) -> None:
 
 def _cut(sim: Simulation) -> None:
     sim.world.cut(
-        [(a.name, b.name) for a in sim.hosts for b in sim.hosts if a.me // 2 != b.me // 2]
+        [
+            (source.name, target.name)
+            for source in sim.hosts
+            for target in sim.hosts
+            if source.me // 2 != target.me // 2
+        ]
     )
 
 
@@ -235,7 +241,7 @@ def _stop_all(sim: Simulation) -> None:
 
 
 @pytest.mark.thorough
-@BOTH
+@both_protocols
 @pytest.mark.parametrize("outage", [_cut, _stop_two, _stop_all])
 @pytest.mark.usefixtures("scaled")
 def test_after_an_outage_a_lease_has_its_full_time(
@@ -250,10 +256,11 @@ def test_after_an_outage_a_lease_has_its_full_time(
     for host in sim.hosts:
         if not host.up:
             host.start()
-    assert ended(sim)[1] >= healed_ms + TTL_MS
+    _, ended_ms = ended(sim)
+    assert ended_ms >= healed_ms + TTL_MS
 
 
-@BOTH
+@both_protocols
 @pytest.mark.usefixtures("scaled")
 def test_a_leader_cannot_end_a_lease_by_holding_back_its_renewal(
     protocol: Protocol, monkeypatch: pytest.MonkeyPatch
@@ -261,15 +268,19 @@ def test_a_leader_cannot_end_a_lease_by_holding_back_its_renewal(
     sim = leased(protocol, liar=True, timeout_ms=4000)
     holder = sim.clients[-1]
     liar = sim.hosts[0].liar
-    id_ = next(id_ for id_ in IDS if any(h.store.key_store.leases.get(id_) for h in sim.hosts))
+    lease_id = next(
+        lease_id
+        for lease_id in IDS
+        if any(host.store.key_store.leases.get(lease_id) for host in sim.hosts)
+    )
 
     def has_no_renewal(_sender: int, message: object) -> bool:
         envelopes = message.envelopes if isinstance(message, Forward) else ()
-        return all(b"lease_keep_alive" not in one.body for one in envelopes)
+        return all(b"lease_keep_alive" not in envelope.body for envelope in envelopes)
 
     monkeypatch.setattr(liar, "accepts_request", lambda _envelope: False)
     monkeypatch.setattr(liar, "accepts_message", has_no_renewal)
-    monkeypatch.setattr(holder.workload, "next", lambda _revision: LeaseKeepAliveRequest(id_))
+    monkeypatch.setattr(holder.workload, "next", lambda _revision: LeaseKeepAliveRequest(lease_id))
     wait(sim, TTL_MS // 3)
     holder.release()
     renewed_ms, _ = ended(sim)

@@ -18,7 +18,7 @@ from dwcp_replica.store.sessions import SessionLimits
 from support.store.sites import MIB, SITES, SitesStore
 
 WEEK_MS = 7 * 86_400_000
-OWNERS = pytest.mark.parametrize("owner", ["cluster", "site/paris"])
+both_owners = pytest.mark.parametrize("owner", ["cluster", "site/paris"])
 
 
 def store_of(owner: str, limits: StoreLimits | None = None) -> SitesStore:
@@ -55,7 +55,7 @@ def test_an_allowance_refills_without_further_entries() -> None:
     assert full(log, later_ms=WEEK_MS // 7) == []
 
 
-@OWNERS
+@both_owners
 def test_leases_are_full_after_the_last_grant(owner: str) -> None:
     log = store_of(owner, StoreLimits(keys=KeyLimits(leases=16)))
     for _ in range(17):
@@ -64,7 +64,7 @@ def test_leases_are_full_after_the_last_grant(owner: str) -> None:
     assert full(log)
 
 
-@OWNERS
+@both_owners
 def test_documents_are_full_after_the_last_creation(owner: str) -> None:
     log = store_of(owner)
     change_settings(log, quota_bytes=MIB)
@@ -75,7 +75,7 @@ def test_documents_are_full_after_the_last_creation(owner: str) -> None:
     assert full(log)
 
 
-@OWNERS
+@both_owners
 def test_idle_sessions_do_not_count(owner: str) -> None:
     limits = SessionLimits(session_bytes=128 * 1024)
     log = store_of(owner, StoreLimits(sessions=limits))

@@ -51,7 +51,8 @@ def test_commands_and_keys_share_a_log() -> None:
 
 def test_a_repeated_command_is_executed_once_even_after_a_restart() -> None:
     log = Log(BANK_1)
-    (first,) = log.apply(request := log.signed(Command(b"5")))
+    request = log.signed(Command(b"5"))
+    (first,) = log.apply(request)
     log.store.commit()
     log.store = Store(GENESIS, records=MemoryRecords(log.records.committed))
     log.store.enter(with_machine(GENESIS, BANK_1))
@@ -70,7 +71,7 @@ def test_a_command_whose_answer_does_not_fit_is_undone(monkeypatch: pytest.Monke
     """The client raises `Refused`, which promises that it is safe to repeat the command."""
     log = Log(BANK_1)
     with monkeypatch.context() as patch:
-        patch.setattr(Bank, "apply", lambda *given: APPLY(*given) * 9 * 1024**2)
+        patch.setattr(Bank, "apply", lambda *arguments: APPLY(*arguments) * 9 * 1024**2)
         assert log.run(Command(b"5")) == (failures.COMMAND_ANSWER_TOO_LARGE,)
     assert log.run(Command(b"1")) == (CommandResult(b"1", ANY),)
     assert [row.outcome for _, row in stored_rows(log.store)] == ["resource_exhausted", "ok"]
@@ -96,8 +97,8 @@ MISTAKES = {
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_mistake_in_the_machine_fails_only_its_command(mistake: str, method: str) -> None:
     log = Log(BANK_1)
-    with pytest.MonkeyPatch.context() as code:
-        code.setattr(Bank, method, MISTAKES[mistake])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Bank, method, MISTAKES[mistake])
         assert log.run(Command(b"1")) == (failures.INTERNAL,)
     log.report(0, 1, 2)
     assert log.run(Command(b"2")) == (CommandResult(b"2", ANY),)
@@ -109,7 +110,8 @@ def test_a_refusal_that_quotes_a_huge_command_is_cut(monkeypatch: pytest.MonkeyP
     log = Log(BANK_1)
     (result,) = log.run(Command(bytes(1_000_000)))
     log.store.digest()
-    assert (result.code, len(result.message)) == (Code.INVALID_ARGUMENT, 1000)
+    assert result.code == Code.INVALID_ARGUMENT
+    assert len(result.message) == 1000
 
 
 def test_records_behave_in_a_unit_test_as_in_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +141,7 @@ def test_the_state_is_migrated_once_although_commands_fail_or_are_refused() -> N
 
 
 @pytest.mark.parametrize(
-    ("name", "says"),
+    ("name", "message"),
     [
         ("nowhere:Machine", "No module named 'nowhere'"),
         ("os:Nothing", "no attribute"),
@@ -147,8 +149,10 @@ def test_the_state_is_migrated_once_although_commands_fail_or_are_refused() -> N
         (BANK_1.name, r"only the versions \[1, 2\]"),
     ],
 )
-def test_missing_code_stops_the_store_instead_of_failing_the_command(name: str, says: str) -> None:
-    with pytest.raises(MachineError, match=f"{says}.*PYTHONPATH"):
+def test_missing_code_stops_the_store_instead_of_failing_the_command(
+    name: str, message: str
+) -> None:
+    with pytest.raises(MachineError, match=f"{message}.*PYTHONPATH"):
         Log(MachineSetting(name, 3)).run(Command(b"1"))
     assert load_machine(BANK_2) is Bank
 
@@ -170,8 +174,8 @@ def test_a_machine_can_only_be_added_or_updated(old: Any, new: Any, is_allowed: 
 
 
 CHANGES = {
-    "answer": lambda *given: APPLY(*given) + b".00",
-    "write": lambda self, *given: self.records.set(b"more", b"") or APPLY(self, *given),
+    "answer": lambda *arguments: APPLY(*arguments) + b".00",
+    "write": lambda self, *arguments: self.records.set(b"more", b"") or APPLY(self, *arguments),
     "exception": lambda *_: 1 // 0,
 }
 
@@ -179,12 +183,13 @@ CHANGES = {
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_replay_with_changed_code_shows_no_result(change: str, tmp_path: Path) -> None:
     log = Log(BANK_1, ResultsFile(tmp_path))
-    log.apply(first := log.signed(Command(b"1")), log.signed(Command(b"2")))
+    first = log.signed(Command(b"1"))
+    log.apply(first, log.signed(Command(b"2")))
     store = Store(GENESIS, records=MemoryRecords(), results=reopened(tmp_path))
     store.enter(log.store.record)
     store.apply(1, log.batches[0])
-    with pytest.MonkeyPatch.context() as code:
-        code.setattr(Bank, "apply", CHANGES[change])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Bank, "apply", CHANGES[change])
         with pytest.raises(MachineError, match="other results than before at entry 2"):
             next(store.steps(2, log.batches[1]))
     assert store.lookup(first, decode_body(first.body)) is None
@@ -199,7 +204,8 @@ def test_skipped_commands_leave_the_keys_as_they_were(tmp_path: Path) -> None:
     marks = reopened(tmp_path)
     marks.skipped_from = log.store.applied_index
     store = log.replayed(marks)
-    assert (store.machine.latest(), store.revision) == (before, log.store.revision)
+    assert store.machine.latest() == before
+    assert store.revision == log.store.revision
     assert marks.keys_differ_from is None
 
 
@@ -211,13 +217,16 @@ def test_in_a_full_store_skipped_commands_still_take_and_free_room(tmp_path: Pat
     for number in range(40):
         log.run(Command((b"%d" % number).ljust(15_000)))
     assert log.run(PutRequest(b"refused", b"")) == (failures.NO_SPACE,)
+
     full_bytes = log.store.key_store.quota.head.machine_bytes
-    assert log.run(Command(b""), PutRequest(b"acknowledged", b""))[1] == PutResponse()
+    _, put_result = log.run(Command(b""), PutRequest(b"acknowledged", b""))
+    assert put_result == PutResponse()
     for first_index, kept_bytes in ((1, 0), (log.store.applied_index, full_bytes)):
         marks = reopened(tmp_path)
         marks.skipped_from = first_index
         store = log.replayed(marks)
-        assert (store.revision, marks.keys_differ_from) == (log.store.revision, None)
+        assert store.revision == log.store.revision
+        assert marks.keys_differ_from is None
         marks.end_skipping(store.key_store.quota)
         assert store.key_store.quota.head.machine_bytes == kept_bytes
 
@@ -227,7 +236,8 @@ def test_a_write_that_has_another_outcome_without_the_commands_is_noticed(
 ) -> None:
     monkeypatch.setattr(Bank, "apply", lambda *_: bytes(7 * 1024**2))
     log = Log(BANK_1, ResultsFile(tmp_path))
-    assert log.run(Command(b""), PutRequest(b"a", b"b"))[1] != PutResponse()
+    _, put_result = log.run(Command(b""), PutRequest(b"a", b"b"))
+    assert put_result != PutResponse()
     marks = reopened(tmp_path)
     marks.skipped_from = 1
     log.replayed(marks)
@@ -243,8 +253,8 @@ def test_a_damaged_mark_is_not_taken_for_changed_code(tmp_path: Path) -> None:
 
 
 def test_a_failed_command_follows_the_quorum_and_not_the_marks(tmp_path: Path) -> None:
-    with pytest.MonkeyPatch.context() as code:
-        code.setattr(Bank, "apply", CHANGES["exception"])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Bank, "apply", CHANGES["exception"])
         log = Log(BANK_1, ResultsFile(tmp_path))
         log.run(Command(b"1"))
     assert not log.replayed(reopened(tmp_path)).failed.state.pending, "it was never answered"
@@ -266,6 +276,6 @@ def test_a_machine_knows_a_client_by_its_name(*, was_removed: bool) -> None:
 
 def test_a_command_needs_the_right_to_write_the_machines_key() -> None:
     log = Log(BANK_1)
-    others = ClientRights(read=("",), write=("machine/a", "web/"), admin=True)
-    log.store.enter(with_client(log.store.record, "alice", rights=others))
+    other_rights = ClientRights(read=("",), write=("machine/a", "web/"), admin=True)
+    log.store.enter(with_client(log.store.record, "alice", rights=other_rights))
     assert log.run(Command(b"5")) == (failures.PERMISSION_DENIED,)

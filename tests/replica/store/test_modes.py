@@ -55,7 +55,7 @@ def test_f_liars_cannot_change_the_mode(n: int, lie_ms: float | None) -> None:
         log = MemberLog(n)
         liars = rng.sample(range(n), faults(n))
         for _ in range(10):
-            log.round([lie_ms if m in liars else truth_ms for m in range(n)])
+            log.round([lie_ms if member in liars else truth_ms for member in range(n)])
         assert log.mode == mode, f"{n} members, {faults(n)} say {lie_ms} ms where {truth_ms} is so"
 
 
@@ -91,16 +91,18 @@ def test_a_replayed_report_changes_nothing() -> None:
     assert isinstance(log.report(0, old), NetworkReported)
     log.now_ms += 10_000
     log.report(0, NetworkReport(log.now_ms, 1000, rate_bps=GBPS))
-    again = unsigned_envelope(log.genesis.members[0].identity, old)
+    replayed = unsigned_envelope(log.genesis.members[0].identity, old)
     before = log.store.digest()
     result = log.report(0, old)
     assert isinstance(result, Failure)
+
     held = log.store.modes.report_of_member(log.genesis.members[0].identity)
     assert held is not None
     assert held.report.rtt_us == 1000
     assert before != log.store.digest(), "the index counts, nothing else"
-    body = msgspec.msgpack.decode(again.body, type=EnvelopeBody)
-    refusal = log.store.lookup(again, body)
+
+    body = msgspec.msgpack.decode(replayed.body, type=EnvelopeBody)
+    refusal = log.store.lookup(replayed, body)
     assert getattr(refusal, "reason", None) is RefusalReason.SEQUENCE_REUSED
 
 
@@ -181,6 +183,7 @@ def test_a_member_asks_for_the_decided_protocol_once_it_has_caught_up() -> None:
         log.round([1, 1, 1, 1])
     index = log.store.applied_index
     assert modes.preference(genesis, index) == Preference("raft", "pbft")
+
     raft = msgspec.structs.replace(genesis, epoch=1, protocol="raft", start_index=index)
     log.store.enter(raft)
     assert modes.preference(raft, index) is None
@@ -189,20 +192,17 @@ def test_a_member_asks_for_the_decided_protocol_once_it_has_caught_up() -> None:
         "what was decided before its start is not known yet"
     )
     assert modes.preference(back, index + 1) == Preference("raft", "raft"), "a fail-over"
+
     log.store.enter(back)
     assert modes.preference(back, index + 1) == Preference("raft", "raft")
-    assert (
-        modes.preference(
-            msgspec.structs.replace(back, encoded_settings=Settings().encoded()), index + 1
-        )
-        is None
-    )
+    fixed_mode = msgspec.structs.replace(back, encoded_settings=Settings().encoded())
+    assert modes.preference(fixed_mode, index + 1) is None
+
     for _ in range(6):
         log.round([120, 120, 120, 120])
     assert modes.preference(back, log.store.applied_index) is None
-    assert modes.preference(
-        msgspec.structs.replace(raft, epoch=2), log.store.applied_index
-    ) == Preference("pbft", "raft")
+    later_raft = msgspec.structs.replace(raft, epoch=2)
+    assert modes.preference(later_raft, log.store.applied_index) == Preference("pbft", "raft")
 
 
 def test_the_mode_and_the_reports_survive_a_restart() -> None:
@@ -212,10 +212,10 @@ def test_the_mode_and_the_reports_survive_a_restart() -> None:
     for _ in range(3):
         log.round([1, 1, 1, 1])
     log.store.commit()
-    again = Store(log.genesis, records=MemoryRecords(records.committed))
-    assert again.modes.state == log.store.modes.state
-    assert again.modes.state.mode == "Datacenter"
-    assert again.digest() == log.store.digest()
+    restarted = Store(log.genesis, records=MemoryRecords(records.committed))
+    assert restarted.modes.state == log.store.modes.state
+    assert restarted.modes.state.mode == "Datacenter"
+    assert restarted.digest() == log.store.digest()
 
 
 def test_a_cluster_that_never_reports_has_no_record_of_modes() -> None:
@@ -247,12 +247,14 @@ def test_only_an_administrator_asks_for_a_leader_and_only_once_in_a_while() -> N
     assert Reason.BAD_LEADER_TRANSFEREE in repr(log.client(HandOverRequest(BOB.public_key)))
     assert log.store.modes.state.wanted_leader is None
     assert log.client(first) == HandOverResponse()
+
     log.store.commit()
     log.store = Store(log.genesis, records=log.store.storage)
     log.now_ms += HAND_OVER_GAP_MS_MIN - 1
     too_soon = log.client(second)
     assert isinstance(too_soon, Failure)
     assert "try again in 1 s" in too_soon.message
+
     log.now_ms += 1
     assert log.client(second) == HandOverResponse()
     assert log.store.modes.state.wanted_leader == WantedLeader(second.member, log.now_ms)

@@ -68,6 +68,11 @@ def event(number: int) -> bytes:
     return EVENT + number.to_bytes(8, "big") + bytes(4)
 
 
+def keys_of(number: int) -> tuple[bytes, bytes]:
+    """The key of an ordinary record and the key of an event."""
+    return b"%02d" % number, event(number)
+
+
 STEPS = st.lists(
     st.one_of(
         st.tuples(st.just("set"), st.integers(0, 60), st.binary(max_size=3)),
@@ -81,7 +86,16 @@ STEPS = st.lists(
 )
 
 
-def taken(step: tuple[object, ...], kinds: list[StateRecords], model: dict[bytes, bytes]) -> None:
+def commit_or_seal(records: StateRecords, action: str) -> None:
+    if action == "commit":
+        records.commit()
+    else:
+        records.seal(1)
+
+
+def apply_step(
+    step: tuple[object, ...], kinds: list[StateRecords], model: dict[bytes, bytes]
+) -> None:
     """Apply one step to every implementation and to the model."""
     match step:
         case ("set", int(number), bytes(value)):
@@ -89,30 +103,29 @@ def taken(step: tuple[object, ...], kinds: list[StateRecords], model: dict[bytes
             for records in kinds:
                 records.set(b"%02d" % number, value)
         case ("update", int(number), bytes(value)):
-            numbers = range(number, number + 3)
-            run = dict.fromkeys(
-                [name(n) for n in numbers for name in (b"%02d".__mod__, event)], value
-            )
+            keys = [*keys_of(number), *keys_of(number + 1), *keys_of(number + 2)]
+            run = dict.fromkeys(keys, value)
             model.update(run)
             for records in kinds:
                 records.update(run)
         case ("remove", int(number)):
-            for key in (b"%02d" % number, event(number)):
+            for key in keys_of(number):
                 model.pop(key, None)
                 for records in kinds:
                     records.remove(key)
         case ("scan", int(low), int(high), bool(reverse)):
-            span = (b"%02d" % low, None if high == 0 else b"%02d" % high)
+            start = b"%02d" % low
+            end = None if high == 0 else b"%02d" % high
             inside = [
                 (key, value)
                 for key, value in sorted(model.items(), reverse=reverse)
-                if key >= span[0] and (span[1] is None or key < span[1])
+                if key >= start and (end is None or key < end)
             ]
             for records in kinds:
-                assert list(records.scan(*span, reverse=reverse)) == inside
-        case (str(what),):
+                assert list(records.scan(start, end, reverse=reverse)) == inside
+        case (str(action),):
             for records in kinds:
-                records.commit() if what == "commit" else records.seal(1)
+                commit_or_seal(records, action)
 
 
 @pytest.mark.thorough
@@ -131,12 +144,12 @@ def test_records_in_memory_and_on_disk_behave_like_a_dictionary(
         kinds: list[StateRecords] = [MemoryRecords(), disk]
         model: dict[bytes, bytes] = {}
         for step in steps:
-            taken(step, kinds, model)
+            apply_step(step, kinds, model)
         scratch = MemoryRecords()
         for key, value in model.items():
             scratch.set(key, value)
         for records in kinds:
-            assert {k: records.get(k) for k in model} == model
+            assert {key: records.get(key) for key in model} == model
             assert records.digest() == scratch.digest()
             records.commit()
             assert dict(records.scan(b"")) == model
@@ -153,7 +166,9 @@ def test_later_writes_do_not_change_a_view(make: Make) -> None:
     records.set(b"7", b"new")
     records.remove(b"8")
     records.commit()
-    assert (read(view)[b"7"], read(view)[b"8"], view.table().digest) == (b"old", b"old", before)
+    assert read(view)[b"7"] == b"old"
+    assert read(view)[b"8"] == b"old"
+    assert view.table().digest == before
     assert read(records.view())[b"7"] == b"new"
     assert records.view().table().digest == records.digest() != before
     view.close()

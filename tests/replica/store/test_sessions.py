@@ -29,6 +29,7 @@ from support.store.driver import (
     BOB,
     GENESIS,
     NOW_MS,
+    REPLY,
     ROOT,
     SESSION,
     Driver,
@@ -47,15 +48,15 @@ def failure(outcome: Outcome) -> EnvelopeFailure:
     return result
 
 
-def assert_refused(driver: Driver, item: Envelope, code: int) -> EnvelopeFailure:
+def assert_refused(driver: Driver, request: Envelope, code: int) -> EnvelopeFailure:
     """Assert that the envelope is refused, and that only the applied index changes."""
     driver.apply()  # first collect whatever has expired anyway
     before = dict(driver.store.state_records())
-    outcome = driver.one(item)
+    outcome = driver.one(request)
     after = dict(driver.store.state_records())
-    assert {k: v for k, v in before.items() if k != ROOT} == {
-        k: v for k, v in after.items() if k != ROOT
-    }
+    before.pop(ROOT, None)
+    after.pop(ROOT, None)
+    assert before == after
     assert failure(outcome).code == code
     assert not outcome.duplicate
     return failure(outcome)
@@ -71,25 +72,30 @@ def test_session_numbers_are_never_reused() -> None:
 
 def test_no_request_is_executed_before_the_time_that_it_names() -> None:
     driver = Driver()
-    for item in (open_envelope(9, NOW_MS + 1), envelope(driver.open(), 1, PUT, time_ms=NOW_MS + 1)):
-        assert driver.lookup(item) is None, "this member may be behind"
-        assert "agreed time" in assert_refused(driver, item, Code.FAILED_PRECONDITION).message
+    for request in (
+        open_envelope(9, NOW_MS + 1),
+        envelope(driver.open(), 1, PUT, time_ms=NOW_MS + 1),
+    ):
+        assert driver.lookup(request) is None, "this member may be behind"
+        assert "agreed time" in assert_refused(driver, request, Code.FAILED_PRECONDITION).message
 
 
 def test_a_replayed_open_finds_its_session_or_is_too_old() -> None:
     driver = Driver()
-    item = open_envelope(1)
-    first = driver.one(item)
-    again = driver.one(item)
+    request = open_envelope(1)
+    first = driver.one(request)
+    again = driver.one(request)
     assert again == msgspec.structs.replace(first, duplicate=True)
-    assert driver.lookup(item) == again
-    other = driver.one(open_envelope(1, NOW_MS + 1))
-    assert results_of(other) == (SessionOpened(1),)
-    assert not other.duplicate
+    assert driver.lookup(request) == again
+
+    same_nonce = driver.one(open_envelope(1, NOW_MS + 1))
+    assert results_of(same_nonce) == (SessionOpened(1),)
+    assert not same_nonce.duplicate
+
     driver.one(envelope(1, 1, CloseSession()))
-    assert driver.one(item) == again
+    assert driver.one(request) == again
     driver.stamp_ms += 60 * MINUTE_MS + 1
-    assert_refused(driver, item, Code.FAILED_PRECONDITION)
+    assert_refused(driver, request, Code.FAILED_PRECONDITION)
     assert not [name for name, _ in driver.store.state_records() if name.startswith(SESSION)]
 
 
@@ -133,7 +139,7 @@ def test_clients_that_are_all_active_do_not_evict_each_other() -> None:
 def test_only_a_request_that_an_evicted_session_cannot_have_executed_may_be_sent_again() -> None:
     driver = Driver(TWO_SESSIONS)
     session = driver.open()
-    _ = driver.open()
+    driver.open()
     executed = envelope(session, 1, PUT, time_ms=NOW_MS)
     driver.one(executed)
     driver.stamp_ms += MINUTE_MS + 1
@@ -163,11 +169,11 @@ def test_markers_of_unacknowledged_answers_fit_the_budget(monkeypatch: pytest.Mo
     driver = Driver()
     spared = envelope(driver.open(BOB), 1, PUT, signer=BOB)
     session = driver.open()
-    items = [spared, *(envelope(session, sequence, PUT) for sequence in range(1, 65))]
-    driver.apply(*items)
-    assert sum(name[0] == 2 for name, _ in driver.store.state_records()) <= 16
-    assert results_of(driver.apply(*items)[0]) == (PutResponse(),)
-    assert driver.store.revision == 1 + len(items), "nothing was executed twice"
+    requests = [spared, *(envelope(session, sequence, PUT) for sequence in range(1, 65))]
+    driver.apply(*requests)
+    assert sum(name.startswith(REPLY) for name, _ in driver.store.state_records()) <= 16
+    assert results_of(driver.apply(*requests)[0]) == (PutResponse(),)
+    assert driver.store.revision == 1 + len(requests), "nothing was executed twice"
 
 
 @pytest.mark.thorough
@@ -187,20 +193,21 @@ def test_a_restarted_member_evicts_the_same_sessions(steps: list[tuple[int, int]
 def test_a_repeated_request_gets_the_first_answer() -> None:
     driver = Driver()
     session = driver.open()
-    item = envelope(session, 1, PUT, RangeRequest(b"k"))
-    first = driver.one(item)
+    request = envelope(session, 1, PUT, RangeRequest(b"k"))
+    first = driver.one(request)
     driver.one(envelope(session, 2, PUT))
-    again = driver.one(item)
+    again = driver.one(request)
     assert again == msgspec.structs.replace(first, duplicate=True)
-    assert driver.lookup(item) == again
+    assert driver.lookup(request) == again
     assert driver.store.revision == 3
 
 
 def test_a_request_that_is_twice_in_one_batch_is_executed_once() -> None:
     driver = Driver()
-    item = envelope(driver.open(), 1, PUT)
-    first, second = driver.apply(item, item)
-    assert (first.duplicate, second.duplicate) == (False, True)
+    request = envelope(driver.open(), 1, PUT)
+    first, second = driver.apply(request, request)
+    assert first.duplicate is False
+    assert second.duplicate is True
     assert driver.store.revision == 2
 
 
@@ -208,9 +215,9 @@ def test_another_request_with_a_used_sequence_number_is_refused() -> None:
     driver = Driver()
     session = driver.open()
     driver.one(envelope(session, 1, PUT))
-    other = envelope(session, 1, PutRequest(b"k", b"other"))
-    assert_refused(driver, other, Code.FAILED_PRECONDITION)
-    answer = driver.lookup(other)
+    reused = envelope(session, 1, PutRequest(b"k", b"other"))
+    assert_refused(driver, reused, Code.FAILED_PRECONDITION)
+    answer = driver.lookup(reused)
     assert isinstance(answer, Refusal)
     assert answer.reason is RefusalReason.SEQUENCE_REUSED
 
@@ -221,10 +228,8 @@ def test_acknowledged_answers_are_deleted() -> None:
     first = envelope(session, 1, PUT)
     driver.one(first)
     driver.one(envelope(session, 2, PUT, acked=1))
-    assert (
-        "already answered, and the answer was deleted"
-        in assert_refused(driver, first, Code.FAILED_PRECONDITION).message
-    )
+    refusal = assert_refused(driver, first, Code.FAILED_PRECONDITION)
+    assert "already answered, and the answer was deleted" in refusal.message
     assert isinstance(driver.lookup(first), Refusal)
 
 
@@ -251,21 +256,21 @@ def test_a_refusal_can_be_looked_up_again() -> None:
     """The log accepts an envelope only once, so a lost answer must come from stored state."""
     driver = Driver()
     session = driver.open()
-    for item in (envelope(session, 65, PUT), open_envelope(2, NOW_MS + 60 * MINUTE_MS)):
-        assert driver.lookup(item) is None, "it was never ordered"
-        outcome = driver.one(item)
+    for request in (envelope(session, 65, PUT), open_envelope(2, NOW_MS + 60 * MINUTE_MS)):
+        assert driver.lookup(request) is None, "it was never ordered"
+        outcome = driver.one(request)
         driver.apply()
-        assert driver.lookup(item) == outcome
+        assert driver.lookup(request) == outcome
 
 
 @pytest.mark.thorough
 def test_a_client_cannot_push_out_the_refusals_of_another() -> None:
     driver = Driver()
-    item = envelope(driver.open(), 65, PUT)
-    outcome = driver.one(item)
+    request = envelope(driver.open(), 65, PUT)
+    outcome = driver.one(request)
     flood = (envelope(9, n + 1, PUT, signer=BOB) for n in range(REFUSED_REMEMBERED_MAX + 1))
     driver.apply(*flood)
-    assert driver.lookup(item) == outcome
+    assert driver.lookup(request) == outcome
 
 
 def test_foreign_and_closed_sessions_get_the_same_refusal() -> None:
@@ -281,11 +286,11 @@ def test_foreign_and_closed_sessions_get_the_same_refusal() -> None:
 
 def test_a_repeated_close_is_answered() -> None:
     driver = Driver()
-    item = envelope(driver.open(), 1, PUT, CloseSession())
-    first = driver.one(item)
+    request = envelope(driver.open(), 1, PUT, CloseSession())
+    first = driver.one(request)
     assert results_of(first) == (PutResponse(), SessionClosed())
-    assert driver.one(item) == msgspec.structs.replace(first, duplicate=True)
-    assert driver.lookup(item) == msgspec.structs.replace(first, duplicate=True)
+    assert driver.one(request) == msgspec.structs.replace(first, duplicate=True)
+    assert driver.lookup(request) == msgspec.structs.replace(first, duplicate=True)
 
 
 def test_idle_sessions_expire_despite_refused_or_repeated_requests() -> None:
@@ -323,7 +328,7 @@ def test_dropped_answer_of_a_write_says_that_it_was_executed() -> None:
         envelope(session, sequence, PutRequest(b"k", bytes(600), prev_kv=True))
         for sequence in (2, 3)
     ]
-    first, _ = (driver.one(item) for item in written)
+    first, _ = (driver.one(request) for request in written)
     revision = driver.store.revision
     again = driver.one(written[0])
     assert (again.duplicate, again.index, again.revision) == (True, first.index, first.revision)
@@ -339,14 +344,14 @@ def test_a_large_read_is_answered_at_once_when_it_is_repeated() -> None:
     driver = small_replies()
     session = driver.open()
     driver.one(envelope(session, 1, PutRequest(b"k", bytes(2000))))
-    item = envelope(session, 2, RangeRequest(b"k"))
-    first = driver.one(item)
+    request = envelope(session, 2, RangeRequest(b"k"))
+    first = driver.one(request)
     driver.one(envelope(session, 3, PutRequest(b"k", b"new")))
-    again = driver.lookup(item)
+    again = driver.lookup(request)
     assert isinstance(again, Outcome)
     assert failure(again).code == ANSWER_DROPPED
     assert (again.index, again.revision) == (first.index, first.revision)
-    assert driver.one(item) == again, "the log gives the same answer"
+    assert driver.one(request) == again, "the log gives the same answer"
 
 
 def test_answers_of_reads_are_dropped_before_those_of_writes() -> None:
@@ -378,8 +383,8 @@ def test_no_delivery_executes_an_envelope_twice(steps: list[tuple[int, int, int]
         if acked >= sequence:
             continue
         name = b"%d/%d" % (sequence, content)
-        item = envelope(session, sequence, PutRequest(name), acked=acked)
-        outcome = driver.one(item)
+        request = envelope(session, sequence, PutRequest(name), acked=acked)
+        outcome = driver.one(request)
         if not outcome.duplicate and isinstance(results_of(outcome)[0], PutResponse):
             assert accepted.setdefault(sequence, content) == content
     driver.one(envelope(session, 60, DeleteRangeRequest(b"\0", b"\0", prev_kv=True)))

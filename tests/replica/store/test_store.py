@@ -1,3 +1,5 @@
+"""The store executes entries in order, refuses invalid envelopes, and digests all records."""
+
 from __future__ import annotations
 
 import msgspec
@@ -70,10 +72,12 @@ def test_the_digest_covers_every_kind_of_record() -> None:
     scenario(driver)
     records = dict(driver.store.state_records())
     assert {key[:1] for key in records} == {ROOT, SESSION, REPLY, layout.TRAIL, *ALL_OF_KEYS}
+
     scratch = MemoryRecords()
     scratch.update(dict(records))
     right = scratch.digest()
     assert right == driver.store.digest()
+
     for key, record in records.items():
         for position in {0, len(record) // 2, len(record) - 1} if record else ():
             wrong = bytearray(record)
@@ -151,7 +155,7 @@ def test_incremental_digest_equals_from_scratch_and_replay(
     """
     driver = Driver()
     replay = Store(GENESIS, records=MemoryRecords())
-    kept = MemoryRecords()
+    saved = MemoryRecords()
     for event in events:
         match event:
             case ("open", int(nonce), int(off_ms)):
@@ -167,12 +171,12 @@ def test_incremental_digest_equals_from_scratch_and_replay(
         outcome = driver.apply(item)
         batch = Batch(driver.stamp_ms, (item,))
         assert replay.apply(replay.applied_index + 1, batch) == outcome
-        restarted = Store(GENESIS, records=MemoryRecords(kept.committed))
-        kept = restarted.storage  # type: ignore[assignment]
+        restarted = Store(GENESIS, records=MemoryRecords(saved.committed))
+        saved = restarted.storage  # type: ignore[assignment]
         assert restarted.apply(restarted.applied_index + 1, batch) == outcome
         restarted.commit()
     assert driver.store.digest() == from_scratch(driver.store) == replay.digest()
-    assert kept.digest() == driver.store.digest() or driver.store.applied_index == 0
+    assert saved.digest() == driver.store.digest() or driver.store.applied_index == 0
 
 
 @pytest.mark.parametrize(
@@ -206,13 +210,13 @@ def test_incremental_digest_equals_from_scratch_and_replay(
 def test_invalid_envelopes_are_refused_and_change_nothing(item: Envelope, code: int) -> None:
     driver = Driver()
     driver.open()
-    before = [pair for pair in driver.store.state_records() if pair[0] != ROOT]
+    before = [(key, value) for key, value in driver.store.state_records() if key != ROOT]
     outcome = driver.one(item)
     (result,) = results_of(outcome)
     assert isinstance(result, EnvelopeFailure)
     assert result.code == code
     assert outcome.request == item.digest()
-    assert [pair for pair in driver.store.state_records() if pair[0] != ROOT] == before
+    assert [(key, value) for key, value in driver.store.state_records() if key != ROOT] == before
 
 
 @pytest.mark.thorough

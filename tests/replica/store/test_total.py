@@ -63,7 +63,8 @@ def fail_after(bug: pytest.MonkeyPatch, kind: type, method: str) -> None:
 
 
 def keys_in(store: Store) -> list[bytes]:
-    (response,) = decode_results(store.read(ALICE.public_key, (EVERYTHING,))[1])
+    _, results = store.read(ALICE.public_key, (EVERYTHING,))
+    (response,) = decode_results(results)
     assert isinstance(response, RangeResponse)
     return [kv.key for kv in response.kvs]
 
@@ -77,7 +78,8 @@ def test_an_exception_undoes_one_operation_and_the_others_go_on(bug: pytest.Monk
     )
     assert results_of(first) == (PutResponse(), failures.INTERNAL, Deferred())
     assert results_of(second) == (PutResponse(),)
-    assert (keys_in(log.store), log.store.revision) == ([b"a", b"c"], 3)
+    assert keys_in(log.store) == [b"a", b"c"]
+    assert log.store.revision == 3
     assert len(log.errors) == 1
 
 
@@ -151,7 +153,8 @@ def test_housekeeping_that_fails_is_undone_and_tried_again_later(
     fail_after(bug, kind, method)
     log.apply()
     log.report(0, 1, 2)
-    assert (len(log.errors), log.store.failed.state.pending) == (1, ())
+    assert len(log.errors) == 1
+    assert log.store.failed.state.pending == ()
     bug.undo()
     assert log.replayed().digest() == log.store.digest()
     log.stamp_ms += FAILED_TASK_PAUSE_MS
@@ -175,7 +178,8 @@ def test_an_exception_in_a_query_fails_only_that_read(bug: pytest.MonkeyPatch) -
     fail_after(bug, ranges.Ranges, "_fetch")
     _, results = log.store.read(ALICE.public_key, (RangeRequest(b"a"), EVERYTHING, EVERYTHING))
     assert decode_results(results) == (RangeResponse(), failures.INTERNAL, Deferred())
-    assert (log.store.digest(), len(log.errors)) == (before, 1)
+    assert log.store.digest() == before
+    assert len(log.errors) == 1
 
 
 def test_a_version_without_the_bug_reproduces_the_failure_or_stops(bug: pytest.MonkeyPatch) -> None:

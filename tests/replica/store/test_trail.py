@@ -31,10 +31,15 @@ NEVER = (op.Compare(b"none", "VERSION", version=9),)
 
 
 def table(store: Store, fields: str) -> list[tuple[Any, ...]]:
-    return [
-        tuple(getattr(change if hasattr(change, f) else request, f) for f in fields.split())
-        for request, change in stored_rows(store)
-    ]
+    """The named fields of each row, from its change or else from its request."""
+    rows = []
+    for request, change in stored_rows(store):
+        row = []
+        for field in fields.split():
+            source = change if hasattr(change, field) else request
+            row.append(getattr(source, field))
+        rows.append(tuple(row))
+    return rows
 
 
 def stored(store: Store) -> bytes:
@@ -156,22 +161,23 @@ def test_a_site_that_floods_the_trail_pushes_out_only_its_own_rows() -> None:
     check = TrailCheck(log.store)
     log.run("paris", *(op.PutRequest(b"shared/%d" % n) for n in range(2000)))
     log.run("ohio", op.DeleteRangeRequest(b"shared/7"))
-    other = log.restarted()
+    restarted = log.restarted()
     puts = [op.PutRequest(b"ohio/" + bytes(16_000))] * 90
     refused = [op.PutRequest(bytes(16_000))] * 90
     for operations in (puts, refused, puts):
         batch = Batch(log.stamp_ms, (log.request("ohio", *operations),))
-        for store in (log.store, other):
+        for store in (log.store, restarted):
             store.apply(store.applied_index + 1, batch)
-    assert other.digest() == log.store.digest()
-    assert table(other, "site").count(("paris",)) == 2000
-    assert {log[:2] for log in newest_dropped(other)} == {
+    assert restarted.digest() == log.store.digest()
+    assert table(restarted, "site").count(("paris",)) == 2000
+    assert {(kind, site) for kind, site, _ in newest_dropped(restarted)} == {
         (CHANGES, "ohio"),
         (ATTEMPTS, "ohio"),
     }
-    shares_bytes = sum(trail_bytes(other.record.settings.quota_bytes))
-    assert abs(len(stored(other)) - shares_bytes) < 3 * TRAIL_BLOCK_BYTES
-    check.is_stored_in(other)
+
+    shares_bytes = sum(trail_bytes(restarted.record.settings.quota_bytes))
+    assert abs(len(stored(restarted)) - shares_bytes) < 3 * TRAIL_BLOCK_BYTES
+    check.is_stored_in(restarted)
 
 
 def test_the_trail_keeps_its_share_and_a_listener_misses_nothing() -> None:

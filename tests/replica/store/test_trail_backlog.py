@@ -17,8 +17,10 @@ KEY = bytes(16_000)
 
 def end_of_trail(records: MemoryRecords) -> TrailPosition:
     cursors = (
-        Cursor(log, at.start, at.last, at.last + len(read_block(records, log, at.last)))
-        for log, at in read_logs(records).items()
+        Cursor(
+            log, extent.start, extent.last, extent.last + len(read_block(records, log, extent.last))
+        )
+        for log, extent in read_logs(records).items()
     )
     return TrailPosition(tuple(cursors))
 
@@ -41,7 +43,8 @@ def test_the_ratio_passes_a_half_midway_to_the_first_loss(archived: str, writers
     share = Share(records, CHANGES, SHARE_BYTES, current)
 
     def put(name: str) -> None:
-        share.append((CHANGES, name[0], name[1]), Request(1, 1, 0, 0), [TrailChange(1, "put", KEY)])
+        site, client = name
+        share.append((CHANGES, site, client), Request(1, 1, 0, 0), [TrailChange(1, "put", KEY)])
 
     for name in archived.split() * 140:
         put(name)

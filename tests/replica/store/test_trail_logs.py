@@ -62,8 +62,10 @@ class Logs:
         extents = read_logs(self.records)
         kept = self.kept()
         for log, written in self.written.items():
-            if missing := set(written) - set(kept.get(log, ())):
-                witnesses = extents.get(log), extents.get((CHANGES, log[1], FORGOTTEN))
+            missing = set(written) - set(kept.get(log, ()))
+            if missing:
+                _, site, _ = log
+                witnesses = extents.get(log), extents.get((CHANGES, site, FORGOTTEN))
                 lost = [extent.lost.index for extent in witnesses if extent and extent.lost]
                 assert max(missing) <= max(lost)
 
@@ -162,9 +164,14 @@ def test_clients_that_return_hide_no_gap_and_use_no_offset_again(
             restarting.put(client, key)
             extents = read_logs(logs.records)
             assert not is_new or extents[log].start >= ends[log]
-            for other, extent in extents.items():
-                ends[other] = extent.last + len(read_block(logs.records, other, extent.last))
-            assert sum(ends[other] - extents[other].first for other in extents) <= bytes_max
+            for stored_log, extent in extents.items():
+                ends[stored_log] = extent.last + len(
+                    read_block(logs.records, stored_log, extent.last)
+                )
+            assert (
+                sum(ends[stored_log] - extents[stored_log].first for stored_log in extents)
+                <= bytes_max
+            )
             logs.check_that_gaps_show()
         assert list(logs.records.scan(b"")) == list(restarting.records.scan(b""))
 

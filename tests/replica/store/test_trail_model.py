@@ -32,18 +32,19 @@ AUDITOR = ClientRights(audit=True)
 RIGHTS = (ALL_RIGHTS, ALL_RIGHTS, ClientRights(read=("",), write=tuple("abcdefghij")), AUDITOR)
 
 
-def on_keys(draw: Random, depth: int = 0) -> Any:
+def key_operation(draw: Random, depth: int = 0) -> Any:
     key = draw.choice(KEYS)
-    if draw.random() < (0.6, 0.3, 0.2, 0)[depth]:
-        success = tuple(on_keys(draw, depth + 1) for _ in range(draw.randrange(4)))
-        failure = tuple(on_keys(draw, depth + 1) for _ in range(draw.randrange(4)))
+    transaction_chance = (0.6, 0.3, 0.2, 0)[depth]
+    if draw.random() < transaction_chance:
+        success = tuple(key_operation(draw, depth + 1) for _ in range(draw.randrange(4)))
+        failure = tuple(key_operation(draw, depth + 1) for _ in range(draw.randrange(4)))
         return op.TxnRequest((op.Compare(key, "VALUE", value=SECRET),), success, failure)
     put = op.PutRequest(key, SECRET, lease=draw.choice((0, 0, 0, 1, 2)))
     delete = op.DeleteRangeRequest(key, draw.choice((b"", b"", draw.choice(KEYS))))
     return draw.choice((put, put, delete, op.RangeRequest(key)))
 
 
-def others(number: int) -> list[Any]:
+def other_operations(number: int) -> list[Any]:
     return [
         op.LeaseGrantRequest(5, number),
         op.LeaseRevokeRequest(number),
@@ -62,7 +63,7 @@ def others(number: int) -> list[Any]:
     ]
 
 
-def asked_for(operation: Any) -> Iterator[TrailChange]:
+def requested_rows(operation: Any) -> Iterator[TrailChange]:
     """A row for each thing that an operation would change, without revision and outcome."""
     row = TrailChange(0, operation.__struct_config__.tag)
     match operation:
@@ -70,7 +71,7 @@ def asked_for(operation: Any) -> Iterator[TrailChange]:
             return
         case op.TxnRequest():
             for part in operation.success + operation.failure:
-                yield from asked_for(part)
+                yield from requested_rows(part)
         case op.PutRequest():
             yield replace(row, key=operation.key, lease=operation.lease)
         case op.DeleteRangeRequest():
@@ -95,12 +96,12 @@ class Model:
         self._documents: set[bytes] = set()
 
     def execute(self, operation: Any, result: op.Result) -> None:
-        asked = list(asked_for(operation))
+        requested = list(requested_rows(operation))
         if isinstance(result, op.Failure):
-            self._add([replace(row, outcome=Code(result.code).name.lower()) for row in asked])
+            self._add([replace(row, outcome=Code(result.code).name.lower()) for row in requested])
             return
         chosen = list(self._chosen(operation))
-        if asked and not chosen and operation.compare[0].key not in self._lease_of:
+        if requested and not chosen and operation.compare[0].key not in self._lease_of:
             chosen = [TrailChange(0, "txn", outcome="comparison_failed")]
         self._add([row for wanted in chosen for row in self._effects(wanted)])
 
@@ -113,7 +114,7 @@ class Model:
             for part in operation.success if exists else operation.failure:
                 yield from self._chosen(part)
         else:
-            yield from asked_for(operation)
+            yield from requested_rows(operation)
 
     def _effects(self, row: TrailChange) -> list[TrailChange]:
         no_change = [replace(row, outcome="no_change")]
@@ -144,7 +145,8 @@ class Model:
         return [replace(row, key=key) for key in sorted(keys)]
 
     def _add(self, rows: list[TrailChange]) -> None:
-        self._revision += any(row.outcome == "ok" and row.key in KEYS for row in rows)
+        if any(row.outcome == "ok" and row.key in KEYS for row in rows):
+            self._revision += 1
         rows.sort(key=lambda row: row.outcome != "ok")
         self.rows += [replace(row, revision=self._revision, position=1) for row in rows]
 
@@ -160,8 +162,8 @@ def test_the_rows_are_those_of_the_model_and_have_no_secret(seed: int) -> None:
         rights = draw.choice(RIGHTS)
         log.store.enter(with_client(log.store.record, "alice", rights=rights))
         for _ in range(20):
-            other = draw.choice(others(draw.randint(1, 2)))
-            operation = draw.choice((on_keys(draw), other))
+            other_operation = draw.choice(other_operations(draw.randint(1, 2)))
+            operation = draw.choice((key_operation(draw), other_operation))
             (result,) = log.run(operation)
             assert rights != AUDITOR or isinstance(result, op.Failure), operation
             model.execute(operation, result)
@@ -175,7 +177,7 @@ def test_the_rows_are_those_of_the_model_and_have_no_secret(seed: int) -> None:
 
 
 def test_the_model_knows_each_operation_that_has_rows() -> None:
-    known = {op.PutRequest, op.DeleteRangeRequest, op.TxnRequest, *map(type, others(1))}
+    known = {op.PutRequest, op.DeleteRangeRequest, op.TxnRequest, *map(type, other_operations(1))}
     audited = {kind for kind in get_args(op.Operation) if OPERATIONS[kind].audit}
     assert audited - set(op.READ_KINDS) <= known
 

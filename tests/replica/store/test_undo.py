@@ -46,7 +46,7 @@ def test_the_records_and_their_sizes_are_those_of_a_dict(seed: int) -> None:
                 model.pop(key, None)
             case "add":
                 key = BLOCKS[number // 8 % 2]
-                number = number + random.choice([1, 1, 1, 2])
+                number += random.choice([1, 1, 1, 2])
                 records.extend(key, number, value, join)
                 model[key] = join(model.get(key, b""), number, [value])
             case "get":
@@ -62,7 +62,7 @@ def test_the_records_and_their_sizes_are_those_of_a_dict(seed: int) -> None:
             case "undo" if marks:
                 records.undo()
                 model = marks.pop()
-        history = [one for one in model.items() if one[0].startswith(HISTORY)]
+        history = [(name, data) for name, data in model.items() if name.startswith(HISTORY)]
         assert records.size_bytes == sum(starmap(record_bytes, model.items()))
         assert records.history_bytes == sum(starmap(record_bytes, history))
         assert marks or dict(stored.scan(b"")) == model
@@ -75,7 +75,12 @@ def test_the_writes_of_a_request_reach_the_records_together(
     counts = list[int]()
     log.run(PutRequest(b"0"), PutRequest(b""))  # starts the logs of the audit trail
     update = log.records.update
-    monkeypatch.setattr(log.records, "update", lambda new: (counts.append(len(new)), update(new)))
+
+    def counted_update(changes: dict[bytes, bytes]) -> None:
+        counts.append(len(changes))
+        update(changes)
+
+    monkeypatch.setattr(log.records, "update", counted_update)
     creations = [
         TxnRequest((Compare(key, "MOD"),), (PutRequest(key),), (RangeRequest(key),))
         for key in (b"%d" % (n % 10) for n in range(20))

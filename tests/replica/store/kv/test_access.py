@@ -238,8 +238,8 @@ def test_an_auditor_may_do_nothing_else_and_no_other_right_audits() -> None:
     assert "hashes" not in repr(log.client(AccountsGetRequest(), BOB.public_key))
     for operation in NEEDS_A_RIGHT:
         assert log.client(operation, BOB.public_key) == PERMISSION_DENIED
-    others = ClientRights(read=("",), write=("",), admin=True)
-    log.store.enter(with_client(log.store.record, "bob", rights=others))
+    other_rights = ClientRights(read=("",), write=("",), admin=True)
+    log.store.enter(with_client(log.store.record, "bob", rights=other_rights))
     for request in NEEDS_AUDIT:
         assert log.client(request, BOB.public_key) == PERMISSION_DENIED
 

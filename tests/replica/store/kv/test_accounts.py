@@ -23,7 +23,8 @@ STORED = AccountsResponse(2, enabled=True, data=b"hashes")
 
 
 def run(store: KeyStore, operation: KeyOperation, client: bytes = ADMIN) -> Result:
-    return store.execute(operation, 10_000, client)[0]
+    result, _ = store.execute(operation, 10_000, client)
+    return result
 
 
 def with_accounts() -> KeyStore:

@@ -82,7 +82,8 @@ def test_only_operations_that_would_change_such_a_key_are_refused() -> None:
 
 @pytest.mark.parametrize("expires", [False, True])
 def test_a_key_outlives_its_older_lease_and_no_new_lease_inherits_it(*, expires: bool) -> None:
-    lease = run(make()[0], LeaseGrantRequest(5)).id  # the store would choose this id next
+    empty_store, _ = make()
+    lease = run(empty_store, LeaseGrantRequest(5)).id  # the store would choose this id next
     store, _ = filled(lease)
     kept = run(store, RangeRequest(b"log/1")).kvs
     if expires:

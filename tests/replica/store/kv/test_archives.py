@@ -37,7 +37,11 @@ def commit_of(prepared: audit.ArchivePrepared) -> audit.ArchiveCommitRequest:
 def change_client(ledger: ArchivingLedger, first_name: str, **changes: object) -> None:
     key = signer(first_name).public_key
     clients = ledger.record.clients
-    ledger.switch(clients=tuple(replace(c, **changes) if c.key == key else c for c in clients))
+    ledger.switch(
+        clients=tuple(
+            replace(client, **changes) if client.key == key else client for client in clients
+        )
+    )
 
 
 @pytest.mark.thorough
@@ -57,6 +61,7 @@ def test_there_is_a_gap_exactly_if_a_row_is_lost(
             ledger.write(*writes, client=draw.choice(("ann", "bob")))
             if draw.random() < 0.3:
                 change_client(ledger, "bob", name=f"bob{draw.randrange(6)}")
+
         stored = list(stored_rows(ledger.store))
         lost = [row for row in waiting if row not in stored]
         kept = [row for row in waiting if row in stored]
@@ -64,6 +69,7 @@ def test_there_is_a_gap_exactly_if_a_row_is_lost(
         assert bool(prepared.part) == bool(waiting)
         if not prepared.part or draw.random() < 0.2:  # the auditor crashes
             continue
+
         archive = ledger.ask(commit_of(prepared)).archive
         part = msgspec.msgpack.decode(prepared.part, type=audit.Part)
         rows = rows_in(part.records)
@@ -76,6 +82,7 @@ def test_there_is_a_gap_exactly_if_a_row_is_lost(
                 and gap.span.wall_ms_min <= request.wall_ms <= gap.span.wall_ms_max
                 for gap in part.gaps
             )
+
         waiting[:] = kept[len(rows) :]
         assert prepared.is_last == (not waiting)
         puts = (change for _, change in waiting if change.operation == "put")
@@ -169,6 +176,7 @@ def test_archives_that_no_site_holds_give_way_only_in_a_full_cluster(
     log.change(names=SITES[:3])
     forget = audit.ArchiveForgetRequest(ID)
     assert "belongs to" in log.run("ohio", forget).message
+
     log.run("tokyo", audit.ArchivePrepareRequest(b"of tokyo"))
     log.change(names=SITES[:3], tokyo=[])
     create = audit.ArchivePrepareRequest(b"for ohio")

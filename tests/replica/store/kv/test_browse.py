@@ -50,7 +50,7 @@ def cost_of(store: KeyStore, operation: Any) -> tuple[Any, int]:
 def test_the_pages_of_a_folder_cover_each_key_once(
     names: set[bytes], prefix: bytes, limit: int, folders: bool
 ) -> None:
-    (store, _) = make()
+    store, _ = make()
     prefix = prefix[:1]
     expected: Counter[bytes] = Counter()
     for name in names:
@@ -61,8 +61,11 @@ def test_the_pages_of_a_folder_cover_each_key_once(
     pages = [run(store, ListRequest(prefix, b"", limit, folders))]
     while pages[-1].following:
         pages.append(run(store, ListRequest(prefix, pages[-1].following, limit, folders)))
-    entries = [one for page in pages for one in page.entries]
-    listed = [(e.prefix, e.count) if isinstance(e, Folder) else (e.kv.key, 1) for e in entries]
+    entries = [entry for page in pages for entry in page.entries]
+    listed = [
+        (entry.prefix, entry.count) if isinstance(entry, Folder) else (entry.kv.key, 1)
+        for entry in entries
+    ]
     assert listed == sorted(expected.items())
     assert {page.count for page in pages} == {expected.total()}
     assert all(len(page.entries) == limit for page in pages[:-1])
@@ -81,9 +84,9 @@ def test_a_history_has_every_version_that_can_be_read(steps: list[Any], collects
     assert history.kv == next(iter(run(store, RangeRequest(b"k")).kvs), None)
     changes = [change.kv for change in history.changes]
     for revision in range(max(1, history.compact_revision), store.revision + 1):
-        then = [kv for kv in changes if kv.mod_revision <= revision][:1]
+        latest = [kv for kv in changes if kv.mod_revision <= revision][:1]
         read = run(store, RangeRequest(b"k", revision=revision))
-        assert list(read.kvs) == [kv for kv in then if kv.version]
+        assert list(read.kvs) == [kv for kv in latest if kv.version]
     assert sum(kv.mod_revision <= history.compact_revision for kv in changes) <= 1
 
 
@@ -101,12 +104,18 @@ def test_the_work_depends_only_on_the_answer() -> None:
         assert page.entries[0] == first
         assert cost < 11 * (counting + 10)
     page, cost = cost_of(store, ListRequest(b"flat/", b"flat/5", limit=10))
-    assert (len(page.entries), page.count, cost < counting + 40) == (10, 3000, True)
+    assert len(page.entries) == 10
+    assert page.count == 3000
+    assert cost < counting + 40
+
     for key, length in ((b"hot", 10), (b"flat/0", 1)):
         history, cost = cost_of(store, HistoryRequest(key, 10))
-        assert (len(history.changes), history.more, cost < 40) == (length, length == 10, True)
+        assert len(history.changes) == length
+        assert history.more == (length == 10)
+        assert cost < 40
     lease, cost = cost_of(store, LeaseTimeToLiveRequest(1, keys=True, limit=2))
-    assert (lease.keys, cost < 40) == ((b"flat/0", b"flat/1"), True)
+    assert lease.keys == (b"flat/0", b"flat/1")
+    assert cost < 40
 
 
 def test_large_values_are_cut_and_end_a_page_early() -> None:
@@ -116,9 +125,13 @@ def test_large_values_are_cut_and_end_a_page_early() -> None:
         run(store, PutRequest(key, bytes(10_000)))
     page = run(store, ListRequest(b""))
     history = run(store, HistoryRequest(b"a"))
-    assert (page.following, history.more, len(history.kv.value)) == (b"c", True, 10_000)
+    assert page.following == b"c"
+    assert history.more is True
+    assert len(history.kv.value) == 10_000
     for previews in (page.entries, history.changes):
-        assert [(len(p.kv.value), p.value_bytes) for p in previews] == [(PREVIEW_BYTES, 10_000)] * 2
+        assert [(len(preview.kv.value), preview.value_bytes) for preview in previews] == [
+            (PREVIEW_BYTES, 10_000)
+        ] * 2
     assert isinstance(store.execute(HistoryRequest(b"a"), 10_000)[0], Failure)
 
 

@@ -69,7 +69,8 @@ def test_by_default_old_history_stays_until_a_client_compacts() -> None:
     for _ in range(10):
         log.run(PUT)
         log.stamp_ms += 50 * MINUTE_MS
-    assert (log.compacted, log.quota.head.marks) == (-1, ())
+    assert log.compacted == -1
+    assert log.quota.head.marks == ()
     log.run(CompactionRequest(5))
     assert log.compacted == 5
 

@@ -50,6 +50,7 @@ def test_writes_are_refused_only_while_f_plus_one_members_are_low(n: int, needed
         report(log, member, is_low=True)
     assert log.client(wire.AlarmRequest("DEACTIVATE", "NOSPACE")) == wire.AlarmResponse(())
     assert status(log).alarms == ("NOSPACE",)
+
     for write in (wire.PutRequest(b"k", b"w"), wire.TxnRequest(success=(wire.PutRequest(b"k"),))):
         refused = log.client(write)
         assert isinstance(refused, wire.Failure)
@@ -99,7 +100,8 @@ def test_the_reports_of_former_members_are_dropped() -> None:
         report(log, member, is_low=True, wants_turn=True)
     log.store.enter(msgspec.structs.replace(log.genesis, members=log.genesis.members[:4]))
     report(log, 0)
-    assert (status(log).alarms, queue(log)) == ((), [])
+    assert status(log).alarms == ()
+    assert queue(log) == []
     assert len(log.store.key_store.disks.state.reports) == 4
 
 
@@ -138,6 +140,7 @@ def test_large_entries_large_deletes_and_a_defragment_make_a_checkpoint_due() ->
         log.client(wire.PutRequest(b"k", bytes(step_bytes // 8)))
         due.append(checkpoints.executed(step_bytes // 5 + 1) is not None)
     assert due == [False, False, False, False, True] * 2
+
     for operation, is_due in (
         (wire.DeleteRangeRequest(b"k"), False),
         (wire.CompactionRequest(log.store.revision + 1), False),

@@ -50,21 +50,21 @@ STEPS = st.one_of(
 """A run of puts, an operation, or the number of compacted events to delete."""
 
 
-def take(store: KeyStore, step: Any) -> object:
+def run_step(store: KeyStore, step: Any) -> object:
     if isinstance(step, list):
-        return [take(store, put) for put in step]
+        return [run_step(store, put) for put in step]
     if isinstance(step, int):
         store.keys.collect(step)
         return store.keys.head.collected
     return store.execute(step, ANSWER_BYTES)
 
 
-def seen(store: KeyStore, start: tuple[int, int], end: int) -> list[object]:
+def observations(store: KeyStore, start: tuple[int, int], end: int) -> list[object]:
     """Events as watches read them, and the keys and hashes of all revisions."""
     observed: list[object] = [*store.keys.events(start, end), store.quota.data_bytes]
     for revision in range(1, store.revision + 1):
-        observed.append(take(store, RangeRequest(*EVERYTHING, revision=revision)))
-        observed.append(take(store, HashKVRequest(revision)))
+        observed.append(run_step(store, RangeRequest(*EVERYTHING, revision=revision)))
+        observed.append(run_step(store, HashKVRequest(revision)))
     return observed
 
 
@@ -83,14 +83,17 @@ def test_a_store_without_blocks_gives_the_same_answers(
 ) -> None:
     def answers() -> list[object]:
         store = KeyStore(MemoryRecords())
-        observed = [*(take(store, step) for step in steps), seen(store, start, end)]
-        take(store, TWO_PUTS)
-        take(store, CompactionRequest(store.revision))
+        observed = [*(run_step(store, step) for step in steps), observations(store, start, end)]
+        run_step(store, TWO_PUTS)
+        run_step(store, CompactionRequest(store.revision))
         while store.keys.has_garbage:
             store.keys.collect(7)
         last = store.revision
-        assert [at for at, _ in store.keys.events((0, 0), last + 1)] == [(last, 0), (last, 1)]
-        return [*observed, seen(store, (0, 0), last + 1)]
+        assert [position for position, _ in store.keys.events((0, 0), last + 1)] == [
+            (last, 0),
+            (last, 1),
+        ]
+        return [*observed, observations(store, (0, 0), last + 1)]
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("dwcp_replica.store.kv.event_log.BLOCK_EVENT_BYTES_MAX", 0)
@@ -102,12 +105,12 @@ def test_small_puts_share_records_until_they_are_compacted() -> None:
     records = MemoryRecords()
     store = KeyStore(records)
     puts = [PutRequest(b"%d" % (n % 7), bytes(256)) for n in range(5 * BLOCK_REVISIONS)]
-    take(store, puts)
+    run_step(store, puts)
     for put in puts:
-        take(store, put)
+        run_step(store, put)
     assert event_records(records) == 11
 
-    take(store, CompactionRequest(store.revision))
+    run_step(store, CompactionRequest(store.revision))
     while store.keys.has_garbage:
         store.keys.collect(50)
     assert event_records(records) == 1
@@ -116,11 +119,11 @@ def test_small_puts_share_records_until_they_are_compacted() -> None:
 def test_large_events_have_their_own_records() -> None:
     """The first event has no previous value, so it is in a block. The other 99 are not."""
     records = MemoryRecords()
-    take(KeyStore(records), [PutRequest(b"k", bytes(BLOCK_EVENT_BYTES_MAX))] * 100)
+    run_step(KeyStore(records), [PutRequest(b"k", bytes(BLOCK_EVENT_BYTES_MAX))] * 100)
     assert event_records(records) == 100
 
 
 def test_the_events_of_a_large_transaction_share_records() -> None:
     records = MemoryRecords()
-    take(KeyStore(records), many_puts([b"v"], 4 * BLOCK_REVISIONS))
+    run_step(KeyStore(records), many_puts([b"v"], 4 * BLOCK_REVISIONS))
     assert event_records(records) == BLOCK_PLACE_MIN + 4

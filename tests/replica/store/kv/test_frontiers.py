@@ -62,8 +62,8 @@ def test_a_replayed_vote_is_refused_and_a_member_may_vote_for_several_frontiers(
         log.vote(member)
         log.vote(member, ELSEWHERE)
     late = unsigned_envelope(log.genesis.members[0].identity, FrontierVote(1, "notes", HERE))
-    ((again,),) = log.entry(late)
-    assert isinstance(again, Failure | EnvelopeFailure)
+    ((replayed,),) = log.entry(late)
+    assert isinstance(replayed, Failure | EnvelopeFailure)
     log.vote(2)
     assert log.agreed() == HERE
 
@@ -76,7 +76,7 @@ def test_only_the_next_frontier_of_a_document_can_be_agreed() -> None:
         for member in range(3):
             log.vote(member, frontier)
         assert log.agreed() == agreed
-    assert not any(one.votes for one in log.store.key_store.frontiers.votes().values())
+    assert not any(voter.votes for voter in log.store.key_store.frontiers.votes().values())
 
 
 def test_a_former_members_vote_does_not_count() -> None:

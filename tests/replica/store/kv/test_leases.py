@@ -98,7 +98,8 @@ def test_timestamps_neither_end_a_lease_nor_shift_its_time_by_more_than_half() -
 
 
 def test_a_renewal_changes_one_record() -> None:
-    store = KeyStore(records := MemoryRecords())
+    records = MemoryRecords()
+    store = KeyStore(records)
     store.execute(LeaseGrantRequest(10, 7), 1000)
     store.save()
     before = set(records.scan(layout.LIVE))
@@ -150,8 +151,8 @@ def test_a_liar_neither_grows_the_state_nor_repeats_a_vote() -> None:
         log.vote(0, 1, *range(start, start + 1000))
         sizes.add(sum(len(key + value) for key, value in log.store.state_records()))
     assert max(sizes) - min(sizes) <= 2, "only the encoding of its credits varies"
-    again = unsigned_envelope(log.genesis.members[0].identity, LeaseVote(1, 1, 0, ((1, 7),)))
-    assert log.entry(again) == [(STALE_VOTE,)]
+    replayed = unsigned_envelope(log.genesis.members[0].identity, LeaseVote(1, 1, 0, ((1, 7),)))
+    assert log.entry(replayed) == [(STALE_VOTE,)]
 
 
 @pytest.mark.thorough
@@ -159,11 +160,11 @@ def test_a_liars_votes_cause_little_work_and_delay_no_honest_vote() -> None:
     store = KeyStore(MemoryRecords())
     count = 1024
     leases = store.leases
-    renewals = tuple((id_, id_) for id_ in range(1, count + 1))
+    renewals = tuple((lease_id, lease_id) for lease_id in range(1, count + 1))
     leases.enter(GENESIS)
     liar, *honest = (member.identity for member in GENESIS.members)
-    for _, id_ in renewals:
-        store.execute(LeaseGrantRequest(10, id_), 1000)
+    for _, lease_id in renewals:
+        store.execute(LeaseGrantRequest(10, lease_id), 1000)
     written = []
     for sequence in range(1, 11):
         leases.vote(liar, LeaseVote(sequence, sequence, 0, renewals))
@@ -171,6 +172,7 @@ def test_a_liars_votes_cause_little_work_and_delay_no_honest_vote() -> None:
         written.append(votes.count((sequence, True)))
     assert sum(written) == CREDITS_PER_RENEWAL * count + 10 * CREDITS_PER_VOTE
     assert written[-1] == CREDITS_PER_VOTE
+
     for sequence in range(1, 6):  # outages that came after half of the time
         leases.vote(honest[0], LeaseVote(sequence, sequence, 0, (), renewals))
     for member in honest[:2]:

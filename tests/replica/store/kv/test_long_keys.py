@@ -46,7 +46,8 @@ def records(tmp_path: Path) -> Iterator[LmdbRecords]:
 
 
 def run(store: KeyStore, operation: Any, client: bytes = b"") -> Any:
-    return store.execute(operation, StoreLimits().answer_bytes, client)[0]
+    result, _ = store.execute(operation, StoreLimits().answer_bytes, client)
+    return result
 
 
 def keys_of(response: Any) -> list[bytes]:
@@ -69,13 +70,15 @@ def test_ranges_and_watches_keep_the_order_on_disk_and_in_memory(records: LmdbRe
         run(store, PutRequest(key))
     old = store.revision
     assert run(store, DeleteRangeRequest(KEYS[1], KEYS[4])).deleted == 3
+
     for _ in ("in memory", "on disk"):
         for revision, expected in ((old, keys), (0, [*keys[:3], *keys[6:]])):
             for order, step in (("ASCEND", 1), ("DESCEND", -1)):
                 request = RangeRequest(*EVERYTHING, revision=revision, sort_order=order)
                 assert keys_of(run(store, request)) == expected[::step]
         page = run(store, RangeRequest(KEYS[0] + b"\0", KEYS[5], limit=2, revision=old))
-        assert (keys_of(page), page.count) == (KEYS[1:3], 4)
+        assert keys_of(page) == KEYS[1:3]
+        assert page.count == 4
         pull = trimmed(Pull(0, KEYS[1] + b"\0", KEYS[3] + b"\0\0", (old, LAST)))
         events = read_page(store.keys, pull, bytes_max=2**20, events_max=100).events
         assert [event.kv.key for event in events] == KEYS[2:4]
@@ -86,7 +89,7 @@ def test_a_lease_lists_and_deletes_its_keys(records: LmdbRecords) -> None:
     store = KeyStore(records)
     lease = run(store, LeaseGrantRequest(60)).id
     for number, key in enumerate(KEYS[:4]):
-        run(store, PutRequest(key, lease=lease * (number % 2)))
+        run(store, PutRequest(key, lease=lease if number % 2 else 0))
     records.commit()
     assert run(store, LeaseTimeToLiveRequest(lease, keys=True)).keys == (KEYS[1], KEYS[3])
     assert run(store, LeaseRevokeRequest(lease)).deleted == 2
@@ -97,7 +100,12 @@ def test_rights_depend_on_the_last_byte() -> None:
     rights = ClientRights(write=(KEYS[1].decode(), KEYS[2].decode()))
     store = enter_clients(KeyStore(MemoryRecords()), rights)
     results = [run(store, PutRequest(key), USER) for key in KEYS[:4]]
-    assert [one == failures.PERMISSION_DENIED for one in results] == [True, False, False, True]
+    assert [result == failures.PERMISSION_DENIED for result in results] == [
+        True,
+        False,
+        False,
+        True,
+    ]
 
 
 def test_the_quota_counts_what_the_keys_take_on_disk(records: LmdbRecords) -> None:

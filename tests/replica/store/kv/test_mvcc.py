@@ -56,7 +56,7 @@ ALL = (b"\0", b"\0")
 @given(STEPS, st.integers(0, 2), st.integers(100, 2000))
 @example([LeaseGrantRequest(5, 1), 1, LeaseTimeToLiveRequest(1)], 0, 2000)
 def test_all_operations_give_the_same_answers_as_the_model(
-    counted_max: int, steps: list[Any], again: int, answer_bytes: int
+    counted_max: int, steps: list[Any], restart_phase: int, answer_bytes: int
 ) -> None:
     """Random operations and pauses. A restart from the records in between changes nothing.
 
@@ -65,13 +65,13 @@ def test_all_operations_give_the_same_answers_as_the_model(
     limits = KeyLimits(
         block_weight=1 + 256 * counted_max,
         tombstones_max=counted_max,
-        at_once_keys_max=1 if again else KeyLimits().at_once_keys_max,
+        at_once_keys_max=1 if restart_phase else KeyLimits().at_once_keys_max,
     )
-    _compare_with_the_twin(steps, again, answer_bytes, limits)
+    _compare_with_the_twin(steps, restart_phase, answer_bytes, limits)
 
 
 def _compare_with_the_twin(
-    steps: list[Any], again: int, answer_bytes: int, limits: KeyLimits
+    steps: list[Any], restart_phase: int, answer_bytes: int, limits: KeyLimits
 ) -> None:
     store, records = make(limits)
     twin = Twin(now_ms=START_MS)
@@ -80,15 +80,15 @@ def _compare_with_the_twin(
             pass_time(store, twin.now_ms + step)
             twin.pass_time(twin.now_ms + step)
             store.save()
-            if step % 3 == again:
+            if step % 3 == restart_phase:
                 store = KeyStore(records, limits)
                 store.leases.set_time(twin.now_ms)
         elif check(step) is None:
-            refused, _ = store.execute(step, answer_bytes // 10)
-            if isinstance(refused, Failure) and refused.code == Code.RESOURCE_EXHAUSTED:
+            result, _ = store.execute(step, answer_bytes // 10)
+            if isinstance(result, Failure) and result.code == Code.RESOURCE_EXHAUSTED:
                 assert run(store, step) == twin.execute(step)
             else:
-                assert refused == twin.execute(step)
+                assert result == twin.execute(step)
         else:
             before = dict(records.scan(b""))
             assert run(store, step) == check(step)
@@ -118,8 +118,10 @@ def test_compaction_deletes_exactly_the_old_versions(steps: list[Any]) -> None:
     while store.keys.has_garbage:
         store.keys.collect(3)
     left = list(store.keys.events((0, 0), revision + 1))
-    assert {place[0] for place, _ in left} <= {revision}
-    assert all(e.previous is None or e.previous.mod_revision == revision for _, e in left)
+    assert {event_revision for (event_revision, _), _ in left} <= {revision}
+    assert all(
+        event.previous is None or event.previous.mod_revision == revision for _, event in left
+    )
     dead = {key[1:] for key, _ in records.scan(DEAD, after(DEAD))}
     assert dead <= {event.key for _, event in left if event.deleted}
 
@@ -127,19 +129,19 @@ def test_compaction_deletes_exactly_the_old_versions(steps: list[Any]) -> None:
 @pytest.mark.thorough
 @given(STEPS)
 def test_compaction_does_not_change_the_hash_of_the_history(steps: list[Any]) -> None:
-    plain = make()[0]
-    other = make()[0]
+    plain, _ = make()
+    compacted, _ = make()
     hashes: dict[int, bytes] = {}
     for step in steps:
         if not isinstance(step, int | CompactionRequest):
             run(plain, step)
-            run(other, step)
-            run(other, CompactionRequest(max(1, other.revision - 2)))
-            other.keys.collect(2)
+            run(compacted, step)
+            run(compacted, CompactionRequest(max(1, compacted.revision - 2)))
+            compacted.keys.collect(2)
             hashes[plain.revision] = run(plain, HashKVRequest()).hash
     for revision, digest in hashes.items():
         assert run(plain, HashKVRequest(revision)) == HashKVResponse(digest, revision, 0)
-        response = run(other, HashKVRequest(revision))
+        response = run(compacted, HashKVRequest(revision))
         assert isinstance(response, Failure) or response.hash == digest
     assert len(set(hashes.values())) == len(hashes)
 
@@ -162,11 +164,16 @@ def failure_of(response: object) -> tuple[int, str]:
     return response.code, response.message
 
 
+def code_of(response: object) -> int:
+    assert isinstance(response, Failure)
+    return response.code
+
+
 def test_refusals_change_nothing() -> None:
     store, records = make()
     run(store, PutRequest(b"k", b"v"))
     before = dict(records.scan(b""))
-    put = [
+    cases = [
         (PutRequest(b""), (Code.INVALID_ARGUMENT, "etcdserver: key is not provided")),
         (PutRequest(b"x", ignore_value=True), (Code.INVALID_ARGUMENT, "etcdserver: key not found")),
         (PutRequest(b"x", ignore_lease=True), (Code.INVALID_ARGUMENT, "etcdserver: key not found")),
@@ -180,15 +187,15 @@ def test_refusals_change_nothing() -> None:
         ),
         (PutRequest(b"k", lease=7), (Code.NOT_FOUND, "etcdserver: requested lease not found")),
     ]
-    for request, wanted in put:
+    for request, wanted in cases:
         assert failure_of(run(store, request)) == wanted
-    assert failure_of(run(store, PutRequest(bytes(MAX_KEY_BYTES + 1))))[0] == Code.INVALID_ARGUMENT
+    assert code_of(run(store, PutRequest(bytes(MAX_KEY_BYTES + 1)))) == Code.INVALID_ARGUMENT
     assert failure_of(run(store, RangeRequest(b"k", revision=3))) == (
         Code.OUT_OF_RANGE,
         "etcdserver: mvcc: required revision is a future revision",
     )
-    assert failure_of(run(store, DeleteRangeRequest(b"")))[0] == Code.INVALID_ARGUMENT
-    assert failure_of(run(store, LeaseGrantRequest(9_000_000_001)))[0] == Code.OUT_OF_RANGE
+    assert code_of(run(store, DeleteRangeRequest(b""))) == Code.INVALID_ARGUMENT
+    assert code_of(run(store, LeaseGrantRequest(9_000_000_001))) == Code.OUT_OF_RANGE
     assert store.revision == 2
     assert dict(records.scan(b"")) == before
 
@@ -211,20 +218,15 @@ def test_answers_that_do_not_fit_are_refused_before_anything_changes() -> None:
         run(store, PutRequest(b"k%d" % i, bytes(1000)))
 
     def limited(operation: Any, bytes_max: int) -> Any:
-        return store.execute(operation, bytes_max)[0]
+        result, _ = store.execute(operation, bytes_max)
+        return result
 
-    everything = (b"\0", b"\0")
-    assert failure_of(limited(RangeRequest(*everything), 3000))[0] == Code.RESOURCE_EXHAUSTED
-    assert (
-        failure_of(limited(DeleteRangeRequest(*everything, prev_kv=True), 3000))[0]
-        == Code.RESOURCE_EXHAUSTED
-    )
-    assert (
-        failure_of(limited(PutRequest(b"k1", b"", prev_kv=True), 500))[0] == Code.RESOURCE_EXHAUSTED
-    )
+    assert code_of(limited(RangeRequest(*ALL), 3000)) == Code.RESOURCE_EXHAUSTED
+    assert code_of(limited(DeleteRangeRequest(*ALL, prev_kv=True), 3000)) == Code.RESOURCE_EXHAUSTED
+    assert code_of(limited(PutRequest(b"k1", b"", prev_kv=True), 500)) == Code.RESOURCE_EXHAUSTED
     assert store.revision == 5
-    assert isinstance(limited(RangeRequest(*everything, keys_only=True), 3000), RangeResponse)
-    assert isinstance(limited(DeleteRangeRequest(*everything), 3000), DeleteRangeResponse)
+    assert isinstance(limited(RangeRequest(*ALL, keys_only=True), 3000), RangeResponse)
+    assert isinstance(limited(DeleteRangeRequest(*ALL), 3000), DeleteRangeResponse)
 
 
 def test_a_transaction_whose_answer_is_too_large_changes_nothing() -> None:
@@ -240,10 +242,11 @@ def test_a_transaction_whose_answer_is_too_large_changes_nothing() -> None:
         TxnRequest(success=(RangeRequest(b"new"), PutRequest(b"deep", b"x"))),
     )
     result, used_bytes = store.execute(TxnRequest(success=steps), 900)
-    assert failure_of(result)[0] == Code.RESOURCE_EXHAUSTED
+    assert code_of(result) == Code.RESOURCE_EXHAUSTED
     assert used_bytes == 0
     assert dict(records.scan(b"")) == before
     assert msgspec.structs.asdict(store.keys.head) == head
+
     result, used_bytes = store.execute(TxnRequest(success=steps), 2000)
     assert isinstance(result, TxnResponse)
     assert used_bytes == 1000 + 3 + 64
@@ -252,12 +255,13 @@ def test_a_transaction_whose_answer_is_too_large_changes_nothing() -> None:
 
 def test_an_administrators_alarm_stays_until_it_is_cleared() -> None:
     store, _ = make()
-    assert failure_of(run(store, AlarmRequest("ACTIVATE")))[0] == Code.INVALID_ARGUMENT
+    assert code_of(run(store, AlarmRequest("ACTIVATE"))) == Code.INVALID_ARGUMENT
     assert run(store, AlarmRequest("ACTIVATE", "NOSPACE")) == AlarmResponse(("NOSPACE",))
     store.advance(START_MS + 1)
-    assert failure_of(run(store, PutRequest(b"k")))[0] == Code.RESOURCE_EXHAUSTED
+    assert code_of(run(store, PutRequest(b"k"))) == Code.RESOURCE_EXHAUSTED
+
     unchosen = TxnRequest(failure=(TxnRequest(success=(PutRequest(b"k"),)),))
-    assert failure_of(run(store, unchosen))[0] == Code.RESOURCE_EXHAUSTED
+    assert code_of(run(store, unchosen)) == Code.RESOURCE_EXHAUSTED
     run(store, AlarmRequest("ACTIVATE", "CORRUPT"))
     assert run(store, RangeRequest(b"k")).count == 0
     assert failure_of(run(store, PutRequest(b"k"))) == (
@@ -266,6 +270,7 @@ def test_an_administrators_alarm_stays_until_it_is_cleared() -> None:
     )
     assert run(store, StatusRequest()).alarms == ("CORRUPT", "NOSPACE")
     assert run(store, AlarmRequest("GET", "CORRUPT")) == AlarmResponse(("CORRUPT",))
+
     for alarm in ("CORRUPT", "NOSPACE"):
         assert run(store, AlarmRequest("DEACTIVATE", alarm)) == AlarmResponse((alarm,))
     assert run(store, PutRequest(b"k")) == PutResponse()
@@ -276,7 +281,9 @@ def test_a_sort_target_without_an_order_sorts_after_the_limit() -> None:
     for key, value in ((b"a", b"3"), (b"b", b"2"), (b"c", b"1")):
         run(store, PutRequest(key, value))
     response = run(store, RangeRequest(b"a", b"\0", limit=1, sort_target="VALUE"))
-    assert ([kv.key for kv in response.kvs], response.more, response.count) == ([b"b"], True, 3)
+    assert [kv.key for kv in response.kvs] == [b"b"]
+    assert response.more is True
+    assert response.count == 3
 
 
 @pytest.mark.parametrize("depth", [1, 20, 128])
@@ -286,6 +293,7 @@ def test_transactions_nest_as_deeply_as_in_etcd(depth: int) -> None:
     for _ in range(depth):
         txn = TxnRequest(success=(txn,))
     assert isinstance(run(store, txn), TxnResponse)
+
     txn = TxnRequest(success=(PutRequest(b"k"),))
     for _ in range(depth):
         txn = TxnRequest(success=(txn,))
@@ -311,14 +319,18 @@ def test_a_page_of_a_large_listing_looks_at_few_keys() -> None:
     for revision, count in ((0, 4991), (began, 5000), (began - 1000, 4000)):
         used = store.meter.used
         page = run(store, RangeRequest(b"k", b"l", limit=10, revision=revision))
-        assert (len(page.kvs), page.more, page.count) == (10, True, count)
+        assert len(page.kvs) == 10
+        assert page.more is True
+        assert page.count == count
         only = run(store, RangeRequest(b"k", b"l", count_only=True, revision=revision))
         assert only.count == count
         assert store.meter.used - used < 6100
     txn = TxnRequest(success=(PutRequest(b"k0"), RangeRequest(b"k", b"l", limit=1)))
     assert run(store, txn).responses[1].count == 4992
+
     too_large = TxnRequest(success=(PutRequest(b"k1"), RangeRequest(b"k", b"l")))
-    assert failure_of(store.execute(too_large, 1000)[0])[0] == Code.RESOURCE_EXHAUSTED
+    result, _ = store.execute(too_large, 1000)
+    assert code_of(result) == Code.RESOURCE_EXHAUSTED
     assert run(store, RangeRequest(b"k", b"l", limit=1)).count == 4992
 
 
@@ -329,7 +341,8 @@ def test_a_failed_transaction_does_not_change_later_counts() -> None:
         run(store, PutRequest(b"k%05d" % i))
     counted = RangeRequest(b"k", b"l", limit=1)
     failing = TxnRequest(success=(PutRequest(b"k1"), counted, RangeRequest(b"k", b"l")))
-    assert failure_of(store.execute(failing, 1000)[0])[0] == Code.RESOURCE_EXHAUSTED
+    result, _ = store.execute(failing, 1000)
+    assert code_of(result) == Code.RESOURCE_EXHAUSTED
     assert run(store, counted).count == 3000
 
 

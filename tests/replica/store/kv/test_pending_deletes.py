@@ -43,14 +43,14 @@ LEASES = (1, 2)
 def random_step(rng: Random, revision: int) -> Any:
     """An operation, or a run of plain puts."""
     low, high = sorted(rng.sample(KEYS, 2))
-    some = rng.choice((rng.sample(KEYS, 12), KEYS[rng.randrange(20) :][:20], [low]))
+    keys = rng.choice((rng.sample(KEYS, 12), KEYS[rng.randrange(20) :][:20], [low]))
     lease = rng.choice((0, *LEASES))
     value = rng.choice((b"", b"v", bytes(1100)))
     delete = DeleteRangeRequest(low, rng.choice((high, b"\0", b"")), prev_kv=rng.random() < 0.2)
     steps = (
-        [PutRequest(key, value) for key in some],
-        TxnRequest(success=tuple(PutRequest(key, value, lease=lease) for key in some)),
-        TxnRequest(success=tuple(PutRequest(key, lease=rng.choice(LEASES)) for key in some)),
+        [PutRequest(key, value) for key in keys],
+        TxnRequest(success=tuple(PutRequest(key, value, lease=lease) for key in keys)),
+        TxnRequest(success=tuple(PutRequest(key, lease=rng.choice(LEASES)) for key in keys)),
         delete,
         TxnRequest(success=(delete, RangeRequest(*ALL), RangeRequest(*ALL, revision=revision))),
         TxnRequest(success=(DeleteRangeRequest(low, b"\0"), PutRequest(high), delete)),
@@ -60,7 +60,7 @@ def random_step(rng: Random, revision: int) -> Any:
     return rng.choice(steps)
 
 
-def take(store: KeyStore, step: Any) -> object:
+def run_step(store: KeyStore, step: Any) -> object:
     if isinstance(step, list):
         return [run(store, put) for put in step]
     results = [run(store, step)]
@@ -69,7 +69,7 @@ def take(store: KeyStore, step: Any) -> object:
     return results
 
 
-def seen(store: KeyStore, rng: Random) -> Iterator[object]:
+def observations(store: KeyStore, rng: Random) -> Iterator[object]:
     """What clients can read."""
     compacted = max(1, store.keys.head.compacted)
     for revision in (0, 0, rng.randint(compacted, store.revision), store.revision - 1):
@@ -83,7 +83,9 @@ def seen(store: KeyStore, rng: Random) -> Iterator[object]:
     yield run(store, ChangesRequest(*ALL, store.revision, store.revision))
     start = (max(compacted, store.revision - rng.randrange(3)), rng.choice((0, 0, 3, 33)))
     for place, event in store.keys.events(start, store.revision + 1):
-        yield place, event.key, event.deleted, place[0] > compacted and event.previous
+        event_revision, _ = place
+        has_history = event_revision > compacted
+        yield place, event.key, event.deleted, has_history and event.previous
 
 
 def check_sizes(store: KeyStore, records: MemoryRecords) -> None:
@@ -92,8 +94,12 @@ def check_sizes(store: KeyStore, records: MemoryRecords) -> None:
     while store.keys.records.has_work:
         store.keys.records.advance()
     stored = dict(records.scan(b""))
-    shown = store.keys.records.get
-    history = [one for one in stored.items() if one[0].startswith(HISTORY) or shown(one[0]) is None]
+    visible = store.keys.records
+    history = [
+        (key, value)
+        for key, value in stored.items()
+        if key.startswith(HISTORY) or visible.get(key) is None
+    ]
     assert store.quota.history_bytes == sum(record_bytes(*record) for record in history)
     assert store.quota.size_bytes == sum(record_bytes(*record) for record in stored.items())
     store.undo()
@@ -114,28 +120,32 @@ def test_a_store_that_deletes_at_once_gives_the_same_answers(seed: int) -> None:
             passed_max=seed % 3,
             weighed_per_finished=2,
             pending_keys_max=20,
-            gaps_bytes_min=(4000, 400)[seed // 2],
+            gaps_bytes_min=4000 if seed < 2 else 400,
             large_value_bytes=1000,
             block_weight=3 * index.KEY_WEIGHT,
             tombstones_max=4,
         )
-        (store, records) = make(limits)
+        store, records = make(limits)
         rng = Random(seed)
         observed = [run(store, LeaseGrantRequest(60, lease)) for lease in LEASES]
         for _ in range(150):
             store.mark()
             for _ in range(rng.randint(1, 2)):
-                observed.append(take(store, random_step(rng, store.revision)))
+                observed.append(run_step(store, random_step(rng, store.revision)))
                 if rng.random() < 0.3:
                     store.keys.records.advance()
                     store.keys.collect(rng.choice((5, 100)))
-                observed += seen(store, rng)
-            (store.undo if rng.random() < 0.3 else store.keep)()
+                observed += observations(store, rng)
+            if rng.random() < 0.3:
+                store.undo()
+            else:
+                store.keep()
             store.save()
             if rng.random() < 0.05:
                 store = KeyStore(records, limits)
-            observed += seen(store, rng)
+            observed += observations(store, rng)
             check_sizes(store, records)
+
         run(store, PutRequest(b"last"))
         run(store, CompactionRequest(store.revision))
         while store.compactor.has_work:
@@ -179,8 +189,10 @@ def test_each_entry_weighs_one_slice_and_a_restarted_member_has_the_same_digests
     records = log.store.key_store.keys.records
     keys = (LIVE + b"00999", ATTACHED + signed(1) + b"00999")
     key_bytes = sum(record_bytes(key, records.get(key)) for key in keys)
-    assert log.run(operation, RangeRequest(*ALL, count_only=True))[1].count == 0
+    _, counted = log.run(operation, RangeRequest(*ALL, count_only=True))
+    assert counted.count == 0
     assert records.weighed_bytes == 0
+
     log.apply()
     assert records.weighed_bytes == 300 * key_bytes
     log.run(RangeRequest(b"k"))
@@ -192,7 +204,8 @@ def test_each_entry_weighs_one_slice_and_a_restarted_member_has_the_same_digests
         log.store,
         Store(log.genesis, log.limits, records=MemoryRecords(log.store.storage.committed)),
     )
-    for log.store in stores:
+    for store in stores:
+        log.store = store
         assert log.settle() == 2
         assert log.quota.data_bytes < 1000
         assert stored_keys(log.store) == 1000 - limits.at_once_keys_max
@@ -206,14 +219,16 @@ def test_a_later_compaction_removes_the_keys_and_writes_no_history_for_them() ->
     before_bytes = log.quota.replaced_bytes
     log.run(CompactionRequest(log.store.revision))
     log.settle()
-    assert (stored_keys(log.store), log.quota.replaced_bytes) == (1, before_bytes)
+    assert stored_keys(log.store) == 1
+    assert log.quota.replaced_bytes == before_bytes
     assert log.quota.size_bytes < 1000
 
 
 def test_a_compaction_at_the_delete_frees_the_values_and_keeps_the_events() -> None:
     log = filled(1000, bytes(500))
     log.run(DeleteRangeRequest(*ALL))
-    log.run(CompactionRequest(revision := log.store.revision))
+    revision = log.store.revision
+    log.run(CompactionRequest(revision))
     log.settle()
     assert log.quota.size_bytes < 200 * 1000
     assert len(list(log.store.key_store.keys.events((revision, 0), revision + 1))) == 1000
@@ -226,7 +241,8 @@ def test_a_compaction_at_the_delete_frees_the_values_and_keeps_the_events() -> N
 def test_the_number_of_pending_keys_is_limited(limit: str, value: int) -> None:
     log = filled(1000, limits=KeyLimits(slice_keys_max=300, **{limit: value}))
     log.run(DeleteRangeRequest(*ALL))
-    assert (log.settle(), stored_keys(log.store)) == (3, 100)
+    assert log.settle() == 3
+    assert stored_keys(log.store) == 100
 
 
 def test_rewriting_pending_keys_pays_for_their_old_values() -> None:
@@ -274,7 +290,8 @@ def test_a_restored_store_completes_the_delete() -> None:
     log.store.key_store.keys.head.jump(10**15)
     assert log.run(RangeRequest(*ALL))[0].count == 0
     log.settle()
-    assert (stored_keys(log.store), log.quota.size_bytes) == (0, 0)
+    assert stored_keys(log.store) == 0
+    assert log.quota.size_bytes == 0
 
 
 def test_a_full_store_takes_the_next_put_after_a_large_delete() -> None:
@@ -292,8 +309,12 @@ def note_reads(log: SmallStore, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     records = log.store.key_store.keys.records._records
     passed = list[Any]()
 
-    def noted(items: Any) -> Any:
-        return lambda *given, **named: (passed.append(one) or one for one in items(*given, **named))
+    def note(item: Any) -> Any:
+        passed.append(item)
+        return item
+
+    def noted(read: Any) -> Any:
+        return lambda *arguments, **options: (note(item) for item in read(*arguments, **options))
 
     monkeypatch.setattr(records, "scan", noted(records.scan))
     monkeypatch.setattr(records, "keys", noted(records.keys))

@@ -64,21 +64,22 @@ def fill(log: SmallStore, write: Callable[[int], object]) -> int:
 def full_store() -> SmallStore:
     log = SmallStore(quota_bytes=QUOTA_BYTES)
     log.run(LeaseGrantRequest(60, 1))
-    fill(log, lambda i: PutRequest(b"%03d" % i, bytes(1000)))
+    fill(log, lambda number: PutRequest(b"%03d" % number, bytes(1000)))
     return log
 
 
 @pytest.mark.thorough
 @given(STEPS)
 def test_the_size_is_that_of_all_records(steps: list[Any]) -> None:
-    (store, records) = make()
+    store, records = make()
     now_ms = START_MS
     for step in steps:
         if isinstance(step, int):
-            pass_time(store, now_ms := now_ms + step)
+            now_ms += step
+            pass_time(store, now_ms)
         else:
             run(store, step)
-    history = [record for record in records.scan(b"") if record[0].startswith(HISTORY)]
+    history = [(key, value) for key, value in records.scan(b"") if key.startswith(HISTORY)]
     assert store.quota.size_bytes == sum(starmap(record_bytes, records.scan(b"")))
     assert store.quota.history_bytes == sum(starmap(record_bytes, history))
 
@@ -87,9 +88,11 @@ def test_the_size_is_that_of_all_records(steps: list[Any]) -> None:
 @pytest.mark.parametrize(
     "write",
     [
-        lambda i: PutRequest(b"%d" % i),
-        lambda i: PutRequest(b"%464d" % i, lease=1),
-        lambda i: TxnRequest(success=(PutRequest(b"a%d" % i), PutRequest(b"b%d" % i))),
+        lambda number: PutRequest(b"%d" % number),
+        lambda number: PutRequest(b"%464d" % number, lease=1),
+        lambda number: TxnRequest(
+            success=(PutRequest(b"a%d" % number), PutRequest(b"b%d" % number))
+        ),
         lambda _: LeaseGrantRequest(60),
     ],
     ids=["tiny keys", "long keys with a lease", "transactions", "leases"],
@@ -133,7 +136,8 @@ def test_a_full_store_recovers_when_keys_are_deleted() -> None:
     log = full_store()
     log.run(DeleteRangeRequest(b"000"))
     assert log.run(PUT) == (failures.NO_SPACE,), "or the alarm would come and go with each write"
-    assert log.run(DeleteRangeRequest(b"000", b"020"), PUT)[1] == PutResponse()
+    _, put_result = log.run(DeleteRangeRequest(b"000", b"020"), PUT)
+    assert put_result == PutResponse()
     assert log.run(StatusRequest())[0].alarms == ()
 
 
@@ -143,7 +147,8 @@ def test_the_alarm_follows_a_new_quota_and_a_read_changes_no_state() -> None:
         before = log.store.digest()
         log.change(quota_bytes=quota_bytes)
         log.store.read(ALICE.public_key, (TxnRequest(success=(RangeRequest(b"k"),)),))
-        assert (log.quota.view().full, log.store.digest()) == (is_full, before)
+        assert log.quota.view().full == is_full
+        assert log.store.digest() == before
         assert (log.run(PUT) == (failures.NO_SPACE,)) == is_full
 
 
@@ -167,20 +172,22 @@ def test_the_votes_of_a_member_do_not_count() -> None:
     keys = log.store.key_store
     before = log.quota.size_bytes
     keys.leases.vote(GENESIS.members[0].identity, LeaseVote(1, 1, 0, ((1, 1),)))
-    assert (lease := keys.leases.get(1)) is not None
-    assert (len(lease.votes), log.quota.size_bytes) == (1, before)
+    lease = keys.leases.get(1)
+    assert lease is not None
+    assert len(lease.votes) == 1
+    assert log.quota.size_bytes == before
 
 
 def session_bytes(log: SmallStore) -> int:
     records = log.store.state_records()
-    return sum(record_bytes(*record) for record in records if record[0][:1] in (SESSION, REPLY))
+    return sum(record_bytes(key, value) for key, value in records if key[:1] in (SESSION, REPLY))
 
 
 def test_the_answers_of_many_sessions_fit_their_budget_and_spare_other_clients() -> None:
     log = SmallStore(quota_bytes=2 * MIB)
     log.run(PutRequest(b"k", bytes(900_000)))
-    others = envelope(log.open(BOB), 1, RangeRequest(b"k"), signer=BOB)
-    answer = log.one(others).results
+    bobs_read = envelope(log.open(BOB), 1, RangeRequest(b"k"), signer=BOB)
+    answer = log.one(bobs_read).results
     for number in range(12):
         if number == 6:
             log.store.digest()
@@ -191,7 +198,7 @@ def test_the_answers_of_many_sessions_fit_their_budget_and_spare_other_clients()
         < session_bytes(log)
         < SESSIONS_BUDGET_BYTES_MIN // 2 + 10_000
     )
-    assert log.one(others).results == answer
+    assert log.one(bobs_read).results == answer
 
 
 @pytest.mark.slow

@@ -35,9 +35,8 @@ def test_rules_stay_until_they_are_replaced_and_create_no_revision() -> None:
     for rules in ((), (MANUAL, ALL), (ALL,)):
         answer, _ = store.execute(setting(*rules), 1000, ADMIN)
         assert answer == StrategiesResponse(DocumentSettings(rules))
-        assert store.execute(StrategiesGetRequest(), 1000, USER)[0] == StrategiesResponse(
-            DocumentSettings(rules)
-        )
+        answer, _ = store.execute(StrategiesGetRequest(), 1000, USER)
+        assert answer == StrategiesResponse(DocumentSettings(rules))
     assert KeyStore(records).strategies.settings.rules == (ALL,)
     store.execute(setting(), 1000, ADMIN)
     assert store.revision == revision
@@ -79,4 +78,5 @@ def test_only_administrators_set_rules_and_all_clients_read_them() -> None:
     answer, _ = store.execute(setting(ALL), 1000, USER)
     assert isinstance(answer, Failure)
     assert answer.code == Code.PERMISSION_DENIED
-    assert store.execute(StrategiesGetRequest(), 1000, USER)[0] == StrategiesResponse()
+    answer, _ = store.execute(StrategiesGetRequest(), 1000, USER)
+    assert answer == StrategiesResponse()

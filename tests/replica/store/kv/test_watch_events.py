@@ -35,14 +35,14 @@ def pages(store: KeyStore, pull: Pull, bytes_max: int, events_max: int) -> list[
     events: list[WatchEvent] = []
     after = pull.after
     for _ in range(1000):
-        again = Pull(0, pull.key, pull.range_end, after, pull.filters, pull.prev_kv)
-        seen = read_page(store.keys, again, bytes_max=bytes_max, events_max=events_max)
-        assert seen.compact_revision == 0
-        events += seen.events
-        if seen.upto == after:
+        next_pull = Pull(0, pull.key, pull.range_end, after, pull.filters, pull.prev_kv)
+        page = read_page(store.keys, next_pull, bytes_max=bytes_max, events_max=events_max)
+        assert page.compact_revision == 0
+        events += page.events
+        if page.upto == after:
             return events
-        assert seen.upto > after
-        after = seen.upto
+        assert page.upto > after
+        after = page.upto
     raise AssertionError("no end of pages")
 
 
@@ -51,7 +51,7 @@ def pages(store: KeyStore, pull: Pull, bytes_max: int, events_max: int) -> list[
 def test_a_watch_gets_the_same_events_as_the_model(
     steps: list[Any], key: bytes, end: bytes, start: int, bytes_max: int, events_max: int
 ) -> None:
-    store = make()[0]
+    store, _ = make()
     twin = Twin(now_ms=START_MS)
     play(store, twin, steps)
     start = max(start, twin.compacted, 1)
@@ -61,12 +61,13 @@ def test_a_watch_gets_the_same_events_as_the_model(
         for change in twin.watch(start, key, end)
     ]
     assert pages(store, pull, bytes_max, events_max) == wanted
+
     whole = read_page(store.keys, pull, bytes_max=2**62, events_max=ALL_EVENTS)
     assert whole == PulledEvents((max(start - 1, store.revision), LAST), tuple(wanted))
     for filters, kind in ((("NOPUT",), "DELETE"), (("NODELETE",), "PUT")):
         filtered = Pull(0, key, end, pull.after, filters, prev_kv=True)  # type: ignore[arg-type]
-        seen = read_page(store.keys, filtered, bytes_max=2**62, events_max=ALL_EVENTS)
-        assert list(seen.events) == [event for event in wanted if event.type == kind]
+        page = read_page(store.keys, filtered, bytes_max=2**62, events_max=ALL_EVENTS)
+        assert list(page.events) == [event for event in wanted if event.type == kind]
 
 
 @pytest.mark.thorough
@@ -117,8 +118,10 @@ def test_a_watch_below_the_compaction_gets_the_compact_revision() -> None:
     store.keys.collect(100)
     below = read_page(store.keys, Pull(0, b"k", b"", (5, LAST)), bytes_max=100, events_max=100)
     assert (below.compact_revision, below.events) == (7, ())
-    at = read_page(store.keys, Pull(0, b"k", b"", (6, LAST)), bytes_max=100, events_max=100)
-    assert [event.type for event in at.events] == ["DELETE"]
+    at_compaction = read_page(
+        store.keys, Pull(0, b"k", b"", (6, LAST)), bytes_max=100, events_max=100
+    )
+    assert [event.type for event in at_compaction.events] == ["DELETE"]
 
 
 def test_a_put_and_a_deletion_in_one_revision_are_both_seen() -> None:
@@ -129,9 +132,9 @@ def test_a_put_and_a_deletion_in_one_revision_are_both_seen() -> None:
     inner = (TxnRequest(success=(put,)), TxnRequest(success=(delete,)))
     run(store, TxnRequest(success=inner))
     pull = Pull(0, b"k", b"", (1, LAST), prev_kv=True)
-    seen = read_page(store.keys, pull, bytes_max=1000, events_max=1000)
-    assert [(event.type, event.kv.value) for event in seen.events] == [
+    page = read_page(store.keys, pull, bytes_max=1000, events_max=1000)
+    assert [(event.type, event.kv.value) for event in page.events] == [
         ("PUT", b"brief"),
         ("DELETE", b""),
     ]
-    assert seen.events[1].prev_kv == seen.events[0].kv
+    assert page.events[1].prev_kv == page.events[0].kv

@@ -32,7 +32,13 @@ def puts(prefix: bytes, count: int, size_bytes: int) -> list[op.PutRequest]:
 
 def sizes(log: SitesStore) -> dict[str, int]:
     """The size of each prefix, once the store has no work left. It must equal a recount."""
-    assert any(not (log.apply() or log.store.has_garbage) for _ in range(1000))
+    for _ in range(1000):
+        outcomes = log.apply()
+        if not outcomes and not log.store.has_garbage:
+            break
+    else:
+        pytest.fail("the store still has work after 1,000 entries")
+
     keys = log.store.key_store
     assert keys.quota.sites is not None
     found = {prefix: size for prefix, (size, _) in keys.quota.sites.view().items()}
@@ -41,7 +47,8 @@ def sizes(log: SitesStore) -> dict[str, int]:
         for kind, start in ((LIVE, 1), (ATTACHED, 9))
         for key, value in keys.keys.records.scan(kind, after(kind))
     ]
-    assert found == {p: sum(size for key, size in stored if key.startswith(p)) for p in found}
+    for prefix, size_bytes in found.items():
+        assert size_bytes == sum(size for key, size in stored if key.startswith(prefix))
     return found
 
 
@@ -116,7 +123,8 @@ def test_overwrites_cannot_push_out_the_recent_history(*, copies: bool) -> None:
                 request = log.request(site, *more, op.DeleteRangeRequest(b"shared/a"))
                 results = results_of(log.one(request))
             assert set(results) == {op.Deferred()}, "operations stay in order"
-        assert log.store.key_store.keys.head.compacted <= revisions[-5:][0]
+        recent_revisions = revisions[-5:]
+        assert log.store.key_store.keys.head.compacted <= recent_revisions[0]
         log.stamp_ms += SITE_WINDOW_MS // 4
     assert log.store.key_store.keys.head.compacted > 0
 
@@ -139,7 +147,8 @@ def test_with_a_retention_a_site_that_writes_too_much_stops_only_itself() -> Non
         log.store.key_store.keys.head.set_disks_low(is_low=True)
         sizes(log)
         log.store.key_store.keys.head.set_disks_low(is_low=False)
-        assert log.store.key_store.keys.head.compacted <= revisions[-4:][0]
+        recent_revisions = revisions[-4:]
+        assert log.store.key_store.keys.head.compacted <= recent_revisions[0]
         log.stamp_ms += settings.keep_ms // 4
     assert log.store.key_store.keys.head.compacted > 0
 
@@ -158,18 +167,18 @@ def test_a_transaction_that_could_never_run_fails() -> None:
 def random_operations(random: Random) -> list[Any]:
     stem = random.choice([b"aa", b"ab", b"b", b"c"])
     lease = random.randrange(1, 3)
-    some = [
+    writes = [
         op.PutRequest(
             b"%s%d" % (stem, n), bytes(random.randrange(300)), random.choice([0, 0, lease])
         )
         for n in random.sample(range(40), random.randrange(1, 20))
     ]
-    delete = op.DeleteRangeRequest(random.choice([stem, some[0].key]), after(stem))
+    delete = op.DeleteRangeRequest(random.choice([stem, writes[0].key]), after(stem))
     choices: list[list[Any]] = [
-        *[[op.LeaseGrantRequest(60, lease), *some]] * 4,
+        *[[op.LeaseGrantRequest(60, lease), *writes]] * 4,
         [delete],
-        [delete, *some],
-        [op.TxnRequest(success=tuple(some))],
+        [delete, *writes],
+        [op.TxnRequest(success=tuple(writes))],
         [op.TxnRequest(success=(delete, op.PutRequest(b"b", bytes(9000))))],
         [op.LeaseRevokeRequest(lease)],
     ]
@@ -190,7 +199,7 @@ def test_the_sizes_equal_a_recount_after_anything(seed: int) -> None:
     for step in range(150):
         if step == 10 or (step > 10 and random.random() < 0.1):
             names = random.choice([[""], ["a", "b"], ["b", "aa", "ab"], ["c", "b", "a"]])
-            log.change(tuple(Prefix(one, random.choice([8000, MIB]), SITES) for one in names))
+            log.change(tuple(Prefix(name, random.choice([8000, MIB]), SITES) for name in names))
         log.stamp_ms += random.choice([0, 1, 400_000])
         request = log.request("paris", *random_operations(random))
         if random.random() < 0.15:

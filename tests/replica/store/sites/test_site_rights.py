@@ -59,7 +59,8 @@ def test_a_site_can_only_narrow_the_rights_of_its_clients() -> None:
     assert access.of(bytes(32)).rights == NO_RIGHTS
     assert log.run("ohio", op.RangeRequest(b"\0", b"\0")).count == 0
     assert log.run("paris", FrontierGetRequest("notes")) == DENIED
-    assert decode_results(log.store.read(web.key, [op.RangeRequest(b"paris/a")])[1]) == (DENIED,)
+    _, results = log.store.read(web.key, [op.RangeRequest(b"paris/a")])
+    assert decode_results(results) == (DENIED,)
 
 
 def test_the_empty_prefix_covers_all_keys_and_the_machine() -> None:
