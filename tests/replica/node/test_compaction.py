@@ -41,6 +41,7 @@ async def test_neither_a_jump_of_all_clocks_nor_a_lying_leader_causes_a_compacti
             monkeypatch.setattr(time, "time", lambda: time.time_ns() / 10**9)
             await client.put("k", "after the jump")
             assert liar.engine.status.primary == 0, "the liar leads"
+
             clock = core_of(liar.engine.core).clock
             clock.start(clock.ms + DAY_MS)
             for _ in range(3):

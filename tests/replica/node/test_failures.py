@@ -48,7 +48,7 @@ class Buggy:
 
         def put(keys: Mvcc, request: Any, answer_bytes_max: int) -> Any:
             result = proper(keys, request, answer_bytes_max)
-            is_fixed = any(self.member(one).store.key_store.keys is keys for one in self.fixed)
+            is_fixed = any(self.member(place).store.key_store.keys is keys for place in self.fixed)
             assert request.key != b"bad" or is_fixed, "planted"
             return result
 
@@ -69,7 +69,9 @@ class Buggy:
 
     async def assert_never_written(self) -> None:
         assert await self.put(b"later", self.places) == (PutResponse(),)
-        assert not any(self.member(one).store.key_store.keys.live(b"bad") for one in self.places)
+        assert not any(
+            self.member(place).store.key_store.keys.live(b"bad") for place in self.places
+        )
 
 
 @asynccontextmanager
@@ -98,6 +100,7 @@ async def test_a_bug_in_the_store_fails_one_operation_with_internal(
         for place in world.places:
             assert await world.cluster.http.metric(place, "dwcp_internal_errors_total") == 1
         assert "internal-error" in caplog.messages
+
         async with serving(client, accounts=False) as (gateway, _):
             url = f"{gateway.presence.address}/v3/kv/put"
             put = {"key": b64encode(b"bad").decode()}
@@ -118,6 +121,7 @@ async def test_a_failed_operation_stays_failed_after_the_bug_is_fixed(tmp_path: 
         await cluster.stop(late)
         full = await take(cluster, early[0])
         assert await world.put(b"bad", early) == (failures.INTERNAL,)
+
         backup = await take(cluster, early[0])
         origin = imported(backup).origin
         increment = await take(cluster, early[0], after=imported(full).index)
@@ -125,19 +129,17 @@ async def test_a_failed_operation_stays_failed_after_the_bug_is_fixed(tmp_path: 
             await cluster.stop(place)
         world.fix_all()
         assert (imported(backup).origin, imported(backup).revision) == (origin, 1)
+
         replay = Replay(TrustedHistory(cluster.genesis.record.hash()))
         replay.take("full", [full])
         replay.take("increment", [increment])
         assert replay.finish().revision == 1
+
         volumes = Volumes(tmp_path, None, 60.0, "--until", warn=print)
-        assert (
-            volumes.take(
-                cluster.genesis.record,
-                TrustedHistory(cluster.genesis.record.hash()),
-                tmp_path / "backup",
-            ).revision
-            == 1
-        )
+        history = TrustedHistory(cluster.genesis.record.hash())
+        recovered = volumes.take(cluster.genesis.record, history, tmp_path / "backup")
+        assert recovered.revision == 1
+
         await world.start(*early)
         await world.start(late)
         await world.assert_never_written()
@@ -172,14 +174,18 @@ async def test_if_half_of_the_members_are_updated_only_they_answer(
         request = client.put(b"bad")
         unanswered = asyncio.create_task(cluster.http.post(old[0], request))
         assert client.agreed(await cluster.http.post_all(new, request)) == (PutResponse(),)
+
         await until(
-            lambda: all(len(world.member(one).store.failed.state.reports) == 2 for one in old),
+            lambda: all(
+                len(world.member(member).store.failed.state.reports) == 2 for member in old
+            ),
             what="both reports in the log",
         )
         assert isinstance(
             await cluster.http.post(old[0], client.query(RangeRequest(b"bad"))), BusyReply
         )
         assert not unanswered.done()
+
         unanswered.cancel()
         with pytest.raises(BackupFaultError, match="fails here"):
             imported(await take(cluster, new[0]))

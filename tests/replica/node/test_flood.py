@@ -91,6 +91,7 @@ async def test_a_flooding_member_neither_stops_writes_nor_exhausts_memory(
             genesis = await operator.bootstrap(cluster.places, Settings(100, 2000))
             (directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
             cluster.client.save(directory / "client.key")
+
             honest = [psutil.Process(running[n].pid) for n in range(4) if n != LIAR]
             async with Client.from_directory(directory) as client:
                 load = Load(client, honest)
@@ -98,20 +99,22 @@ async def test_a_flooding_member_neither_stops_writes_nor_exhausts_memory(
                 await load.measure(1)
                 place = cluster.places[LIAR]
                 cluster.kill(place)
-                usual = await load.beside_a_busy_loop()
-                before = load.memory()
+                usual_rate = await load.beside_a_busy_loop()
+                before_bytes = load.memory()
                 cluster.start_liar(place, strategy, FLOODER)
                 await until(lambda: http.is_up(place), what="the liar is up", timeout_s=90)
-                flooded = await load.measure(FLOOD_S)
+                flooded_rate = await load.measure(FLOOD_S)
                 for writer in writers:
                     writer.cancel()
                 await asyncio.wait(writers)
-        grown = (load.peak_bytes - before) / MIB
+
+        grown_mib = (load.peak_bytes - before_bytes) / MIB
         print(
-            f"\n{protocol} {strategy}: {usual:.0f} writes/s before, {flooded:.0f} during it; "
-            f"the largest honest member grew by {grown:.0f} MiB"
+            f"\n{protocol} {strategy}: {usual_rate:.0f} writes/s before, "
+            f"{flooded_rate:.0f} during it; "
+            f"the largest honest member grew by {grown_mib:.0f} MiB"
         )
         assert all(process.poll() is None for n, process in enumerate(running) if n != LIAR)
-        assert grown < GROWTH_MIB_MAX
-        assert flooded > 0
-        record_speed(usual / flooded, "rate before / during the flood")
+        assert grown_mib < GROWTH_MIB_MAX
+        assert flooded_rate > 0
+        record_speed(usual_rate / flooded_rate, "rate before / during the flood")

@@ -71,8 +71,8 @@ def hashed_bytes(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
         "crypto_sign": counted(crypto_sign, passes=2),  # RFC 8032, section 5.1.6
         "crypto_sign_open": counted(crypto_sign_open),
     }
-    ours = [module for name, module in sys.modules.items() if name.startswith("dwcp")]
-    for module in (hashlib, *ours):
+    dwcp_modules = [module for name, module in sys.modules.items() if name.startswith("dwcp")]
+    for module in (hashlib, *dwcp_modules):
         for name in replacements.keys() & vars(module).keys():
             monkeypatch.setattr(module, name, replacements[name])
     monkeypatch.setattr(ThreadPoolExecutor, "submit", submit_in_context)

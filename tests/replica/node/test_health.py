@@ -60,13 +60,13 @@ def test_a_member_is_healthy_if_it_commits_or_is_idle_in_a_working_view(
     commit_age_ms: int | None,
     expected: str | None,
 ) -> None:
-    seen = status(requests=requests)
-    now_ms = (seen.waits_since_ms or 0) + later_ms
-    assert illness(seen, now_ms, unable_ms, commit_age_ms) == expected
+    own_status = status(requests=requests)
+    now_ms = (own_status.waits_since_ms or 0) + later_ms
+    assert illness(own_status, now_ms, unable_ms, commit_age_ms) == expected
 
 
 @pytest.mark.parametrize(
-    ("other", "expected"),
+    ("contact", "expected"),
     [
         (Contact(STATUS, 10), None),
         (Contact(None, None), "unheard"),
@@ -76,20 +76,22 @@ def test_a_member_is_healthy_if_it_commits_or_is_idle_in_a_working_view(
         (Contact(msgspec.structs.replace(STATUS, mute=True), 10), "mute"),
     ],
 )
-def test_a_silent_mute_or_lying_member_is_suspected(other: Contact, expected: str | None) -> None:
-    assert suspicion(status(), other, SILENT_MS_MAX + 1) == expected
+def test_a_silent_mute_or_lying_member_is_suspected(contact: Contact, expected: str | None) -> None:
+    assert suspicion(status(), contact, SILENT_MS_MAX + 1) == expected
 
 
 def test_a_member_of_an_old_epoch_and_one_that_lags_are_suspected() -> None:
-    mine = status()
-    later = msgspec.structs.replace(mine.record, epoch=2)
+    own_status = status()
+    later = msgspec.structs.replace(own_status.record, epoch=2)
     assert (
-        suspicion(msgspec.structs.replace(mine, epoch=2, record=later), Contact(STATUS, 10), 0)
+        suspicion(
+            msgspec.structs.replace(own_status, epoch=2, record=later), Contact(STATUS, 10), 0
+        )
         == "old-epoch"
     )
-    ahead = msgspec.structs.replace(mine, final=102)
+    ahead = msgspec.structs.replace(own_status, final=102)
     assert suspicion(ahead, Contact(STATUS, 10), 0) == "lagging"
-    assert suspicion(msgspec.structs.replace(mine, final=101), Contact(STATUS, 10), 0) is None
+    assert suspicion(msgspec.structs.replace(own_status, final=101), Contact(STATUS, 10), 0) is None
 
 
 def test_a_member_has_time_for_its_first_status_of_an_epoch_unless_it_is_silent() -> None:

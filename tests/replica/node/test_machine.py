@@ -74,17 +74,20 @@ async def test_missing_or_changed_code_loses_no_acknowledged_command(
         async with Client.connect(genesis, processes.client) as client:
             with pytest.raises(Refused, match="internal error"):
                 await client.command(b"recurse", timeout_ms=60_000)
-            assert [await client.command(b"100") for _ in range(10)][-1] == b"1000"
+            totals = [await client.command(b"100") for _ in range(10)]
+            assert totals[-1] == b"1000"
         for place in processes.places:
             processes.signal(place, stop)
         for place in processes.places:
             processes.wait(place)
+
         with_fee = BANK.replace("int(command)", "int(command) * 99 // 100")
         for code, advice in ("", "PYTHONPATH"), (with_fee, "go back to the previous code"):
             start(code)
             for place in processes.places:
                 assert processes.wait(place, 60) == EXIT_MACHINE
                 assert advice in processes.log(place).read_text()
+
         start(BANK)
         async with Client.connect(genesis, processes.client) as client:
             assert await client.command(b"0", timeout_ms=60_000) == b"1000"
@@ -95,26 +98,29 @@ async def test_an_update_with_an_absent_member_and_the_removal_of_the_old_versio
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def needed() -> set[int | None]:
-        return {one.status().machine_version_needed for one in cluster.running.values()}
+        return {replica.status().machine_version_needed for replica in cluster.running.values()}
 
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap(PATIENT)
         everybody = cluster.places
-        (*others, absent) = cluster.places
+        *others, absent = cluster.places
         await update(cluster, client, everybody, BANK_1)
         assert await deposit(cluster, client, everybody) == 1
+
         await cluster.stop(absent)
         assert await deposit(cluster, client, others) == 2
         await update(cluster, client, others, BANK_2)
         assert await deposit(cluster, client, others) == 300
-        with monkeypatch.context() as code:
-            code.setattr(Bank, "versions", (1,))
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Bank, "versions", (1,))
             cluster.start(absent)
             assert await asyncio.wait_for(cluster.ended(absent), 30) == EXIT_MACHINE
         cluster.start(absent)
         await reach(cluster.http, everybody, 2)
         assert await deposit(cluster, client, everybody) == 400
         assert needed() == {1}
+
         for _ in range(40):
             await deposit(cluster, client, everybody)
         await until(lambda: needed() == {2}, what="version 1 is no longer needed")
@@ -156,29 +162,24 @@ async def test_backups_that_span_an_update_need_the_same_code(
             await cluster.stop(place)
 
     file = tmp_path / "backup"
-    for name, value, says in ("fee", 1, "other results"), ("versions", (2,), "version 1 of"):
-        with monkeypatch.context() as code:
-            code.setattr(Bank, name, value)
+    for name, value, message in ("fee", 1, "other results"), ("versions", (2,), "version 1 of"):
+        with monkeypatch.context() as patch:
+            patch.setattr(Bank, name, value)
             for files in (full,), (empty, incremental):
-                with pytest.raises(BackupError, match=says):
+                with pytest.raises(BackupError, match=message):
                     replayed(*files)
-            with pytest.raises(BackupError, match=says):
-                Volumes(tmp_path / "old", None, 60, "--until", pytest.fail).take(
-                    genesis, TrustedHistory(genesis.hash()), file
-                )
+            volumes = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail)
+            with pytest.raises(BackupError, match=message):
+                volumes.take(genesis, TrustedHistory(genesis.hash()), file)
 
     assert replayed(empty, incremental).finish().origin.machine == BANK_2
-    origin = (
-        Volumes(tmp_path / "old", None, 60, "--until", pytest.fail)
-        .take(genesis, TrustedHistory(genesis.hash()), file)
-        .origin
-    )
+    volumes = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail)
+    origin = volumes.take(genesis, TrustedHistory(genesis.hash()), file).origin
     async with from_backup(tmp_path / "new", file, origin) as cluster:
         await cluster.http.all_up(cluster.places)
         older = await cluster.operator.make_genesis(cluster.places, Settings(machine=BANK_1))
-        assert (
-            b"belongs to version 2" in (await cluster.operator.offer(cluster.places[0], older))[1]
-        )
+        _, refusal = await cluster.operator.offer(cluster.places[0], older)
+        assert b"belongs to version 2" in refusal
         client = await cluster.bootstrap(Settings(machine=BANK_2))
         assert await deposit(cluster, client, cluster.places) == 300
 
@@ -189,7 +190,7 @@ async def test_a_volume_that_lags_or_has_no_marks_does_not_hide_wrong_code(
 ) -> None:
     async with Tasks(tmp_path / "old") as cluster:
         client = await cluster.bootstrap(replace(PATIENT, machine=BANK_1))
-        (*others, lagging) = cluster.places
+        *others, lagging = cluster.places
         genesis = cluster.genesis.record
         await cluster.stop(lagging)
         assert [await deposit(cluster, client, others) for _ in range(2)] == [1, 2]
@@ -200,12 +201,14 @@ async def test_a_volume_that_lags_or_has_no_marks_does_not_hide_wrong_code(
     monkeypatch.setattr(Bank, "fee", 1)
     with pytest.raises(BackupError, match="other results"):
         volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
+
     (others[0].data / "results").unlink()
     with pytest.raises(BackupError, match=r"other results.* --skip-commands-from"):
         volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
     volumes.is_for_resource = True
     with pytest.raises(BackupError, match=r"set spec\.fromVolume\.skipCommandsFrom to"):
         volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
+
     beyond = Volumes(tmp_path / "old", 10**6, 60, "--until", print, is_for_resource=True)
     with pytest.raises(BackupError, match=r"set spec\.fromVolume\.until to"):
         beyond.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")

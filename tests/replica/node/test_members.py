@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -13,6 +15,7 @@ import pytest
 from dwcp import Client
 from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Signer
+from dwcp.watch import Watch
 from dwcp.wire.envelope import BusyReply
 from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
 from dwcp.wire.operations import RangeRequest
@@ -43,13 +46,14 @@ async def test_a_replaced_member_erases_its_key_and_reports_its_removal(tmp_path
         operator = cluster.operator
         for n in range(25):
             client.agreed(await http.post_all(places, client.put(b"k%d" % n, b"v")))
-        place, member = await cluster.invite(client.records)
+
+        learner, member = await cluster.invite(client.records)
         members = (member, *client.records.current.members[1:])
         order = operator.order(client.records, members, is_learning=True)
         await operator.post(places, order)
-        await catch_up(http, place, 26)
+        await catch_up(http, learner, 26)
         assert client.records.current.epoch == 0, "learning switches nothing"
-        assert await http.metric(place, "dwcp_muted") == 0, "a learner raises no alert"
+        assert await http.metric(learner, "dwcp_muted") == 0, "a learner raises no alert"
 
         async def is_listed() -> bool:
             peers = (await http.status(places[1]))["peers"]
@@ -57,20 +61,22 @@ async def test_a_replaced_member_erases_its_key_and_reports_its_removal(tmp_path
 
         # the learner may have fetched everything before this member's next heartbeat
         await until(is_listed, what="test-1 lists the learner")
+
         epoch = await swap(cluster, client, places, members)
-        new = [place, *places[1:]]
-        await reach(http, new, epoch)
-        client.agreed(await http.post_all(new, client.put(b"after", b"v")))
+        new_places = [learner, *places[1:]]
+        await reach(http, new_places, epoch)
+        client.agreed(await http.post_all(new_places, client.put(b"after", b"v")))
         await until(lambda: is_removed(http, places[0]), what="test-0 says it is removed")
         assert not (places[0].data / "identity.key").exists()
         assert "epoch 1 does not include" in (await http.status(places[0]))["reason"]
-        for one in new:
-            await cluster.stop(one)
-        for one in new:
-            cluster.start(one)
-        await reach(http, new, epoch)
-        client.agreed(await http.post_all(new, client.put(b"after a restart", b"v")))
-        roles = {p["name"]: p["role"] for p in (await http.status(new[1]))["peers"]}
+
+        for restarted in new_places:
+            await cluster.stop(restarted)
+        for restarted in new_places:
+            cluster.start(restarted)
+        await reach(http, new_places, epoch)
+        client.agreed(await http.post_all(new_places, client.put(b"after a restart", b"v")))
+        roles = {peer["name"]: peer["role"] for peer in (await http.status(new_places[1]))["peers"]}
         assert roles == {
             "test-0": "former",
             "test-2": "member",
@@ -94,9 +100,10 @@ async def test_a_learner_can_still_join_after_an_epoch_that_began_without_it(
         await operator.post(places, operator.order(client.records, members, is_learning=True))
         await catch_up(http, place, 1)
         await swap(cluster, client, places, client.records.current.members)
-        running = [cluster.running[one.name].running for one in places]
+        running = [cluster.running[old.name].running for old in places]
         await until(
-            lambda: all(one and one.standing.settled for one in running), what="the new epoch"
+            lambda: all(replica and replica.standing.settled for replica in running),
+            what="the new epoch",
         )
         reply = await http.post(places[0], client.put(b"k"))
         await operator.post(places, operator.order(client.records, members, is_learning=True))
@@ -114,11 +121,11 @@ async def test_a_learner_that_is_no_longer_announced_gets_no_data(tmp_path: Path
         place, member = await cluster.invite(client.records)
         members = (member, *client.records.current.members[1:])
         order = operator.order(client.records, members, is_learning=True)
-        meshes = [cluster.running[one.name].running.mesh for one in places]
+        meshes = [cluster.running[old.name].running.mesh for old in places]
         soon_ms = cluster.running["test-0"].running.engine.core.clock_ms + 3000
         brief = operator.order(client.records, members, is_learning=True, expires_ms=soon_ms)
         await operator.post(places, brief)
-        await until(lambda: all(m.roster.is_retired(4) for m in meshes), what="its end")
+        await until(lambda: all(mesh.roster.is_retired(4) for mesh in meshes), what="its end")
         reply = await http.post(places[0], client.put(b"secret"))
         assert all(mesh.roster.is_denied(4, FetchHistory(1)) for mesh in meshes)
         assert (await http.status(place))["appliedIndex"] < reply.index
@@ -133,7 +140,7 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
     def never_ready(messages: list[Outbound]) -> list[Outbound]:
         return [out for out in messages if not isinstance(out.message, EpochReady)]
 
-    async with Tasks(tmp_path, make_hooks=lambda *_: (never_ready, lambda r: r)) as cluster:
+    async with Tasks(tmp_path, make_hooks=lambda *_: (never_ready, lambda reply: reply)) as cluster:
         client = await cluster.bootstrap()
         removed = cluster.running["test-0"].running
         assert removed is not None
@@ -143,10 +150,10 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
         await swap(cluster, client, cluster.places, (member, *client.records.current.members[1:]))
         # Only as a learner does it get later entries at all.
         await reach(cluster.http, cluster.places[1:], 1)
-        again = cluster.operator.order(
+        learning_order = cluster.operator.order(
             client.records, client.records.genesis.members, is_learning=True
         )
-        await cluster.operator.post(cluster.places[1:], again)
+        await cluster.operator.post(cluster.places[1:], learning_order)
         after = client.put(b"after")
         reply = await cluster.http.post(cluster.places[3], after)
         await until(lambda: removed.store.applied_index >= reply.index, what="the later write")
@@ -155,10 +162,12 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
             removed.admission.admit(envelope, answers.append)
         await until(lambda: answers, what="an answer")
         assert [answer.request for answer in answers] == [before.digest()]
+
         pull = Pull(1, b"after", b"", (1, LAST), (), prev_kv=False, prompt_at=1)
         removed.admission.watch(cluster.client.public_key, pull, answers.append, lambda: True)
         await until(lambda: len(answers) == 2, what="the answer to a watch")
         assert isinstance(answers[1], BusyReply)
+
         removed.admission.ask(client.query(RangeRequest(b"after")), answers.append)
         await until(lambda: len(answers) == 3, what="the answer to a read")
         assert isinstance(answers[2], BusyReply), "it would count towards a quorum of the old epoch"
@@ -175,8 +184,8 @@ async def test_an_idle_client_learns_of_new_members(tmp_path: Path) -> None:
             members = (member, *raw.records.current.members[1:])
             epoch = await swap(cluster, raw, cluster.places, members)
             await reach(cluster.http, [place, *cluster.places[1:]], epoch)
-            for gone in (0, 2, 3):
-                await cluster.stop(cluster.places[gone])
+            for number in (0, 2, 3):
+                await cluster.stop(cluster.places[number])
             await until(lambda: idle.record.epoch == epoch, what="its new records")
             await until(lambda: idle.connected.get("test-4"), what="the new member")
 
@@ -189,34 +198,54 @@ async def test_a_cluster_grows_to_seven_members_and_shrinks_to_four(tmp_path: Pa
         places = cluster.places
         client.agreed(await http.post_all(places, client.put(b"k", b"1")))
         invited = [await cluster.invite(client.records) for _ in range(3)]
-        more = [place for place, _ in invited]
+        added = [place for place, _ in invited]
         members = (*client.records.current.members, *(member for _, member in invited))
         order = cluster.operator.order(client.records, members, is_learning=True)
         await cluster.operator.post(places, order)
-        for place in more:
+        for place in added:
             await catch_up(http, place, 2)
         epoch = await swap(cluster, client, places, members)
-        await reach(http, [*places, *more], epoch)
-        client.agreed(await http.post_all([*places, *more], client.put(b"k", b"2")))
-        gone = [more[0], *places[:2]]
-        left = [*places[2:], *more[1:]]
-        fewer = tuple(m for m in members if m.name in {p.name for p in left})
-        epoch = await swap(cluster, client, [*gone, *left], fewer)
-        await reach(http, left, epoch)
-        client.agreed(await http.post_all(left, client.put(b"k", b"3")))
-        for one in gone:
-            await until(lambda p=one: is_removed(http, p), what=f"{one.name} is out")
+        await reach(http, [*places, *added], epoch)
+        client.agreed(await http.post_all([*places, *added], client.put(b"k", b"2")))
+
+        leaving = [added[0], *places[:2]]
+        staying = [*places[2:], *added[1:]]
+        fewer = tuple(
+            member for member in members if member.name in {place.name for place in staying}
+        )
+        epoch = await swap(cluster, client, [*leaving, *staying], fewer)
+        await reach(http, staying, epoch)
+        client.agreed(await http.post_all(staying, client.put(b"k", b"3")))
+        for place in leaving:
+            await until(partial(is_removed, http, place), what=f"{place.name} is out")
+
+
+@dataclass
+class Writes:
+    """How many writes have been acknowledged."""
+
+    count: int = 0
+
+    async def wait_for_more(self) -> None:
+        before = self.count
+        await until(lambda: self.count > before + 5, what="the writes continue")
+
+
+async def next_numbers(watch: Watch, count: int) -> list[int]:
+    """The values in the next updates of a watch."""
+    updates = [await anext(watch) for _ in range(count)]
+    return [int(update.events[0].kv.value) for update in updates]
 
 
 @asynccontextmanager
-async def counting(client: Client) -> AsyncIterator[list[int]]:
-    """Write 1, 2, 3, ... to the key k in order. The list holds the last value written."""
-    written = [0]
+async def counting(client: Client) -> AsyncIterator[Writes]:
+    """Write 1, 2, 3, ... to the key k in order."""
+    written = Writes()
 
     async def count() -> None:
         while True:
-            await client.put("k", str(written[0] + 1))
-            written[0] += 1
+            await client.put("k", str(written.count + 1))
+            written.count += 1
 
     task = asyncio.create_task(count())
     try:
@@ -242,33 +271,34 @@ async def test_a_watch_misses_no_event_across_switches_and_replacements(tmp_path
         ):
             async with counting(client) as written:
                 for protocol in ("raft", "pbft"):
-                    await until(lambda at=written[0]: written[0] > at + 5, what="it goes on")
+                    await written.wait_for_more()
                     order = operator.order(raw.records, raw.records.current.members, protocol)
                     await operator.post(places, order)
                     epoch = raw.records.current.epoch + 1
                     await reach(http, places, epoch)
                     assert await raw.follow(http, places[0]) == epoch
                     assert raw.records.current.protocol == protocol
+
                 for _ in range(4):
                     place, member = await cluster.invite(raw.records)
                     members = (*raw.records.current.members[1:], member)
                     order = operator.order(raw.records, members, is_learning=True)
                     await operator.post(places, order)
-                    await catch_up(http, place, written[0])
+                    await catch_up(http, place, written.count)
                     order = operator.order(raw.records, members)
                     await operator.post(places, order)
                     epoch = raw.records.current.epoch + 1
-                    gone = places[0]
+                    leaving = places[0]
                     places = [*places[1:], place]
                     await reach(http, places, epoch)
                     assert await raw.follow(http, place) == epoch
-                    await until(lambda p=gone: is_removed(http, p), what="it is out")
-                at = written[0]
-                await until(lambda: written[0] > at + 5, what="it goes on")
-            total = written[0]
+                    await until(partial(is_removed, http, leaving), what="the old member is out")
+                await written.wait_for_more()
+
+            total = written.count
             async with asyncio.timeout(20):
-                seen = [int((await anext(watch)).events[0].kv.value) for _ in range(total)]
-            assert seen == list(range(1, total + 1))
+                values = await next_numbers(watch, total)
+            assert values == list(range(1, total + 1))
             assert set(client.connected) == {place.name for place in places}
             assert not client.liars
         certified = raw.records.certified
@@ -279,8 +309,8 @@ async def test_a_watch_misses_no_event_across_switches_and_replacements(tmp_path
 def with_key(records: RecordChain, name: str, key: bytes) -> tuple[Member, ...]:
     """The current members, with one member's key replaced."""
     return tuple(
-        msgspec.structs.replace(m, identity=key) if m.name == name else m
-        for m in records.current.members
+        msgspec.structs.replace(member, identity=key) if member.name == name else member
+        for member in records.current.members
     )
 
 
@@ -296,8 +326,8 @@ async def rotate(cluster: Tasks, raw: RawClient, place: Place) -> int:
     running = cluster.running[place.name].running
     assert running is not None
     await until(lambda: running.record == raw.records.current, what="the epoch is on its disk")
-    shown = await cluster.operator.next_key(place, raw.records)
-    members = with_key(raw.records, place.name, shown.identity)
+    next_key = await cluster.operator.next_key(place, raw.records)
+    members = with_key(raw.records, place.name, next_key.identity)
     await cluster.operator.post(cluster.places, cluster.operator.order(raw.records, members))
     epoch = raw.records.current.epoch + 1
     await reach(cluster.http, cluster.places, epoch)
@@ -331,25 +361,26 @@ async def test_a_member_changes_its_key_under_load(tmp_path: Path) -> None:
                 seeds.append(Ed25519Signer.load(place.data / "identity.key").seed)
                 await rotate(cluster, raw, place)
                 key = raw.records.current.members[1].identity
-                await until(lambda k=key: has_key(place, k), what="it has changed")
+                await until(partial(has_key, place, key), what="the key has changed")
                 assert not [file for seed in seeds for file in keys_on(place, seed)]
-                at = written[0]
-                await until(lambda at=at: written[0] > at + 5, what="it goes on")
+                await written.wait_for_more()
             await until(lambda: all(client.connected.values()), what="all are known again")
             async with asyncio.timeout(20):
-                seen = [int((await anext(watch)).events[0].kv.value) for _ in range(written[0])]
-            assert seen == list(range(1, len(seen) + 1))
+                values = await next_numbers(watch, written.count)
+            assert values == list(range(1, len(values) + 1))
             assert not client.liars
-        for one in places:
-            await cluster.stop(one)
-        for one in places:
-            cluster.start(one)
+
+        for member in places:
+            await cluster.stop(member)
+        for member in places:
+            cluster.start(member)
         await reach(http, places, 2)
         raw.agreed(await http.post_all(places, raw.put(b"after a restart", b"v")))
         assert (await cluster.operator.identity(place)).identity == key
-        for one in places:
-            roles = {p["name"]: p["role"] for p in (await http.status(one))["peers"]}
-            assert roles == {p.name: "member" for p in places if p is not one}
+
+        for member in places:
+            roles = {peer["name"]: peer["role"] for peer in (await http.status(member))["peers"]}
+            assert roles == {peer.name: "member" for peer in places if peer is not member}
 
 
 @pytest.mark.slow
@@ -379,8 +410,10 @@ async def test_a_connected_client_learns_an_epoch_without_fetching_it(
         for place in places[1:]:
             replies = cluster.running[place.name].running.admission.replies
             monkeypatch.setattr(replies, "announce", lambda *_: None)
-        shown = await cluster.operator.next_key(places[0], records)
-        order = cluster.operator.order(records, with_key(records, places[0].name, shown.identity))
+        next_key = await cluster.operator.next_key(places[0], records)
+        order = cluster.operator.order(
+            records, with_key(records, places[0].name, next_key.identity)
+        )
         async with Client.connect(cluster.genesis.record, cluster.client) as client:
             await until(lambda: all(client.connected.values()), what="it is connected")
             await client.put("k", "before")
@@ -402,10 +435,10 @@ async def test_a_member_that_was_down_during_its_key_change_catches_up(tmp_path:
         places = cluster.places
         place = places[1]
         others = [places[0], *places[2:]]
-        shown = await cluster.operator.next_key(place, raw.records)
+        next_key = await cluster.operator.next_key(place, raw.records)
         await cluster.stop(place)
         order = cluster.operator.order(
-            raw.records, with_key(raw.records, place.name, shown.identity)
+            raw.records, with_key(raw.records, place.name, next_key.identity)
         )
         await cluster.operator.post(others, order)
         await reach(http, others, 1)
@@ -413,7 +446,7 @@ async def test_a_member_that_was_down_during_its_key_change_catches_up(tmp_path:
         raw.agreed(await http.post_all(others, raw.put(b"k", b"while it was down")))
         cluster.start(place)
         await reach(http, places, 1)
-        await until(lambda: has_key(place, shown.identity), what="it has changed")
+        await until(lambda: has_key(place, next_key.identity), what="it has changed")
         raw.agreed(await http.post_all(places, raw.put(b"k", b"v")))
 
 
@@ -436,7 +469,8 @@ async def test_an_invalid_key_request_creates_no_key(shared_cluster: Tasks, case
                 "POST", f"{place.url}/dwcp/v1/keys", body
             )
     word = {"garbage": b"malformed", "size": b"too-large"}.get(case, b"key-" + case.encode())
-    assert (code, word in answer) == ({"garbage": 400, "size": 413}.get(case, 409), True), answer
+    assert code == {"garbage": 400, "size": 413}.get(case, 409), answer
+    assert word in answer
     assert not (place.data / "identity.next").exists()
 
 
@@ -474,8 +508,8 @@ async def test_an_invitation_with_records_after_its_anchor_is_refused(tmp_path: 
         operator = cluster.operator
         old_anchor = invitation(cluster.genesis, client.records, operator.admin).anchor
         rotated = cluster.places[1]
-        shown = await operator.next_key(rotated, client.records)
-        members = with_key(client.records, rotated.name, shown.identity)
+        next_key = await operator.next_key(rotated, client.records)
+        members = with_key(client.records, rotated.name, next_key.identity)
         await operator.post(cluster.places, operator.order(client.records, members))
         await reach(cluster.http, cluster.places, 1)
         await client.follow(cluster.http, cluster.places[0])

@@ -53,11 +53,11 @@ async def test_all_members_decide_the_same_mode_from_their_reports(tmp_path: Pat
             is_measured = (
                 statuses[0]["reports"] == 4 and (statuses[0]["reach"]["rateBps"] or 0) > 1_000_000
             )
-            return is_measured and all(m["decided"] == "Datacenter" for m in statuses)
+            return is_measured and all(view["decided"] == "Datacenter" for view in statuses)
 
         await until(all_say_datacenter, what="four reports, and Datacenter decided by all")
         assert 0 < statuses[0]["network"]["rttUs"] < 1_000_000
-        assert {m["switches"] for m in statuses} == {1}
+        assert {view["switches"] for view in statuses} == {1}
 
         running = cluster.running[places[3].name].running
         assert running is not None
@@ -79,7 +79,7 @@ async def test_a_fixed_mode_stays_until_it_is_auto_again(tmp_path: Path) -> None
 
         async def runs(protocol: str) -> bool:
             statuses = [await http.status(place) for place in places]
-            return all(s["protocol"] == protocol and s["ready"] for s in statuses)
+            return all(status["protocol"] == protocol and status["ready"] for status in statuses)
 
         async def order(*, detect: bool) -> None:
             await raw.follow(http, places[0])
@@ -99,10 +99,11 @@ async def test_a_fixed_mode_stays_until_it_is_auto_again(tmp_path: Path) -> None
         await until(measured_on, what="many rounds of measuring")
         assert await runs("pbft")
         statuses = await decided(http, places)
-        assert {(m["decided"], m["fixed"]) for m in statuses} == {("Internet", True)}
+        assert {(view["decided"], view["fixed"]) for view in statuses} == {("Internet", True)}
+
         await order(detect=True)
         await until(lambda: runs("raft"), what="Raft, as the network still asks")
-        assert {m["fixed"] for m in await decided(http, places)} == {False}
+        assert {view["fixed"] for view in await decided(http, places)} == {False}
 
 
 @pytest.mark.thorough
@@ -153,7 +154,7 @@ async def test_a_leader_far_from_the_others_hands_over_to_one_of_them(
 
 
 @pytest.mark.parametrize(
-    ("now", "news"),
+    ("now", "is_significant"),
     [
         (NetworkReport(9, 1000, 10, 0, 10**9), False),
         (NetworkReport(9, 1099, 90, 5, 10**9), False),
@@ -164,9 +165,9 @@ async def test_a_leader_far_from_the_others_hands_over_to_one_of_them(
     ],
 )
 def test_only_a_significant_change_of_the_network_is_reported(
-    now: NetworkReport, *, news: bool
+    now: NetworkReport, *, is_significant: bool
 ) -> None:
-    assert has_changed(REPORT, now, rtt_low_us=500) is news
+    assert has_changed(REPORT, now, rtt_low_us=500) is is_significant
 
 
 def test_noise_far_below_the_threshold_is_not_reported() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +39,7 @@ def answer_first(liars: list[Any], genesis: EpochRecord) -> None:
     for liar in liars:
         proper = liar.admission.admit
         liar.admission.replies.epoch = 0
-        liar.admission.admit = lambda *given, proper=proper: admit(proper, *given)
+        liar.admission.admit = partial(admit, proper)
 
 
 @pytest.mark.slow
@@ -51,6 +52,7 @@ async def test_no_client_believes_two_liars_among_seven(tmp_path: Path) -> None:
         genesis = cluster.genesis.record
         idle = await clients.enter_async_context(Client.connect(genesis, cluster.client))
         await idle.put("before", "")
+
         invited = [await cluster.invite(raw.records) for _ in range(3)]
         members = (*genesis.members, *(member for _, member in invited))
         order = cluster.operator.order(raw.records, members, is_learning=True)
@@ -60,10 +62,12 @@ async def test_no_client_believes_two_liars_among_seven(tmp_path: Path) -> None:
         epoch = await swap(cluster, raw, places, members)
         await reach(http, [*places, *(place for place, _ in invited)], epoch)
         await until(lambda: idle.record.epoch == epoch, what="the idle client knows the record")
+
         # the first two are the leaders of both epochs, which clients ask first
         answer_first([cluster.running[member.name].running for member in members[:2]], genesis)
         outdated = await clients.enter_async_context(Client.connect(genesis, cluster.client))
         for client in (outdated, idle):
             assert (await client.put("after", "")).header.revision < FORGED_REVISION
-            assert (client.record.epoch, driver_of(client).needed) == (epoch, 3)
+            assert client.record.epoch == epoch
+            assert driver_of(client).needed == 3
         assert set(idle.liars) == {member.name for member in members[:2]}

@@ -69,6 +69,7 @@ async def test_no_write_is_lost_when_one_or_all_members_are_killed(cluster: Proc
         await until(lambda: http.is_ready(killed), what="ready again")
         expected = sorted((b"k%d" % n, b"%d" % n) for n in range(15))
         assert await _values(http, cluster.places, client) == [value for _, value in expected]
+
         for place in cluster.places:
             cluster.kill(place)
         cluster.start_all()
@@ -84,10 +85,11 @@ async def test_on_sigterm_the_leader_hands_over_and_exits_in_time(cluster: Proce
         client = await _bootstrap(http, cluster, PATIENT)
         primary = cluster.places[0]
         assert (await http.status(primary))["role"] == "primary"
-        began = time.monotonic()
+        began_s = time.monotonic()
         cluster.signal(primary, signal.SIGTERM)
         assert await asyncio.to_thread(cluster.wait, primary) == 0
-        record_speed(time.monotonic() - began, "seconds until it exits")
+
+        record_speed(time.monotonic() - began_s, "seconds until it exits")
         client.agreed(await http.post_all(cluster.places[1:], client.put(b"k", b"v")))
         for place in cluster.places[1:]:
             status = await http.status(place)
@@ -95,11 +97,13 @@ async def test_on_sigterm_the_leader_hands_over_and_exits_in_time(cluster: Proce
         events = [event["event"] for event in _events(cluster, primary)]
         assert events[-1] == "stopped"
         assert "handed-over" in events
+
         backup = cluster.places[3]
-        began = time.monotonic()
+        began_s = time.monotonic()
         cluster.signal(backup, signal.SIGINT)
         assert await asyncio.to_thread(cluster.wait, backup) == 0
-        record_speed(time.monotonic() - began, "seconds until it exits")
+
+        record_speed(time.monotonic() - began_s, "seconds until it exits")
         backup_events = {event["event"] for event in _events(cluster, backup)}
         assert not backup_events & {"handed-over", "hand-over-timed-out"}, (
             "a backup waits for nobody"
@@ -114,13 +118,14 @@ async def test_a_replica_without_peers_exits_in_time_and_refuses_another_members
         await _bootstrap(http, cluster)
         for place in cluster.places[1:]:
             cluster.kill(place)
-        began = time.monotonic()
+        began_s = time.monotonic()
         cluster.signal(cluster.places[0], signal.SIGTERM)
         assert await asyncio.to_thread(cluster.wait, cluster.places[0]) == 0
-        record_speed(time.monotonic() - began, "seconds until it exits")
+        record_speed(time.monotonic() - began_s, "seconds until it exits")
         cluster.places[0].data = cluster.places[1].data
         code, stderr = await asyncio.to_thread(cluster.run, cluster.places[0])
-        assert (code, json.loads(stderr)["reason"]) == (78, "foreign")
+        assert code == 78
+        assert json.loads(stderr)["reason"] == "foreign"
 
 
 @pytest.mark.slow
@@ -137,6 +142,7 @@ async def test_a_killed_primary_is_replaced_and_catches_up(cluster: Processes) -
                 name = f'dwcp_elections_total{{reason="{reason}"}}'
                 changes += await http.metric(place, name)
         assert changes >= 3
+
         cluster.start(primary)
         await until(lambda: http.is_ready(primary), what="ready again")
         assert await _values(http, cluster.places, client) == [b"v"]
@@ -173,6 +179,7 @@ async def test_a_wrong_directory_is_refused(cluster: Processes, spoil: str, reas
         await until(lambda: http.is_up(place), what="up")
         cluster.signal(place, signal.SIGTERM)
         assert await asyncio.to_thread(cluster.wait, place) == 0
+
         match spoil:
             case "foreign":
                 place.data = cluster.places[1].data
@@ -185,11 +192,14 @@ async def test_a_wrong_directory_is_refused(cluster: Processes, spoil: str, reas
         event = json.loads(stderr)
         assert code == 78
         assert (event["event"], event["reason"]) == ("start-refused", reason)
+
         cluster.start(place, DWCP_STAY_ON_REFUSAL="1")
         await until(lambda: http.is_up(place), what="up, refusing")
         code, body, _ = await http.call("GET", f"{place.url}/readyz")
-        assert (code, msgspec.json.decode(body)["reason"]) == (503, event["detail"])
+        assert code == 503
+        assert msgspec.json.decode(body)["reason"] == event["detail"]
         assert await http.metric(place, f'dwcp_start_refused{{reason="{reason}"}}') == 1
+
         status = await http.status(place)
         assert (status["phase"], status["ready"]) == ("Refused", False)
         assert status["reason"] == event["detail"]
@@ -232,13 +242,14 @@ async def test_a_member_with_a_damaged_log_is_mute(cluster: Processes, kind: str
             await until(lambda: http.is_up(place), what="up")
 
             async def caught_up() -> bool:
-                first, mine = [await http.status(p) for p in (cluster.places[0], place)]
-                return bool(mine["appliedIndex"] == first["appliedIndex"])
+                healthy = await http.status(cluster.places[0])
+                damaged = await http.status(place)
+                return bool(damaged["appliedIndex"] == healthy["appliedIndex"])
 
             async def voting_again() -> bool:
                 """The others end the epoch for it, and it may sign in later ones (epochs.md)."""
-                mine = await http.status(place)
-                return mine["mute"] is None and mine["epoch"] >= 1
+                damaged = await http.status(place)
+                return damaged["mute"] is None and damaged["epoch"] >= 1
 
             await until(caught_up, what="learned the rest")
             if kind == "tail":
@@ -272,8 +283,8 @@ async def test_all_members_vote_again_after_a_power_failure_tore_their_logs(
             header = SegmentHeader.decode(data)
             first = header.first + len(scan_segment(header, data).payloads)
             write = b"".join(encode_record(header, first + n, b"x" * 9000, n) for n in range(3))
-            torn = (write[:4096], bytes(4096), bytes(4096) + write[4096:], write[:3])[number]
-            _segment(place).write_bytes(data + torn)
+            torn_writes = (write[:4096], bytes(4096), bytes(4096) + write[4096:], write[:3])
+            _segment(place).write_bytes(data + torn_writes[number])
             cluster.start(place)
         for place in cluster.places:
             await until(partial(http.is_ready, place), what="ready")
@@ -293,7 +304,7 @@ async def test_a_full_disk_recovers_without_a_restart(cluster: Processes) -> Non
         size = _segment(place).stat().st_size
         unlimited = resource.RLIM_INFINITY
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (size, unlimited))
-        rest = [p for p in cluster.places if p is not place]
+        rest = [peer for peer in cluster.places if peer is not place]
         client.agreed(await http.post_all(rest, client.put(b"k", b"v")))
 
         async def is_full() -> bool:

@@ -29,14 +29,15 @@ async def test_a_stopped_raft_leader_is_replaced_and_catches_up(
         first = await tasks.http.post_all(tasks.places, client.put(b"a", b"1"))
         client.agreed(first)
         status = await tasks.http.status(tasks.places[1])
-        shown = [status[k] for k in ("mode", "protocol", "role", "primary")]
+        shown = [status[field] for field in ("mode", "protocol", "role", "primary")]
         assert shown == ["Datacenter", "raft", "follower", "test-0"]
         assert await tasks.stop(tasks.places[0]) == 0
-        left = tasks.places[1:]
-        second = await tasks.http.post_all(left, client.put(b"a", b"2"))
+
+        survivors = tasks.places[1:]
+        second = await tasks.http.post_all(survivors, client.put(b"a", b"2"))
         client.agreed(second)
-        leaders = {(await tasks.http.status(place))["primary"] for place in left}
-        assert leaders <= {place.name for place in left}
+        leaders = {(await tasks.http.status(place))["primary"] for place in survivors}
+        assert leaders <= {place.name for place in survivors}
         tasks.start(tasks.places[0])
         await tasks.http.all_ready(tasks.places)
         third = await tasks.http.post_all(tasks.places, client.put(b"a", b"3"))

@@ -34,7 +34,7 @@ async def value(cluster: Tasks, client: RawClient, places: list[Place], key: byt
     return result.kvs[0].value
 
 
-async def all_at(cluster: Tasks, places: list[Place]) -> None:
+async def until_caught_up(cluster: Tasks, places: list[Place]) -> None:
     """Wait until all replicas have executed the same entries."""
 
     async def equal() -> bool:
@@ -68,14 +68,17 @@ async def test_a_member_restarts_from_its_compacted_log_without_a_state_transfer
         status = await until_cut(cluster, client, place)
         assert segments(place)[0] != f"{1:016d}.seg"
         assert status["logBase"] > 0
+
         archived = read_archive(place.data / "archive")
-        kept = [header.index for one in archived for header in one.headers]
-        assert set(range(1, status["snapshotIndex"] - 20)) <= set(kept), "headers stay as evidence"
+        indexes = [header.index for evidence in archived for header in evidence.headers]
+        assert set(range(1, status["snapshotIndex"] - 20)) <= set(indexes), (
+            "headers stay as evidence"
+        )
         before = await value(cluster, client, cluster.places, b"k3")
         await cluster.stop(place)
         cluster.start(place)
         await cluster.http.all_ready([place])
-        await all_at(cluster, cluster.places)
+        await until_caught_up(cluster, cluster.places)
         assert await value(cluster, client, cluster.places, b"k3") == before
         assert await cluster.http.metric(place, 'dwcp_state_transfers_total{reason="behind"}') == 0
 
@@ -112,13 +115,14 @@ async def test_a_member_that_was_away_fetches_the_state(
         await write(cluster, client, others, 60)
         cluster.start(away)
         await cluster.http.all_ready([away])
-        await all_at(cluster, cluster.places)
+        await until_caught_up(cluster, cluster.places)
         assert await cluster.http.metric(away, 'dwcp_state_transfers_total{reason="behind"}') >= 1
         assert await cluster.http.metric(away, "dwcp_state_transfer_received_bytes_total") > 0
         await write(cluster, client, cluster.places, 25)
 
         async def agree() -> bool:
-            return len({(await cluster.http.status(p))["stableState"] for p in cluster.places}) == 1
+            statuses = [await cluster.http.status(place) for place in cluster.places]
+            return len({status["stableState"] for status in statuses}) == 1
 
         await until(agree, what="the same stable state everywhere")
 
@@ -134,9 +138,10 @@ async def test_a_lost_state_is_fetched_while_a_source_lies(tmp_path: Path) -> No
         shutil.rmtree(place.data / "state")
         cluster.start(place)
         await cluster.http.all_ready([place])
-        await all_at(cluster, cluster.places)
+        await until_caught_up(cluster, cluster.places)
         lost = 'dwcp_state_transfers_total{reason="state-lost"}'
         assert await cluster.http.metric(place, lost) == 1
+
         await write(cluster, client, cluster.places, 25)
         status = await cluster.http.status(place)
         assert status["mute"] is None

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -38,19 +39,21 @@ async def test_members_keep_voting_when_measuring_links_fails(
         measure(self)
 
     monkeypatch.setattr(LinkMonitor, "end_round", end_round)
-    monkeypatch.setattr(supervising, "Restarts", Quick)
+    monkeypatch.setattr(supervising, "Restarts", QuickRestarts)
     async with Tasks(tmp_path) as tasks:
         tasks.operator.modes = ModePolicy(measure_ms=50)
         client = await tasks.bootstrap()
         counted = 'dwcp_background_failures_total{part="links"}'
         for place in tasks.places:
             await until(
-                lambda p=place: at_least(tasks, p, counted, 2), what="failed, and failed again"
+                partial(at_least, tasks, place, counted, 2), what="failed, and failed again"
             )
         client.agreed(await tasks.http.post_all(tasks.places, client.put(b"a", b"1")))
         broken = False
-        watches = [one.running.modes.links for one in tasks.running.values() if one.running]
-        await until(lambda: all(watch.rounds for watch in watches), what="measuring again")
+        monitors = [
+            replica.running.modes.links for replica in tasks.running.values() if replica.running
+        ]
+        await until(lambda: all(monitor.rounds for monitor in monitors), what="measuring again")
         client.agreed(await tasks.http.post_all(tasks.places, client.put(b"a", b"2")))
 
 
@@ -58,7 +61,7 @@ async def at_least(tasks: Tasks, place: object, name: str, count: int) -> bool:
     return await tasks.http.metric(place, name) >= count  # type: ignore[arg-type]
 
 
-class Quick(Restarts):
+class QuickRestarts(Restarts):
     def pause_s(self, ran_s: float, draw: float) -> float:
         return 0.01
 

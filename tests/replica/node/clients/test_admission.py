@@ -46,12 +46,17 @@ async def test_a_session_opens_after_an_empty_entry_has_expired_all_others(
     monkeypatch.setattr(reply_routes, "TIME_NOTICE_MS", 500)
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
-        members = [one.running for one in cluster.running.values() if one.running]
+        members = [replica.running for replica in cluster.running.values() if replica.running]
         expiry_ms = members[0].store.stamp_ms + limits.sessions.idle_ms
         await until(
-            lambda: all(m.engine.core.clock_ms > expiry_ms for m in members), what="idle time"
+            lambda: all(member.engine.core.clock_ms > expiry_ms for member in members),
+            what="idle time",
         )
-        members[members[0].engine.status.primary].engine.inbox.put(HandOver())
-        await until(lambda: all(m.store.stamp_ms > expiry_ms for m in members), what="a new leader")
+        leader = members[members[0].engine.status.primary]
+        leader.engine.inbox.put(HandOver())
+        await until(
+            lambda: all(member.store.stamp_ms > expiry_ms for member in members),
+            what="a new leader",
+        )
         async with Client.connect(cluster.genesis.record, cluster.client) as client:
             await client.put("k", "v")

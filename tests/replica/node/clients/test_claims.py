@@ -37,7 +37,7 @@ async def test_a_false_read_becomes_a_published_proof(tmp_path: Path) -> None:
 
         await until(accuse, what="all answer after the same entry")
         await until(lambda: fetch_proofs(chain), what="the proof is published")
-        (shown,) = await fetch_proofs(chain)
+        (published,) = await fetch_proofs(chain)
         (summary,) = (await cluster.http.status(cluster.places[0]))["evidence"]
-        for report in (shown, summary):
+        for report in (published, summary):
             assert (report["member"], report["kind"]) == (cluster.places[3].name, "forged-answer")

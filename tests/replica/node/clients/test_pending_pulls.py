@@ -13,8 +13,14 @@ from dwcp.wire.operations import PutRequest
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.pending_pulls import SLICE_S_MAX, OnAnswer, PendingPulls
+from dwcp_replica.store.store import Store
 from support.store.driver import ALICE, BOB, Driver, envelope
 from support.store.failing import Log, fail_to_put
+
+
+def pending_pulls(store: Store) -> PendingPulls:
+    """Pulls that are answered with plain pages, without a signature."""
+    return PendingPulls(store, NodeLimits(), lambda _request, page, _events: page, pytest.fail)
 
 
 @pytest.mark.parametrize("after", [(1, LAST - 1), (2**63 - 1, LAST - 1), (2**63 - 1, LAST)])
@@ -22,21 +28,18 @@ async def test_a_pull_may_start_at_any_revision(after: tuple[int, int]) -> None:
     driver = Driver()
     pages = []
     driver.one(envelope(driver.open(), 1, PutRequest(b"a")))
-    pulls = PendingPulls(
-        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
-    )
+    pulls = pending_pulls(driver.store)
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", after), pages.append)
     await pulls.serve_due()
-    assert len(pages) == (after[0] == 1)
+    revision, _ = after
+    assert len(pages) == (1 if revision == 1 else 0)
 
 
 async def test_a_prompt_pull_is_answered_when_its_revision_is_executed() -> None:
     driver = Driver()
     pages = []
     session = driver.open()
-    pulls = PendingPulls(
-        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
-    )
+    pulls = pending_pulls(driver.store)
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", (1, LAST), prompt_at=3), pages.append)
     for number in (1, 2, 3):
         driver.one(envelope(session, number, PutRequest(b"other")))
@@ -52,15 +55,14 @@ async def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
     def broken(_page: object) -> None:
         raise RuntimeError("a bug")
 
-    pulls = PendingPulls(
-        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
-    )
+    pulls = pending_pulls(driver.store)
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", (1, LAST)), broken)
     pulls.enter(ALICE.public_key, Pull(1, b"a", b"", (1, LAST)), pages.append)
     await pulls.serve_due()
     driver.one(envelope(session, 1, PutRequest(b"a")))
     with pytest.raises(RuntimeError, match="a bug"):
         await pulls.serve_due()
+
     driver.one(envelope(session, 2, PutRequest(b"a")))
     await pulls.serve_due()
     assert [event.kv.mod_revision for page in pages for event in page.events] == [2, 3]
@@ -71,16 +73,15 @@ async def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another
     driver = Driver()
     answered = []
     driver.one(envelope(driver.open(), 1, *[PutRequest(b"a")] * 100))
-    pulls = PendingPulls(
-        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
-    )
+    pulls = pending_pulls(driver.store)
     for number in range(20):
         pull = Pull(number, b"a", b"", (1, LAST))
         pulls.enter(BOB.public_key, pull, lambda _page: answered.append("bob"))
     pulls.enter(ALICE.public_key, pull, lambda _page: answered.append("alice"))
     for _ in range(20):
         await pulls.serve_due()
-    assert (answered.index("alice"), len(answered)) == (1, 21)
+    assert answered.index("alice") == 1
+    assert len(answered) == 21
 
 
 @pytest.mark.thorough
@@ -106,7 +107,7 @@ async def test_events_after_a_failure_wait_until_a_quorum_has_reported_it(
 ) -> None:
     log = Log()
     pages = []
-    pulls = PendingPulls(log.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail)
+    pulls = pending_pulls(log.store)
     for number, key in enumerate((b"before", b"after")):
         pulls.enter(BOB.public_key, Pull(number, key, b"", (1, LAST)), pages.append)
     await pulls.serve_due()
@@ -130,9 +131,7 @@ async def test_other_work_gets_time_after_an_expensive_page() -> None:
         order.append("page")
         asyncio.get_running_loop().call_later(SLICE_S_MAX, order.append, "other")
 
-    pulls = PendingPulls(
-        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
-    )
+    pulls = pending_pulls(driver.store)
     for number in range(2):
         pulls.enter(BOB.public_key, Pull(number, b"a", b"", (1, LAST)), expensive)
     await pulls.serve_due()

@@ -44,7 +44,7 @@ async def test_clients_take_turns_and_reading_yields_to_the_event_loop() -> None
     served: list[bytes] = []
     turns = 0
 
-    async def others() -> None:
+    async def count_turns() -> None:
         nonlocal turns
         while True:
             turns += 1
@@ -57,7 +57,7 @@ async def test_clients_take_turns_and_reading_yields_to_the_event_loop() -> None
     late = _query(b"b")
     queue.hold(late)
     queue.enter(late, BODY, lambda *_: served.append(b"b"), pytest.fail, 0)
-    tasks = [asyncio.create_task(others()), asyncio.create_task(queue.run())]
+    tasks = [asyncio.create_task(count_turns()), asyncio.create_task(queue.run())]
     await until(lambda: len(served) == 21, what="all served")
     assert served[:3] == [b"a", b"b", b"a"], "one client's flood is its own"
     assert turns >= 20
@@ -88,6 +88,7 @@ async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> Non
         queue.hold(query)
     assert not queue.admits(_query(b"a"))
     assert queue.admits(_query(b"b"))
+
     queue.leave(first[0])
     assert queue.admits(_query(b"a"))
     others = [_query(bytes([n % 100 + 100]), n) for n in range(QUERIES_MAX)]
@@ -97,6 +98,7 @@ async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> Non
             queue.hold(query)
             admitted += 1
     assert admitted == QUERIES_MAX - QUERIES_MAX // 4 + 1
+
     large = ReadQueue(Store(GENESIS, records=MemoryRecords()), NodeLimits())
     for n in range(32):
         large.hold(_query(bytes([n]), size=1024 * 1024))
@@ -108,7 +110,8 @@ async def test_a_query_that_waits_for_an_entry_has_reached_no_limit() -> None:
     """This happens whenever a leader fails."""
     queue = ReadQueue(Store(GENESIS, records=MemoryRecords()), NodeLimits())
     is_limit = []
-    queue.hold(query := _query(b"a"))
+    query = _query(b"a")
+    queue.hold(query)
     queue.enter(query, BODY, pytest.fail, is_limit.append, 1)
     task = asyncio.create_task(queue.run())
     await until(lambda: is_limit, what="the query has ended")
@@ -141,7 +144,8 @@ async def test_a_query_that_has_waited_too_long_is_refused() -> None:
     limits = NodeLimits(read_wait_s_max=-1.0)
     queue = ReadQueue(Store(GENESIS, records=MemoryRecords()), limits)
     ended = []
-    queue.hold(query := _query(b"a"))
+    query = _query(b"a")
+    queue.hold(query)
     queue.enter(query, BODY, lambda *_: ended.append("read"), ended.append, 0)
     task = asyncio.create_task(queue.run())
     await until(lambda: ended, what="the query has ended")
@@ -161,7 +165,8 @@ async def test_other_work_gets_time_after_an_expensive_read() -> None:
         asyncio.get_running_loop().call_later(limits.read_slice_s_max, order.append, "other")
 
     for number in range(2):
-        queue.hold(query := _query(b"a", number))
+        query = _query(b"a", number)
+        queue.hold(query)
         queue.enter(query, BODY, expensive, pytest.fail, 0)
     task = asyncio.create_task(queue.run())
     await until(lambda: len(order) == 4, what="all work is done")
@@ -174,8 +179,10 @@ async def test_other_work_gets_time_after_an_expensive_read() -> None:
 async def test_the_wait_for_an_entry_does_not_count_as_time_in_the_queue() -> None:
     driver = Driver()
     ended = []
-    queue = ReadQueue(driver.store, limits := NodeLimits())
-    queue.hold(query := _query(b"a"))
+    limits = NodeLimits()
+    queue = ReadQueue(driver.store, limits)
+    query = _query(b"a")
+    queue.hold(query)
     index = driver.store.applied_index + 1
     queue.enter(query, BODY, lambda *_: ended.append("read"), ended.append, index)
     time.sleep(limits.read_wait_s_max)  # noqa: ASYNC251 - a slow entry blocks the loop

@@ -38,12 +38,12 @@ async def name_clients(cluster: Tasks, raw: RawClient, clients: Mapping[str, byt
 async def lets_in(http: Http, place: Place, record: EpochRecord) -> None:
     """Wait until a member uses this record's clients, and has executed all entries before it."""
 
-    async def does() -> bool:
+    async def uses_the_record() -> bool:
         status = await http.status(place)
         is_executed = status["appliedIndex"] >= record.start_index
         return bool(status["record"] == record.hash().hex() and is_executed)
 
-    await until(does, what=f"{place.name} knows the clients of epoch {record.epoch}")
+    await until(uses_the_record, what=f"{place.name} knows the clients of epoch {record.epoch}")
 
 
 def connect(cluster: Tasks, raw: RawClient, key: Ed25519Signer) -> Client:
@@ -58,26 +58,27 @@ async def test_a_client_can_be_added_revoked_and_added_again_with_a_new_key(tmp_
         raw = await cluster.bootstrap()
         first = cluster.client
         web = Ed25519Signer.generate()
-        again = Ed25519Signer.generate()
+        new_key = Ed25519Signer.generate()
         with pytest.raises(errors.BadCluster, match="is not a client of cluster test in epoch 0"):
             connect(cluster, raw, web)
+
         await name_clients(cluster, raw, {"first": first.public_key, "web": web.public_key})
-        async with connect(cluster, raw, web) as mine, mine.watch("k") as watch:
-            await mine.put("k", "1")
+        async with connect(cluster, raw, web) as client, client.watch("k") as watch:
+            await client.put("k", "1")
             assert [event.kv.value for event in (await anext(watch)).events] == [b"1"]
-            await name_clients(cluster, raw, {"first": first.public_key, "web": again.public_key})
+            await name_clients(cluster, raw, {"first": first.public_key, "web": new_key.public_key})
             with pytest.raises(errors.DWCPError, match="not a client of cluster test in epoch 2"):
-                await mine.put("k", "late")
+                await client.put("k", "late")
             with pytest.raises(errors.Refused, match=r"in epoch 2|permission denied"):
                 await anext(watch)
             with pytest.raises(errors.Refused, match="in epoch 2"):
-                await mine.get("k")
-        async with connect(cluster, raw, again) as mine:
-            kv = await mine.get("k")
+                await client.get("k")
+        async with connect(cluster, raw, new_key) as client:
+            kv = await client.get("k")
             assert kv is not None
             assert kv.value == b"1"
-        async with connect(cluster, raw, first) as other:
-            await other.put("k", "2")
+        async with connect(cluster, raw, first) as client:
+            await client.put("k", "2")
 
 
 @pytest.mark.thorough
@@ -89,9 +90,9 @@ async def test_a_revoked_client_can_neither_write_nor_read(tmp_path: Path) -> No
         places = cluster.places
         raw.agreed(await http.post_all(places, raw.put(b"k", b"1")))
         await name_clients(cluster, raw, {"other": Ed25519Signer.generate().public_key})
-        for asked in (raw.put(b"k", b"2"), raw.query(RangeRequest(b"k"))):
+        for request in (raw.put(b"k", b"2"), raw.query(RangeRequest(b"k"))):
             for place in places:
-                answer = await http.post(place, asked)
+                answer = await http.post(place, request)
                 assert isinstance(answer, Rejected)
                 assert answer.reason == "unknown-client"
         for place in places:
@@ -117,6 +118,7 @@ async def test_open_watches_end_when_an_order_takes_their_right(tmp_path: Path) 
             fewer = ClientRights(read=("kept",), write=("",))
             await cluster.set_client("client-0", rights=fewer)
             assert await client.rights() == fewer
+
             await client.put("busy", "secret")
             for watch in (busy, quiet):
                 with pytest.raises(errors.Refused, match="permission denied"):

@@ -79,18 +79,20 @@ def raft(directory: Path) -> Tasks:
 async def test_sessions_that_ask_for_it_get_one_frame_and_one_signature(tmp_path: Path) -> None:
     async with raft(tmp_path) as cluster, AsyncExitStack() as stack:
         await cluster.bootstrap(PATIENT)
-        ann, bob, old = await open_sessions(cluster, stack, shared=[True, True, False])
-        first = ann[0].put(b"large", bytes(LARGE_REPLY_BYTES))
-        puts = [client.put(b"k") for client, _ in (ann, bob, old) for _ in range(3)]
-        order(cluster, [first, *puts, ann[0].envelope(RangeRequest(b"large"))])
+        sessions = await open_sessions(cluster, stack, shared=[True, True, False])
+        (ann, anns_socket), (_, bobs_socket), (_, old_socket) = sessions
+        first = ann.put(b"large", bytes(LARGE_REPLY_BYTES))
+        puts = [client.put(b"k") for client, _ in sessions for _ in range(3)]
+        order(cluster, [first, *puts, ann.envelope(RangeRequest(b"large"))])
 
-        alone, large, anns = await receive(ann[1], 3)
-        (bobs,) = await receive(bob[1], 1)
-        olds = await receive(old[1], 3)
+        alone, large, anns = await receive(anns_socket, 3)
+        (bobs,) = await receive(bobs_socket, 1)
+        olds = await receive(old_socket, 3)
         assert {type(reply) for reply in (large, *olds)} == {Reply}
         assert isinstance(alone, SharedReplies), "only this form has room for the basis"
         assert isinstance(anns, SharedReplies)
         assert isinstance(bobs, SharedReplies)
+
         shared = [*anns.replies, *bobs.replies]
         assert [reply.request for reply in shared] == [put.digest() for put in puts[:6]]
         assert len({reply.sig for reply in shared}) == 1

@@ -47,9 +47,9 @@ def flood(count: int) -> list[Envelope]:
 def test_a_site_has_one_share_of_the_pool_and_one_turn_in_a_batch() -> None:
     pool = RequestPool()
     pool.enter_epoch(RECORD)
-    assert sum(pool.add(one, 0) for one in flood(PENDING_MAX)) == PENDING_MAX // 4
+    assert sum(pool.add(envelope, 0) for envelope in flood(PENDING_MAX)) == PENDING_MAX // 4
     assert all(pool.add(request(HONEST, number), 0) for number in range(50))
-    assert [one.client for one in pool.take(2**20, 100)].count(HONEST) == 50
+    assert [envelope.client for envelope in pool.take(2**20, 100)].count(HONEST) == 50
 
 
 def test_a_client_that_becomes_a_member_cannot_make_the_leader_propose_an_invalid_batch() -> None:
@@ -70,7 +70,7 @@ def test_a_site_has_one_share_of_the_admitted_requests() -> None:
     pool.enter_epoch(RECORD)
     rules = AdmissionRules(Store(RECORD, records=MemoryRecords()), pool.has_room)
     *admitted, refused = flood(PENDING_MAX // 4 - SPARE_PLACES + 1)
-    assert all(pool.add(one, 0) for one in admitted)
+    assert all(pool.add(envelope, 0) for envelope in admitted)
     assert rules.check(refused, is_client=True) is Verdict.BUSY
     assert rules.check(request(HONEST), is_client=True) == BODY
 
@@ -111,11 +111,12 @@ def test_active_sites_get_equal_time(others: tuple[str, ...], share: float) -> N
     step = 0
     taken = 0
     turns = SiteTime(lambda: RECORD, lambda: step / 100)
-    keys = [clients_of(s)[0] for s in others]
+    keys = [clients_of(site)[0] for site in others]
     for step in range(2000):
         for key in keys:
             turns.charge(key.public_key, 0.0001)
-        if not turns.pause_s(hostile := HOSTILE[step % len(HOSTILE)]):
+        hostile = HOSTILE[step % len(HOSTILE)]
+        if not turns.pause_s(hostile):
             turns.charge(hostile, 0.01)
             taken += 1
     assert taken / 2000 == pytest.approx(share, abs=0.01)

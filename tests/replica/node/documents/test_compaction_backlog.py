@@ -109,7 +109,7 @@ class Voters:
 
 
 @pytest.fixture
-def here(tmp_path: Path) -> Iterator[Voters]:
+def cluster(tmp_path: Path) -> Iterator[Voters]:
     voters = Voters(tmp_path)
     yield voters
     for member in voters.members:
@@ -117,133 +117,135 @@ def here(tmp_path: Path) -> Iterator[Voters]:
 
 
 async def test_one_round_clears_the_backlog_with_one_vote_per_member_and_document(
-    here: Voters,
+    cluster: Voters,
 ) -> None:
     for number in range(80):
-        here.add(f"host/{number}")
-    await here.round()
-    assert len(here.sent) == 3 * 80
-    for member in here.members:
+        cluster.add(f"host/{number}")
+    await cluster.round()
+    assert len(cluster.sent) == 3 * 80
+    for member in cluster.members:
         saved = member.writer.file.load(member.rules).store
         assert [document.compactions for document in saved] == [1] * 80
 
 
-async def test_from_cluster_version_2_on_one_request_holds_many_votes(here: Voters) -> None:
-    for me, member in enumerate(here.members):
+async def test_from_cluster_version_2_on_one_request_holds_many_votes(cluster: Voters) -> None:
+    for me, member in enumerate(cluster.members):
         member.enter(replace(KEYS.genesis, epoch=1, version=2), me, KEYS.signers[me])
     for number in range(80):
-        here.add(f"host/{number}")
-    await here.round()
-    assert {frontier.number for _, frontier in here.table.all()} == {1}
-    assert here.request_count == 3 * 5
+        cluster.add(f"host/{number}")
+    await cluster.round()
+    assert {frontier.number for _, frontier in cluster.table.all()} == {1}
+    assert cluster.request_count == 3 * 5
 
 
-async def test_members_agree_although_each_finds_other_documents_urgent(here: Voters) -> None:
+async def test_members_agree_although_each_finds_other_documents_urgent(cluster: Voters) -> None:
     for number in range(DOCUMENTS_AT_ONCE):
-        here.add(f"a/{number}", (2, 1, 1))
-        here.add(f"b/{number}", (1, 2, 1))
-        here.add(f"c/{number}", (1, 1, 2))
-    await here.round()
-    assert {frontier.number for _, frontier in here.table.all()} == {1}
+        cluster.add(f"a/{number}", (2, 1, 1))
+        cluster.add(f"b/{number}", (1, 2, 1))
+        cluster.add(f"c/{number}", (1, 1, 2))
+    await cluster.round()
+    assert {frontier.number for _, frontier in cluster.table.all()} == {1}
 
 
-async def test_voting_ends_when_nothing_more_can_be_freed(here: Voters) -> None:
-    here.add("notes")
+async def test_voting_ends_when_nothing_more_can_be_freed(cluster: Voters) -> None:
+    cluster.add("notes")
     for _ in range(4):
-        await here.round()
-    assert [vote.frontier.number for vote in here.sent] == [1, 1, 1, 2, 2, 2]
+        await cluster.round()
+    assert [vote.frontier.number for vote in cluster.sent] == [1, 1, 1, 2, 2, 2]
 
 
-async def test_few_votes_wait_for_a_stopped_log_and_lost_ones_are_repeated(here: Voters) -> None:
-    for me, member in enumerate(here.members):
+async def test_few_votes_wait_for_a_stopped_log_and_lost_ones_are_repeated(cluster: Voters) -> None:
+    for me, member in enumerate(cluster.members):
         member.enter(replace(KEYS.genesis, epoch=1, version=1), me, KEYS.signers[me])
     for number in range(20):
-        here.add(f"host/{number}")
-    here.is_log_running = False
-    await here.round()
-    assert len(here.sent) == 3 * REQUESTS_IN_FLIGHT
-    here.is_log_running = True
-    await here.round()
-    assert {frontier.number for _, frontier in here.table.all()} == {1}
+        cluster.add(f"host/{number}")
+    cluster.is_log_running = False
+    await cluster.round()
+    assert len(cluster.sent) == 3 * REQUESTS_IN_FLIGHT
+    cluster.is_log_running = True
+    await cluster.round()
+    assert {frontier.number for _, frontier in cluster.table.all()} == {1}
 
 
-async def test_a_lost_batch_of_votes_is_repeated(here: Voters) -> None:
-    for me, member in enumerate(here.members):
+async def test_a_lost_batch_of_votes_is_repeated(cluster: Voters) -> None:
+    for me, member in enumerate(cluster.members):
         member.enter(replace(KEYS.genesis, epoch=1, version=2), me, KEYS.signers[me])
     for number in range(5):
-        here.add(f"host/{number}")
-    here.is_log_running = False
-    await here.round()
-    assert here.request_count == 3
-    here.is_log_running = True
-    await here.round()
-    assert {frontier.number for _, frontier in here.table.all()} == {1}
+        cluster.add(f"host/{number}")
+    cluster.is_log_running = False
+    await cluster.round()
+    assert cluster.request_count == 3
+    cluster.is_log_running = True
+    await cluster.round()
+    assert {frontier.number for _, frontier in cluster.table.all()} == {1}
 
 
 @pytest.mark.parametrize(("turn_s", "has_many_pauses"), [(60, False), (0, True)])
 async def test_compaction_pauses_for_other_work_only_at_the_end_of_its_turn(
-    here: Voters, monkeypatch: pytest.MonkeyPatch, turn_s: float, has_many_pauses: bool
+    cluster: Voters, monkeypatch: pytest.MonkeyPatch, turn_s: float, has_many_pauses: bool
 ) -> None:
     monkeypatch.setattr(frontier_voter, "TURN_S", turn_s)
     for number in range(REQUESTS_IN_FLIGHT):
-        here.add(f"host/{number}")
-    agreed = await here.read(None)
-    await here.voters[0].round(agreed, 0)
-    joining = asyncio.create_task(here.voters[1].step(await here.read(None), 0))
+        cluster.add(f"host/{number}")
+    agreed = await cluster.read(None)
+    await cluster.voters[0].round(agreed, 0)
+    joining = asyncio.create_task(cluster.voters[1].step(await cluster.read(None), 0))
     pauses = 0
     while not joining.done():
         pauses += 1
         await asyncio.sleep(0)
-    assert len(here.sent) == 2 * REQUESTS_IN_FLIGHT
+    assert len(cluster.sent) == 2 * REQUESTS_IN_FLIGHT
     assert (pauses >= REQUESTS_IN_FLIGHT) == has_many_pauses
 
 
-async def test_only_rounds_count_towards_a_stall(here: Voters) -> None:
-    hashes = here.add("notes", (8, 8, 8))
-    del here.voters[1:]
+async def test_only_rounds_count_towards_a_stall(cluster: Voters) -> None:
+    hashes = cluster.add("notes", (8, 8, 8))
+    del cluster.voters[1:]
     for _ in range(2 * STALLED_ROUNDS - 1):
-        await here.round()
-        assert not await here.step()
-    assert len(here.sent) == 1
-    await here.round()
-    assert here.sent[-1].frontier.heads == (hashes[3],)
+        await cluster.round()
+        assert not await cluster.step()
+    assert len(cluster.sent) == 1
+    await cluster.round()
+    assert cluster.sent[-1].frontier.heads == (hashes[3],)
 
 
-async def test_a_liar_causes_one_image_per_round_and_document(here: Voters) -> None:
-    hashes = here.add("notes", (8, 8, 8))
-    del here.voters[1:]
-    await here.round()
+async def test_a_liar_causes_one_image_per_round_and_document(cluster: Voters) -> None:
+    hashes = cluster.add("notes", (8, 8, 8))
+    del cluster.voters[1:]
+    await cluster.round()
     for stamp, head in enumerate(hashes, 1):
         lie = FrontierVote(stamp, "notes", Frontier((head,), bytes(32), 1, 1))
-        here.table.vote(LIAR, lie, KEYS.genesis)
-        await here.step()
-    assert [vote.frontier.heads for vote in here.sent] == [(hashes[7],), (hashes[3],)]
+        cluster.table.vote(LIAR, lie, KEYS.genesis)
+        await cluster.step()
+    assert [vote.frontier.heads for vote in cluster.sent] == [(hashes[7],), (hashes[3],)]
 
 
-async def test_a_liar_cannot_start_a_compaction(here: Voters) -> None:
-    heads = tuple(here.add("notes"))
-    for member in here.members:
+async def test_a_liar_cannot_start_a_compaction(cluster: Voters) -> None:
+    heads = tuple(cluster.add("notes"))
+    for member in cluster.members:
         member.quotas.share_bytes = 1_000_000
-    here.table.vote(LIAR, FrontierVote(1, "notes", Frontier(heads, bytes(32), 1, 1)), KEYS.genesis)
-    await here.round()
-    assert not here.sent
+    cluster.table.vote(
+        LIAR, FrontierVote(1, "notes", Frontier(heads, bytes(32), 1, 1)), KEYS.genesis
+    )
+    await cluster.round()
+    assert not cluster.sent
 
 
-async def test_running_voters_do_not_wait_for_the_next_round(here: Voters) -> None:
+async def test_running_voters_do_not_wait_for_the_next_round(cluster: Voters) -> None:
     for number in range(40):
-        here.add(f"host/{number}")
+        cluster.add(f"host/{number}")
 
     async def read_for_steps(names: Collection[str] | None) -> FrontierVotes | None:
-        return None if names is None else await here.read(names)
+        return None if names is None else await cluster.read(names)
 
     def is_compacted() -> bool:
-        return all(frontier.number for _, frontier in here.table.all())
+        return all(frontier.number for _, frontier in cluster.table.all())
 
     async with asyncio.TaskGroup() as group:
         tasks = []
-        for member in here.members:
-            voter = FrontierVoter(member, read_for_steps, here.submit, ReplicaMetrics())
-            await voter.round(await here.read(None), 0)
+        for member in cluster.members:
+            voter = FrontierVoter(member, read_for_steps, cluster.submit, ReplicaMetrics())
+            await voter.round(await cluster.read(None), 0)
             tasks.append(group.create_task(voter.run()))
         await until(is_compacted, what="all documents are compacted", timeout_s=30)
         for task in tasks:
@@ -252,27 +254,27 @@ async def test_running_voters_do_not_wait_for_the_next_round(here: Voters) -> No
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-async def test_hosts_that_overwrite_their_status_do_not_fill_the_share(here: Voters) -> None:
+async def test_hosts_that_overwrite_their_status_do_not_fill_the_share(cluster: Voters) -> None:
     """In every round, 100 hosts write 5 kB each. That is a tenth of the share."""
     hosts = []
     for number in range(100):
         name = f"host/{number}"
-        here.add(name, (0, 0, 0))
+        cluster.add(name, (0, 0, 0))
         host = unchecked(KEYS.genesis, name)
-        host.incarnation = here.table.registry().incarnation
+        host.incarnation = cluster.table.registry().incarnation
         hosts.append(host)
-    for member in here.members:
+    for member in cluster.members:
         member.quotas.share_bytes = share_bytes(32 * 2**20, cluster_version=1)
     for report in range(11):
         for host in hosts:
             with host.edit(KEYS.client, 0) as edit:
                 edit.set("status", f"{report:05}" * 1000)
             assert edit.operation is not None
-            for member in here.members:
+            for member in cluster.members:
                 assert member.quotas.fitting([edit.operation], from_member=False)
                 document = member.store.find(host.name)
                 document.receive(edit.operation)
                 member.quotas.renew(document)
-        await here.round()
-    for member in here.members:
+        await cluster.round()
+    for member in cluster.members:
         assert all(member.store.find(host.name).view() == host.view() for host in hosts)

@@ -15,7 +15,7 @@ from support.crdt.people import document, rules, signers
 KEPT_S = 640.0
 
 
-def look(ages: OperationAges, file: DocumentFile, notes: Document, now_s: float) -> int:
+def voter_round(ages: OperationAges, file: DocumentFile, notes: Document, now_s: float) -> int:
     """Do one round of the voter: count the old edits, then record an age mark."""
     old = ages.count_old(notes, now_s, KEPT_S)
     marks = ages.mark(notes, now_s, KEPT_S)
@@ -33,18 +33,19 @@ def test_a_restart_does_not_make_edits_young(tmp_path: Path) -> None:
     file = DocumentFile(tmp_path / "documents.db")
     ages = OperationAges({})
     add(file, notes)
-    assert look(ages, file, notes, 1000) == 0
+    assert voter_round(ages, file, notes, 1000) == 0
+
     add(file, notes)
-    assert look(ages, file, notes, 1100) == 0
+    assert voter_round(ages, file, notes, 1100) == 0
     file.close()
     file = DocumentFile(tmp_path / "documents.db")
     (notes,) = file.load(rules()).store
     ages = OperationAges(file.ages())
     add(file, notes)
-    assert look(ages, file, notes, 1000 + KEPT_S - 1) == 0
-    assert look(ages, file, notes, 1000 + KEPT_S) == 1
-    assert look(ages, file, notes, 1100 + KEPT_S) == 2
-    assert look(ages, file, notes, 1000 + 2 * KEPT_S) == 3
+    assert voter_round(ages, file, notes, 1000 + KEPT_S - 1) == 0
+    assert voter_round(ages, file, notes, 1000 + KEPT_S) == 1
+    assert voter_round(ages, file, notes, 1100 + KEPT_S) == 2
+    assert voter_round(ages, file, notes, 1000 + 2 * KEPT_S) == 3
     file.close()
 
 
@@ -53,11 +54,11 @@ def test_the_age_of_edits_restarts_when_a_document_is_renumbered(tmp_path: Path)
     file = DocumentFile(tmp_path / "documents.db")
     ages = OperationAges({})
     add(file, notes)
-    look(ages, file, notes, 1000)
+    voter_round(ages, file, notes, 1000)
     notes.collect(notes.heads)
     file.replace(notes.to_dump())
     assert file.ages() == {}
-    assert look(ages, file, notes, 1000 + KEPT_S) == 0
+    assert voter_round(ages, file, notes, 1000 + KEPT_S) == 0
     file.close()
 
 
@@ -66,10 +67,10 @@ def test_a_clock_that_was_set_back_makes_nothing_old(tmp_path: Path) -> None:
     file = DocumentFile(tmp_path / "documents.db")
     ages = OperationAges({})
     add(file, notes)
-    look(ages, file, notes, 9000)
-    assert look(ages, file, notes, 1000) == 0
-    assert look(ages, file, notes, 1000 + KEPT_S - 1) == 0
-    assert look(ages, file, notes, 1000 + KEPT_S) == 1
+    voter_round(ages, file, notes, 9000)
+    assert voter_round(ages, file, notes, 1000) == 0
+    assert voter_round(ages, file, notes, 1000 + KEPT_S - 1) == 0
+    assert voter_round(ages, file, notes, 1000 + KEPT_S) == 1
     file.close()
 
 

@@ -12,9 +12,11 @@ def nothing() -> None:
 def test_an_owner_fills_only_its_own_share() -> None:
     queue = JobQueue(3 * JOB_BYTES)
     assert [queue.put("greedy", nothing, 0) for _ in range(3)] == [True, False, False]
-    assert (queue.fits("greedy", 0), queue.fits("other", 10 * JOB_BYTES)) == (False, True)
+    assert queue.fits("greedy", 0) is False
+    assert queue.fits("other", 10 * JOB_BYTES) is True
     queue.take()
-    assert (queue.fits("greedy", 0), queue.bytes) == (True, 2 * JOB_BYTES)
+    assert queue.fits("greedy", 0) is True
+    assert queue.bytes == 2 * JOB_BYTES
 
 
 def test_cheap_jobs_wait_for_one_costly_job_at_most() -> None:
@@ -23,8 +25,9 @@ def test_cheap_jobs_wait_for_one_costly_job_at_most() -> None:
     for owner in "X" * 3 + "a" * 5:
         queue.put(owner, nothing, 0)
     while (taken := queue.take()) is not None:
-        order += str(taken[0])
-        queue.charge(taken[0], 1.0 if taken[0] == "X" else 0.01)
+        owner, _ = taken
+        order += str(owner)
+        queue.charge(owner, 1.0 if owner == "X" else 0.01)
     assert order == "XaaaaaXX"
 
 
@@ -34,8 +37,9 @@ def test_idle_time_earns_no_credit() -> None:
     for owner in "a" * 9:
         queue.put(owner, nothing, 0)
     while (taken := queue.take()) is not None:
-        order += str(taken[0])
-        queue.charge(taken[0], 1.0)
+        owner, _ = taken
+        order += str(owner)
+        queue.charge(owner, 1.0)
         if len(order) == 6:
             for owner in "bbbb":
                 queue.put(owner, nothing, 0)

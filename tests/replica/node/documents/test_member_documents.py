@@ -135,7 +135,7 @@ async def member_at(
 
 
 def only_genuine(document: Document, extra: tuple[Operation, ...] = ()) -> bool:
-    return set(document.graph.hashes) <= {*HASHES, *(one.hash() for one in extra)}
+    return set(document.graph.hashes) <= {*HASHES, *(operation.hash() for operation in extra)}
 
 
 @pytest.mark.thorough
@@ -145,11 +145,11 @@ async def test_a_member_accepts_no_forged_edit_from_mutated_frames(
 ) -> None:
     """It keeps running, trusts nothing unsigned, and still serves well-behaved peers."""
     async with member_at(tmp_path) as member:
-        link = CLIENTS
-        mine = CLIENTS + 1
+        hostile_link = CLIENTS
+        honest_link = CLIENTS + 1
         draw = Random(SEED)
-        heard = 0
-        member.connect(link, RecordingSink())
+        decoded = 0
+        member.connect(hostile_link, RecordingSink())
         frame = encode_gossip(FROM_CLIENTS[kind])  # type: ignore[arg-type]
         for _ in range(FRAMES):
             changed = mutated(frame, draw)
@@ -157,21 +157,21 @@ async def test_a_member_accepts_no_forged_edit_from_mutated_frames(
                 message = decode_client_gossip(changed)
             except (msgspec.DecodeError, RecursionError):
                 continue
-            heard += 1
-            member.take(link, message, len(changed))
-            member.next_frame(link)
+            decoded += 1
+            member.take(hostile_link, message, len(changed))
+            member.next_frame(hostile_link)
             await asyncio.sleep(0)
-        assert heard, "nothing decodes: the test shows nothing"
-        well = OPERATIONS
+        assert decoded, "nothing decodes: the test shows nothing"
+
         sink = RecordingSink()
-        member.connect(mine, sink)
-        member.take(mine, Open("notes"), 10)
-        member.take(mine, FULL, len(frame))
-        member.take(mine, Claim("notes", HASHES), 100)
-        await until(lambda: len(sink.receipts) >= len(well), what="receipts")
+        member.connect(honest_link, sink)
+        member.take(honest_link, Open("notes"), 10)
+        member.take(honest_link, FULL, len(frame))
+        member.take(honest_link, Claim("notes", HASHES), 100)
+        await until(lambda: len(sink.receipts) >= len(OPERATIONS), what="receipts")
         assert only_genuine(member.store.document("notes"))
         assert member.store.document("notes").view() == NOTES.view()
-        member.disconnect(link)
+        member.disconnect(hostile_link)
 
 
 @pytest.mark.parametrize("kind", sorted(FROM_REPLICAS))
@@ -184,19 +184,20 @@ async def test_a_client_accepts_no_forged_edit_or_receipt_from_mutated_frames(ki
     documents.exchanges.add(1)
     documents.outbox("notes").add(OPERATIONS[0])
     draw = Random(SEED)
-    heard = 0
+    decoded = 0
     frame = encode_gossip(FROM_REPLICAS[kind])  # type: ignore[arg-type]
     for _ in range(FRAMES):
         try:
             message = decode_replica_gossip(mutated(frame, draw))
         except (msgspec.DecodeError, RecursionError):
             continue
-        heard += 1
+        decoded += 1
         documents.on_message(1, message)
-        documents.exchanges.next_frame(1, heard)
-    assert heard, "nothing decodes: the test shows nothing"
+        documents.exchanges.next_frame(1, decoded)
+    assert decoded, "nothing decodes: the test shows nothing"
     assert doc.status == "local"
     assert only_genuine(doc.document)
+
     documents.exchanges.add(2)
     documents.on_message(2, FULL)
     assert doc.view() == NOTES.view()
@@ -204,9 +205,8 @@ async def test_a_client_accepts_no_forged_edit_or_receipt_from_mutated_frames(ki
 
 @pytest.mark.thorough
 async def test_a_members_claims_for_receipts_are_throttled(tmp_path: Path) -> None:
-    small = partial(
-        Allowance, 1e-9, 1e-6, wait_ms_max=throttle.PAUSE_MS_MAX
-    )  # one claim uses up the share
+    # One claim uses up the share.
+    small = partial(Allowance, 1e-9, 1e-6, wait_ms_max=throttle.PAUSE_MS_MAX)
     async with member_at(tmp_path, small) as member:
         await member.submit("notes", OPERATIONS)
         for peer in (1, 2):
@@ -222,28 +222,26 @@ async def test_a_members_claims_for_receipts_are_throttled(tmp_path: Path) -> No
 
 
 async def test_a_members_downloads_are_throttled(tmp_path: Path) -> None:
-    small = partial(
-        Allowance, 1e-12, 1e-9, wait_ms_max=throttle.PAUSE_MS_MAX
-    )  # one frame uses up the share
+    # One frame uses up the share.
+    small = partial(Allowance, 1e-12, 1e-9, wait_ms_max=throttle.PAUSE_MS_MAX)
     async with member_at(tmp_path, small) as member:
         sinks = {1: RecordingSink(), 2: RecordingSink()}
         for peer, sink in sinks.items():
             member.connect(peer, sink)
             member.take(peer, FROM_CLIENTS["ImageRequest"], 50)  # type: ignore[arg-type]
         sinks[1].wakes = sinks[2].wakes = 0
-        assert [len(list(iter(partial(member.next_frame, peer), None))) for peer in (1, 2)] == [
-            1,
-            1,
-        ]
+        for peer in sinks:
+            assert member.next_frame(peer) is not None
+            assert member.next_frame(peer) is None
+
         await until(lambda: sinks[1].wakes and sinks[2].wakes, what="another try")
         member._sending = throttle.peer_allowance()
         await until(lambda: member.next_frame(1), what="the next frame")
 
 
 async def test_a_member_that_sends_forged_operations_is_throttled(tmp_path: Path) -> None:
-    small = partial(
-        Allowance, 1e-9, 1e-6, wait_ms_max=throttle.PAUSE_MS_MAX
-    )  # one forged operation uses up the share
+    # One forged operation uses up the share.
+    small = partial(Allowance, 1e-9, 1e-6, wait_ms_max=throttle.PAUSE_MS_MAX)
     replace = msgspec.structs.replace
     forged = replace(FULL, operations=(replace(OPERATIONS[0], sig=bytes(64)),))
     async with member_at(tmp_path, small) as member:
@@ -291,9 +289,8 @@ async def test_no_receipt_is_signed_for_an_edit_that_an_image_may_drop(tmp_path:
     async with member_at(tmp_path) as member:
         closed = {author_of(MEMBERS.client.public_key): 0}
         member.store.find("notes").graph.coverage = Coverage(closed=closed)
-        assert (
-            tuple(one.operation for one in await member.submit("notes", OPERATIONS)) == HASHES[1:]
-        )
+        receipts = await member.submit("notes", OPERATIONS)
+        assert tuple(receipt.operation for receipt in receipts) == HASHES[1:]
         member.follow("notes", Frontier((), b"", 2, 1), 1)
         assert await member.submit("notes", OPERATIONS) == []
 

@@ -1,3 +1,5 @@
+"""When a disk counts as fast enough to sync on the event loop, and when as stalled."""
+
 from __future__ import annotations
 
 from dwcp_replica.limits import NodeLimits
@@ -6,23 +8,23 @@ from dwcp_replica.node.engine.disk_writer import DiskPace
 REMEMBERED = NodeLimits().syncs_remembered
 
 
-def _after(*took_s: float) -> bool:
+def is_quick_after(*durations_s: float) -> bool:
     pace = DiskPace(NodeLimits())
-    for one in took_s:
-        pace.note(one)
+    for duration_s in durations_s:
+        pace.note(duration_s)
     return pace.is_quick
 
 
 def test_the_event_loop_syncs_inline_only_on_a_fast_disk() -> None:
-    assert not _after(*[0.0005] * (REMEMBERED - 1)), "not known well enough yet"
-    assert _after(*[0.0005] * REMEMBERED)
-    assert not _after(*[0.003] * REMEMBERED)
+    assert not is_quick_after(*[0.0005] * (REMEMBERED - 1)), "not known well enough yet"
+    assert is_quick_after(*[0.0005] * REMEMBERED)
+    assert not is_quick_after(*[0.003] * REMEMBERED)
 
 
 def test_one_long_stall_ends_inline_syncs_but_a_few_slow_syncs_do_not() -> None:
-    assert _after(*[0.0005] * REMEMBERED, 0.01, 0.02)
-    assert not _after(*[0.0005] * REMEMBERED, 0.2)
-    assert _after(0.2, *[0.0005] * REMEMBERED)
+    assert is_quick_after(*[0.0005] * REMEMBERED, 0.01, 0.02)
+    assert not is_quick_after(*[0.0005] * REMEMBERED, 0.2)
+    assert is_quick_after(0.2, *[0.0005] * REMEMBERED)
 
 
 def test_a_disk_is_stalled_from_a_long_write_until_a_quick_one() -> None:

@@ -22,8 +22,10 @@ READS = 50
 STAMP_MS = 1_700_000_000_000
 
 
-def _envelope(replica: RunningReplica, session: int, sequence: int, one: Operation) -> Envelope:
-    body = msgspec.msgpack.encode(EnvelopeBody(session, sequence, 0, (one,)))
+def _envelope(
+    replica: RunningReplica, session: int, sequence: int, operation: Operation
+) -> Envelope:
+    body = msgspec.msgpack.encode(EnvelopeBody(session, sequence, 0, (operation,)))
     return Envelope(replica.genesis.clients[0].key, body, bytes(64))
 
 
@@ -39,20 +41,20 @@ async def test_execution_yields_to_the_event_loop_within_an_entry(tmp_path: Path
     reads = [_envelope(replica, 1, n + 1, RangeRequest(b"\0", b"\0")) for n in range(READS)]
     turns = 0
 
-    async def others() -> None:
+    async def count_turns() -> None:
         nonlocal turns
         while True:
             turns += 1
             await asyncio.sleep(0)
 
-    other = asyncio.create_task(others())
+    counter = asyncio.create_task(count_turns())
     try:
         await replica.engine._execute([_entry(1, opening), _entry(2, *reads)])
         assert turns >= READS, "the others' turns while one entry of 50 reads was executed"
         assert replica.engine.inbox.take(2) == [(Applied(2, None), None)]
     finally:
-        other.cancel()
-        await asyncio.wait((other,))
+        counter.cancel()
+        await asyncio.wait((counter,))
         await replica.close()
 
 
@@ -70,7 +72,9 @@ async def test_an_entry_runs_to_its_end_under_the_settings_of_its_own_epoch(tmp_
         execution = asyncio.create_task(engine._execute([_entry(1, *openings)]))
         await asyncio.sleep(0)
         engine.serve(following)
-        assert (store.in_entry, store.record.epoch) == (True, 0)
+        assert store.in_entry is True
+        assert store.record.epoch == 0
+
         await execution
         assert store.record.epoch == 1
         assert engine.inbox.take(2) == [(Applied(1, None), None)]

@@ -51,6 +51,7 @@ async def test_what_four_idle_members_do_in_a_second(
         await cluster.bootstrap()
         member = cluster.running[cluster.places[0].name].running
         assert member is not None
+
         await until(lambda: member.modes.links.rounds >= 2, what="the first measurements")
         counts.clear()
         began_ms = member.engine.now_ms

@@ -54,24 +54,19 @@ async def test_a_flood_of_forged_signatures_delays_only_its_sender(tmp_path: Pat
     replica = stalled_replica(tmp_path / "m-0")
     gate = asyncio.create_task(replica._gate.run())
     header = EntryHeader(0, 1, 1, bytes(32), bytes(32), bytes(64))
-    junk = Entries(
-        (Entry(header, b""),),
-        tuple(
-            msgspec.structs.replace(header, index=i + 1) for i in range(1500)
-        ),  # within its share
-        Certificate("commit", header, b"", ()),
-        (),
-    )
+    # This many stay within the sender's share.
+    links = tuple(msgspec.structs.replace(header, index=index) for index in range(1, 1501))
+    junk = Entries((Entry(header, b""),), links, Certificate("commit", header, b"", ()), ())
     try:
         assert await count_accepted(replica, 1, junk, 10) == 10  # nobody asked for these
         await count_accepted(replica, 2, STATUS, 1)
         for _ in range(2000):
             queues = replica.engine.inbox._queue.lines.values()
             events = [event for queue in queues for event, _ in queue]
-            if any(isinstance(e, FromPeer) and e.sender == 2 for e in events):
+            if any(isinstance(event, FromPeer) and event.sender == 2 for event in events):
                 break
             await asyncio.sleep(0.01)
-        before = sum(isinstance(e, FromPeer) and e.sender == 1 for e in events)
+        before = sum(isinstance(event, FromPeer) and event.sender == 1 for event in events)
         assert before <= 3, f"an honest message waited for {before} of a liar's"
     finally:
         gate.cancel()

@@ -1,3 +1,5 @@
+"""The time that an entry spends in each phase of consensus."""
+
 from __future__ import annotations
 
 from prometheus_client import CollectorRegistry, Histogram
@@ -43,8 +45,10 @@ def test_each_phase_of_an_entry_is_timed_once() -> None:
         talk.deliver_once()
         spy.now_s += 1.0
     assert talk.values(1) == [b"1"]
-    assert (spy.count("prepare"), spy.sum_s("prepare")) == (1, 1.0)
-    assert (spy.count("commit"), spy.sum_s("commit")) == (1, 1.0)
+    assert spy.count("prepare") == 1
+    assert spy.sum_s("prepare") == 1.0
+    assert spy.count("commit") == 1
+    assert spy.sum_s("commit") == 1.0
 
 
 def test_entries_from_catch_up_are_not_timed() -> None:

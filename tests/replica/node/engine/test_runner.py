@@ -28,7 +28,7 @@ SYNC = system.sync_data
 WRITE = os.write
 
 
-def _on(fd: int, place: Place) -> bool:
+def _is_file_of(fd: int, place: Place) -> bool:
     return is_below(fd, place.data)
 
 
@@ -50,7 +50,7 @@ async def test_nothing_is_sent_before_it_is_durable(
         release = threading.Event()
 
         def slow(fd: int) -> None:
-            if _on(fd, primary):
+            if _is_file_of(fd, primary):
                 held.set()
                 assert release.wait(20)
             SYNC(fd)
@@ -62,15 +62,17 @@ async def test_nothing_is_sent_before_it_is_durable(
             for n in range(3)
         ]
         await until(held.is_set, what="the primary's disk at work")
-        core = cluster.running[primary.name].running
-        assert core is not None
+        running = cluster.running[primary.name].running
+        assert running is not None
+
         # the engine keeps running: it makes proposals, which wait for the disk
-        await until(lambda: core.engine.status.last > before["lastIndex"], what="proposed")
+        await until(lambda: running.engine.status.last > before["lastIndex"], what="proposed")
         await cluster.http.status(primary)
         for place in cluster.places[1:]:
             status = await cluster.http.status(place)
             assert status["lastIndex"] == before["lastIndex"], place.name
-        assert not core.engine.idle
+        assert not running.engine.idle
+
         release.set()
         replies = await asyncio.gather(*posts)
         assert all(isinstance(reply, Reply) for reply in replies)
@@ -87,7 +89,7 @@ async def test_concurrent_writes_share_a_sync(
         syncs = []
 
         def counted(fd: int) -> None:
-            if _on(fd, primary):
+            if _is_file_of(fd, primary):
                 syncs.append(fd)
                 assert gate.acquire(timeout=20)
             SYNC(fd)
@@ -99,9 +101,10 @@ async def test_concurrent_writes_share_a_sync(
             for n in range(64)
         ]
         await until(lambda: syncs, what="the first sync")
-        core = cluster.running[primary.name].running
-        assert core is not None
-        await until(lambda: core.engine.status.pending == 64, what="all submitted")
+        running = cluster.running[primary.name].running
+        assert running is not None
+
+        await until(lambda: running.engine.status.pending == 64, what="all submitted")
         gate.release(1000)
         await asyncio.gather(*posts)
         assert await cluster.http.metric(primary, "dwcp_executed_requests_total") == before + 64
@@ -117,7 +120,7 @@ async def test_a_failed_sync_ends_the_process(
         backup = cluster.places[2]
 
         def failing(fd: int) -> None:
-            if _on(fd, backup):
+            if _is_file_of(fd, backup):
                 raise OSError(errno.EIO, "planted")
             SYNC(fd)
 
@@ -141,7 +144,7 @@ async def test_a_member_with_a_full_disk_answers_busy_and_recovers(
         assert running is not None
 
         def full(fd: int, data: bytes) -> int:
-            if _on(fd, backup):
+            if _is_file_of(fd, backup):
                 raise OSError(errno.ENOSPC, "planted")
             return WRITE(fd, data)
 
@@ -151,8 +154,10 @@ async def test_a_member_with_a_full_disk_answers_busy_and_recovers(
         await until(lambda: running.engine.disk.is_full, what="noticed")
         assert (await cluster.http.status(backup))["reason"] == "the disk is full"
         assert await cluster.http.metric(backup, "dwcp_disk_full") == 1
+
         code, _, headers = await _post_code(cluster, backup, client.put(b"k2"))
-        assert (code, headers["Retry-After"]) == (503, "1")
+        assert code == 503
+        assert headers["Retry-After"] == "1"
         monkeypatch.setattr(os, "write", WRITE)
         await until(lambda: not running.engine.disk.is_full, what="recovered")
         assert isinstance(await cluster.http.post(backup, client.put(b"k3")), Reply)
@@ -172,21 +177,21 @@ async def test_a_replica_whose_state_differs_stops(
 ) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
-        odd = cluster.places[3]
-        running = cluster.running[odd.name].running
+        diverged = cluster.places[3]
+        running = cluster.running[diverged.name].running
         assert running is not None
-        monkeypatch.setattr(running.store, "seal", _other(running.store.seal))
+        monkeypatch.setattr(running.store, "seal", _flipped(running.store.seal))
         for n in range(12):
             await cluster.http.post(cluster.places[0], client.put(b"k%d" % n))
         with pytest.raises(BaseExceptionGroup) as caught:
-            await asyncio.wait_for(cluster.ended(odd), 10)
+            await asyncio.wait_for(cluster.ended(diverged), 10)
         (error,) = _leaves(caught.value)
         assert isinstance(error, StateDivergedError)
-        assert str(odd.data) in str(error)
+        assert str(diverged.data) in str(error)
         assert isinstance(await cluster.http.post(cluster.places[0], client.put(b"k")), Reply)
 
 
-def _other(digest: Callable[[], bytes]) -> Callable[[], bytes]:
+def _flipped(digest: Callable[[], bytes]) -> Callable[[], bytes]:
     return lambda: bytes(byte ^ 1 for byte in digest())
 
 
@@ -233,10 +238,11 @@ async def test_a_member_reports_its_stalled_disk(
         place = cluster.places[3]
         running = cluster.running[place.name].running
         assert running is not None
+
         release = threading.Event()
 
         def stall(fd: int) -> None:
-            if _on(fd, place):
+            if _is_file_of(fd, place):
                 assert release.wait(20)
             SYNC(fd)
 

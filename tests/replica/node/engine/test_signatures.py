@@ -111,8 +111,13 @@ async def test_cheap_messages_pass_at_once_but_never_overtake_their_senders_othe
         assert order == ["few"]
         many = [FINDER.envelope(_envelope(n)) for n in range(100, 140)]
         done = asyncio.Event()
+
+        def note_last() -> None:
+            order.append("after")
+            done.set()
+
         gate.push_message(many, lambda: order.append("many"), 1)
-        gate.push_message([], lambda: order.append("after") or done.set(), 1)  # type: ignore[func-returns-value]
+        gate.push_message([], note_last, 1)
         gate.push_message([], lambda: order.append("another"), 2)
         gate.push_envelope(
             FINDER.envelope(_envelope(200)), lambda holds: order.append(f"envelope {holds}")
@@ -147,6 +152,7 @@ def test_the_finder_returns_exactly_the_signed_bytes() -> None:
     checks = FINDER.message(pre_prepare)
     assert len(checks) == 4
     assert all(Ed25519Verifier().verify(*check) for check in checks)
+
     header = pre_prepare.entry.header
     votes = [
         out.message
@@ -155,6 +161,7 @@ def test_the_finder_returns_exactly_the_signed_bytes() -> None:
         if isinstance(out.message, Prepare | Commit)
     ]
     assert len(votes) == 2
+
     sigs = [VoteSig(vote.member, vote.sig) for vote in votes] + [VoteSig(9, bytes(64))]
     checks = list(FINDER._certificate(Certificate("prepare", header, b"", tuple(sigs))))
     assert [Ed25519Verifier().verify(*check) for check in checks] == [True] * 3
@@ -214,8 +221,8 @@ def test_the_digests_that_an_entry_keeps_are_neither_sent_nor_copied() -> None:
     entry = _pre_prepare(1).entry
     entry.keep_digests(Batch(0, (_envelope(7),)))
     received = msgspec.msgpack.decode(msgspec.msgpack.encode(entry), type=Entry)
-    for other in (received, msgspec.structs.replace(entry, body=entry.body)):
-        (envelope,) = other.batch().envelopes
+    for copy in (received, msgspec.structs.replace(entry, body=entry.body)):
+        (envelope,) = copy.batch().envelopes
         assert envelope.digest() == _envelope(0).digest()
 
 

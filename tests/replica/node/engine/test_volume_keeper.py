@@ -42,7 +42,7 @@ async def run(cluster: Tasks, client: RawClient, operation: wire.Operation) -> w
 
 
 def members(cluster: Tasks) -> list[RunningReplica]:
-    return [one.running for one in cluster.running.values() if one.running is not None]
+    return [replica.running for replica in cluster.running.values() if replica.running is not None]
 
 
 async def delete_all(cluster: Tasks, client: RawClient) -> None:
@@ -64,7 +64,7 @@ async def test_space_goes_back_one_member_at_a_time(
 
         def counted(state: StateDirectory) -> None:
             begin_copy(state)
-            copying.append(sum(one._recovered.state.is_copying for one in members(cluster)))
+            copying.append(sum(member._recovered.state.is_copying for member in members(cluster)))
 
         monkeypatch.setattr(StateDirectory, "begin_copy", counted)
         client = await cluster.bootstrap(SMALL)
@@ -123,10 +123,10 @@ async def test_a_long_copy_shows_its_progress_and_outlasts_its_turn(
 async def test_the_members_end_an_epoch_whose_evidence_is_too_large(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    of = Shares.of
+    usual_shares = Shares.of
 
     def small(quota_bytes: int, disk_bytes: int) -> Shares:
-        return dataclasses.replace(of(quota_bytes, disk_bytes), evidence_bytes=8000)
+        return dataclasses.replace(usual_shares(quota_bytes, disk_bytes), evidence_bytes=8000)
 
     monkeypatch.setattr(Shares, "of", small)
     limits = quick(log_entries_max=20)
@@ -177,7 +177,7 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(tmp_path: Path
         async def alarms_are(*wanted: str) -> None:
             def holds() -> bool:
                 return all(
-                    one.store.key_store.keys.head.alarms == wanted for one in members(cluster)
+                    member.store.key_store.keys.head.alarms == wanted for member in members(cluster)
                 )
 
             await until(holds, what=f"the alarms are {wanted}")
@@ -187,11 +187,13 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(tmp_path: Path
 
         # volumes that are smaller than the quota needs
         for number in range(128):
-            if isinstance(result := await put(b"k%d" % number, 500_000), wire.Failure):
+            result = await put(b"k%d" % number, 500_000)
+            if isinstance(result, wire.Failure):
                 break
         assert "database space exceeded" in result.message
-        assert not any(one.engine.disk.is_full for one in members(cluster))
+        assert not any(member.engine.disk.is_full for member in members(cluster))
         assert (await run(cluster, client, wire.RangeRequest(b"k0"))) != wire.RangeResponse()
+
         await run(cluster, client, wire.DeleteRangeRequest(b"k", b"l"))  # compacts by itself
 
         def have_room() -> bool:
@@ -200,6 +202,7 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(tmp_path: Path
 
         await until(have_room, what="no member is low")
         await alarms_are()
+
         # other files that take all space at once
         first, second = (place.data for place in cluster.places[1:3])
         # With space left to give back, a member would end the next shortage by itself.
@@ -213,6 +216,7 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(tmp_path: Path
         fillers = [fill(first)]
         await until(lambda: members(cluster)[1].volume.is_low, what="noticed")
         assert await put(b"k", 100) == wire.PutResponse()
+
         fillers.append(fill(second))
         await alarms_are("NOSPACE")
         assert isinstance(await put(b"k", 100), wire.Failure)
@@ -237,6 +241,7 @@ async def test_a_member_whose_log_hits_a_full_disk_is_busy_until_it_has_room(
             filler = fill(full.data)
             large = client.put(b"k", os.urandom(1_000_000))
             assert isinstance(await cluster.http.post(leader, large), Reply)
+
             await until(lambda: members(cluster)[1].engine.disk.is_full, what="a write fails")
             envelope = client.put(b"k")
             assert isinstance(await cluster.http.post(full, envelope), BusyReply)
