@@ -38,8 +38,10 @@ async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
             async with Client.connect(genesis.record, processes.client) as client:
                 await client.put("key", "first")  # any election at the start is over
                 before = await http.status(processes.places[1])
-                leader = next(p for p in processes.places if p.name == before["primary"])
-                follower = next(p for p in processes.places if p is not leader)
+                leader = next(
+                    place for place in processes.places if place.name == before["primary"]
+                )
+                follower = next(place for place in processes.places if place is not leader)
                 with busy_processors():
                     processes.signal(leader, signal.SIGSTOP)
                     loop = asyncio.get_running_loop()
@@ -47,6 +49,7 @@ async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
                     load = FullLoad(client)
                     await load.run(BUSY_S)
                     assert not load.errors
+
                     for place in processes.places:
                         status = await http.status(place)
                         assert (status["epoch"], status["view"]) == (0, before["view"])
@@ -64,6 +67,7 @@ async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
             status = await http.status(follower)
             reason = status["lastLeaderChange"]["reason"]
             assert reason in ("disconnected", "joined")
+
             name = f'dwcp_leader_changes_total{{reason="{reason}"}}'
             assert await http.metric(follower, name) == status["leaderChanges"][reason] > 0
             assert '"leader-changed"' in processes.log(follower).read_text()
@@ -75,7 +79,7 @@ async def test_a_slow_start_does_not_prolong_the_next_fail_over(tmp_path: Path) 
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
         http = cluster.http
-        (slow, *others) = cluster.places
+        slow, *others = cluster.places
         for place in cluster.places:
             await cluster.stop(place)
         process = cluster.start(slow)

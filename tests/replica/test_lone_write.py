@@ -9,6 +9,7 @@ tests/replica/test_lone_write.py --rewrite`.
 from __future__ import annotations
 
 import math
+import statistics
 from collections import Counter
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -85,9 +86,11 @@ async def _usual_counts(
             await sockets[0].send_bytes(msgspec.msgpack.encode(envelope))
             for ws in sockets:
                 assert isinstance(decode_answer(await ws.receive_bytes(timeout=10)), Reply)
-            await until(lambda: all(m and m.engine.idle for m in members), what="all is done")
+            await until(
+                lambda: all(member and member.engine.idle for member in members), what="all is done"
+            )
             per_write.append(counts.now.copy())
-    return {what: Counter(one[what] for one in per_write).most_common(1)[0][0] for what in ROWS}
+    return {row: statistics.mode(write[row] for write in per_write) for row in ROWS}
 
 
 async def _measured(directory: Path, protocol: Protocol) -> dict[str, int]:
@@ -99,7 +102,7 @@ async def _measured(directory: Path, protocol: Protocol) -> dict[str, int]:
 async def test_the_page_shows_what_a_lone_write_costs(tmp_path: Path, rewrite: bool) -> None:
     pbft, raft = [await _measured(tmp_path, protocol) for protocol in PROTOCOLS]
     lines = ["| four members together | PBFT | Raft |", "|---|---|---|"]
-    lines += [f"| {about} | {pbft[what]} | {raft[what]} |" for what, about in ROWS.items()]
+    lines += [f"| {title} | {pbft[row]} | {raft[row]} |" for row, title in ROWS.items()]
     table = "\n".join(lines)
     page = PAGE.read_text()
     if rewrite:

@@ -43,12 +43,12 @@ async def settled(http: Http, places: list[Place], mode: str) -> dict[str, Any]:
 
     async def all_run_it() -> bool:
         latest[:] = await statuses(http, places)
-        return all(s["mode"] == s["modes"]["decided"] == mode for s in latest)
+        return all(status["mode"] == status["modes"]["decided"] == mode for status in latest)
 
     try:
         await until(all_run_it, what=f"{mode} everywhere", timeout_s=SETTLES_S)
     except AssertionError as error:
-        shown = [(s["epoch"], s["mode"], s["modes"]) for s in latest]
+        shown = [(status["epoch"], status["mode"], status["modes"]) for status in latest]
         raise AssertionError(f"{error}: {json.dumps(shown)}") from None
     return latest[0]
 
@@ -86,7 +86,7 @@ async def test_the_mode_follows_the_network_and_loses_nothing(tmp_path: Path) ->
             async with Client.from_directory(tmp_path) as client:
                 load = Load(client)
                 running = asyncio.create_task(load.run())
-                seen = []
+                reports = []
                 for one_way_s, mode in (
                     (0.0005, "Datacenter"),
                     (0.0125, "Hybrid"),
@@ -95,7 +95,7 @@ async def test_the_mode_follows_the_network_and_loses_nothing(tmp_path: Path) ->
                 ):
                     links.delay_s = one_way_s
                     status = await settled(http, places, mode)
-                    seen.append(status["modes"])
+                    reports.append(status["modes"])
                     before = load.acknowledged
                     await until(
                         lambda before=before: _grows(load, before), what=f"writes in {mode}"
@@ -103,8 +103,13 @@ async def test_the_mode_follows_the_network_and_loses_nothing(tmp_path: Path) ->
                 running.cancel()
                 await asyncio.wait([running])
                 await load.check()
-        assert [s["decided"] for s in seen] == ["Datacenter", "Hybrid", "Internet", "Datacenter"]
-        rtts_ms = [s["network"]["rttUs"] / 1000 for s in seen]
+        assert [report["decided"] for report in reports] == [
+            "Datacenter",
+            "Hybrid",
+            "Internet",
+            "Datacenter",
+        ]
+        rtts_ms = [report["network"]["rttUs"] / 1000 for report in reports]
         assert rtts_ms[0] < 18 < rtts_ms[1] < 50 < rtts_ms[2], "the numbers that led to it"
 
 

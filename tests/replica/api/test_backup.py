@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import pytest
@@ -37,9 +38,16 @@ from support.wait import until
 pytestmark = pytest.mark.timeout(60)
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def backups(tmp_path_factory: pytest.TempPathFactory) -> tuple[bytes, bytes, SignedGenesis]:
+class Backups(NamedTuple):
     """Backups of one cluster: before its first checkpoint, and between two later ones."""
+
+    young: bytes
+    old: bytes
+    genesis: SignedGenesis
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def backups(tmp_path_factory: pytest.TempPathFactory) -> Backups:
     async with Tasks(tmp_path_factory.mktemp("source")) as cluster:
         client = await cluster.bootstrap()
         await write(cluster, client, 0, 3)
@@ -48,10 +56,7 @@ async def backups(tmp_path_factory: pytest.TempPathFactory) -> tuple[bytes, byte
         old = await take(cluster, cluster.places[1])
         genesis = cluster.running[cluster.places[0].name].genesis()
         assert genesis is not None
-        return young, old, genesis
-
-
-Backups = tuple[bytes, bytes, SignedGenesis]
+        return Backups(young, old, genesis)
 
 
 @pytest.mark.thorough
@@ -69,8 +74,9 @@ def test_a_backup_proves_everything_that_was_acknowledged(backups: Backups) -> N
 
 
 def test_a_backup_has_the_audit_trail_and_a_restore_drops_it(backups: Backups) -> None:
-    importer = Importer(records := MemoryRecords(), Ed25519Verifier(), TrustedHistory(None))
-    *parts, end = parts_of([backups[1]])
+    records = MemoryRecords()
+    importer = Importer(records, Ed25519Verifier(), TrustedHistory(None))
+    *parts, end = parts_of([backups.old])
     for part in parts:
         importer.take(part)
     assert [change.revision for _, change in stored_rows(importer.flush())] == list(range(2, 27))
@@ -109,8 +115,8 @@ async def test_a_state_of_several_ranges_and_parts_is_restored(tmp_path: Path) -
 
 
 def test_a_backup_can_be_read_in_chunks_of_any_size(backups: Backups) -> None:
-    pieces = (backups[1][at : at + 7] for at in range(0, len(backups[1]), 7))
-    assert list(parts_of(pieces)) == list(parts_of([backups[1]]))
+    pieces = (backups.old[offset : offset + 7] for offset in range(0, len(backups.old), 7))
+    assert list(parts_of(pieces)) == list(parts_of([backups.old]))
 
 
 def changed(data: bytes, change: Callable[[BackupPart], BackupPart | None]) -> bytes:
@@ -184,35 +190,35 @@ def _no_entries(part: BackupPart) -> BackupPart | None:
         (_unsigned_genesis, "not all members have signed"),
         (_no_entries, "nothing proves that entry"),
     ],
-    ids=lambda v: v.__name__ if callable(v) else "",
+    ids=lambda value: value.__name__ if callable(value) else "",
 )
 def test_a_tampered_backup_is_refused(
     backups: Backups, change: Callable[[BackupPart], BackupPart | None], sentence: str
 ) -> None:
     with pytest.raises(BackupFaultError, match=sentence):
-        imported(changed(backups[1], change))
+        imported(changed(backups.old, change))
 
 
 @pytest.mark.thorough
 def test_a_flipped_bit_is_detected_or_does_not_change_the_restored_state(backups: Backups) -> None:
     """A flipped bit anywhere is either detected or does not affect the verified content."""
-    data = backups[1]
-    for at in range(0, len(data), max(1, len(data) // 60)):
-        other = bytearray(data)
-        other[at] ^= 1
+    data = backups.old
+    for offset in range(0, len(data), max(1, len(data) // 60)):
+        flipped = bytearray(data)
+        flipped[offset] ^= 1
         try:
-            importer = imported(bytes(other))
+            importer = imported(bytes(flipped))
         except (BackupFaultError, BackupDamagedError):
             continue
         assert importer.origin == imported(data).origin
 
 
 def test_a_truncated_backup_or_one_with_trailing_bytes_is_refused(backups: Backups) -> None:
-    for cut in (0, 3, 100, len(backups[1]) - 1):
+    for cut in (0, 3, 100, len(backups.old) - 1):
         with pytest.raises(BackupDamagedError, match="cut short"):
-            list(parts_of([backups[1][:cut]]))
+            list(parts_of([backups.old[:cut]]))
     with pytest.raises(BackupDamagedError, match="follows the backup's end"):
-        list(parts_of([backups[1], b"\0"]))
+        list(parts_of([backups.old, b"\0"]))
 
 
 @pytest.mark.thorough
@@ -220,9 +226,10 @@ async def test_a_cluster_restored_from_a_backup_has_its_keys_and_accepts_writes(
     backups: Backups, tmp_path: Path
 ) -> None:
     source = tmp_path / "old.dwcpbackup"
-    source.write_bytes(backups[1])
-    origin = imported(backups[1]).origin
+    source.write_bytes(backups.old)
+    origin = imported(backups.old).origin
     assert origin is not None
+
     (tmp_path / "new").mkdir()
     async with from_backup(tmp_path / "new", source, origin) as cluster:
         client = await cluster.bootstrap()
@@ -232,12 +239,14 @@ async def test_a_cluster_restored_from_a_backup_has_its_keys_and_accepts_writes(
         assert begun.origin is not None
         assert begun.origin.genesis == client.records.genesis.hash()
         assert begun.revision == origin.revision == 27
+
         await write(cluster, client, 25, 15)
         place = cluster.places[0]
         await cluster.stop(place)
         cluster.start(place, token=False)
         await cluster.http.all_ready([place])
         assert len(await keys(cluster, client)) == 40
+
         again = imported(await take(cluster, cluster.places[3]))
         assert again.origin is not None
         assert again.origin.genesis == client.records.genesis.hash()
@@ -249,8 +258,8 @@ async def test_only_the_backup_that_the_genesis_names_is_restored(
     backups: Backups, tmp_path: Path
 ) -> None:
     source = tmp_path / "young.dwcpbackup"
-    source.write_bytes(backups[0])
-    origin = imported(backups[1]).origin
+    source.write_bytes(backups.young)
+    origin = imported(backups.old).origin
     assert origin is not None
     (tmp_path / "new").mkdir()
     async with from_backup(tmp_path / "new", source, origin) as cluster:
@@ -268,7 +277,7 @@ async def test_only_the_backup_that_the_genesis_names_is_restored(
             return "this cluster begins from entry" in (status["reason"] or "")
 
         await until(reports_why, what="why the backup is not taken")
-        (tmp_path / "right").write_bytes(backups[1])
+        (tmp_path / "right").write_bytes(backups.old)
         (tmp_path / "right").replace(source)  # it is checked again
         await http.all_ready(cluster.places)
 
@@ -281,15 +290,16 @@ async def test_a_backup_needs_a_valid_permit_from_the_admin(tmp_path: Path) -> N
         admin = cluster.operator.admin
         genesis = cluster.running[place.name].genesis()
         assert genesis is not None
+
         url = f"{place.url}/dwcp/v1/backup"
-        for shown, word in (
+        for header, word in (
             ("", "missing or malformed"),
             ("????", "missing or malformed"),
             (permit(Ed25519Signer.generate(), genesis), "not signed"),
             (permit(admin, genesis, lasts_ms=-1), "has expired"),
             (permit(admin, genesis, lasts_ms=4_000_000), "longer than an hour"),
         ):
-            code, body, _ = await cluster.http.call("GET", url, DWCP_Permit=shown)
+            code, body, _ = await cluster.http.call("GET", url, DWCP_Permit=header)
             assert code == 403
             assert word in body.decode()
 
@@ -300,7 +310,7 @@ async def test_a_genesis_that_hides_its_origin_is_refused(backups: Backups, tmp_
         http = cluster.http
         operator = cluster.operator
         await http.all_up(cluster.places)
-        operator.origin = imported(backups[1]).origin
+        operator.origin = imported(backups.old).origin
         genesis = await operator.make_genesis(cluster.places)
         hidden = msgspec.structs.replace(genesis, origin=None)
         code, body = await operator.offer(cluster.places[0], hidden)

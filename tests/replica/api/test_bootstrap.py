@@ -58,7 +58,8 @@ async def test_a_genesis_signed_by_all_starts_the_cluster(tmp_path: Path) -> Non
             _, body, _ = await cluster.http.call("GET", url)
             assert msgspec.msgpack.decode(body, type=SignedGenesis) == genesis
             code, body = await cluster.operator.offer(place, genesis)
-            assert (code, msgspec.msgpack.decode(body, type=SignedGenesis)) == (200, genesis)
+            assert code == 200
+            assert msgspec.msgpack.decode(body, type=SignedGenesis) == genesis
 
 
 @pytest.mark.slow
@@ -70,7 +71,8 @@ async def test_members_fetch_the_complete_genesis_from_each_other(tmp_path: Path
         await http.all_up(cluster.places)
         genesis = await operator.make_genesis(cluster.places)
         genesis = await operator.collect(cluster.places, genesis)
-        assert (await operator.offer(cluster.places[2], genesis))[0] == 200
+        code, _ = await operator.offer(cluster.places[2], genesis)
+        assert code == 200
         await http.all_ready(cluster.places)
 
 
@@ -88,15 +90,18 @@ async def test_a_waiting_replica_keeps_its_identity_and_signature_across_a_resta
         _, body = await operator.offer(places[0], genesis)
         first = msgspec.msgpack.decode(body, type=SignedGenesis)
         assert await cluster.stop(places[0]) == 0
+
         cluster.start(places[0])
         await until(lambda: http.is_up(places[0]), what="up again")
         assert await operator.identity(places[0]) == identity
         code, body = await operator.offer(places[0], genesis)
         assert msgspec.msgpack.decode(body, type=SignedGenesis) == first
         assert not is_complete(first)
-        other = operator.sign(msgspec.structs.replace(genesis.record, leader=1))
-        code, body = await operator.offer(places[0], other)
-        assert (code, msgspec.json.decode(body)["error"]) == (409, "genesis-conflict")
+
+        conflicting = operator.sign(msgspec.structs.replace(genesis.record, leader=1))
+        code, body = await operator.offer(places[0], conflicting)
+        assert code == 409
+        assert msgspec.json.decode(body)["error"] == "genesis-conflict"
         genesis = await operator.collect(places, first)
         for place in places:
             await operator.offer(place, genesis)
@@ -144,7 +149,8 @@ async def test_wrong_offers_are_refused_and_change_nothing(tmp_path: Path) -> No
                 assert counted == number
         assert place.data.joinpath("genesis.msgpack").exists() is False
         assert (await http.status(place))["phase"] == "Waiting"
-        assert (await operator.offer(place, good))[0] == 200
+        code, _ = await operator.offer(place, good)
+        assert code == 200
 
 
 async def test_a_genesis_without_the_right_token_mac_is_refused(tmp_path: Path) -> None:
@@ -155,12 +161,14 @@ async def test_a_genesis_without_the_right_token_mac_is_refused(tmp_path: Path) 
         await http.all_up(cluster.places)
         genesis = await operator.make_genesis(cluster.places)
         code, body = await operator.offer(place, genesis, token=b"guessed")
-        assert (code, msgspec.json.decode(body)["error"]) == (403, "token-mac")
+        assert code == 403
+        assert msgspec.json.decode(body)["error"] == "token-mac"
         url = f"{place.url}/dwcp/v1/genesis"
         encoded = msgspec.msgpack.encode(genesis)
         for headers in ({}, {"DWCP_Token_MAC": "not hex"}, {"DWCP_Token_MAC": "00" * 32}):
             code, body, _ = await http.call("PUT", url, encoded, **headers)
-            assert (code, msgspec.json.decode(body)["error"]) == (403, "token-mac")
+            assert code == 403
+            assert msgspec.json.decode(body)["error"] == "token-mac"
         assert await http.metric(place, 'dwcp_rejected_total{reason="token-mac"}') == 4
         assert place.data.joinpath("genesis.msgpack").exists() is False
 
@@ -182,7 +190,8 @@ async def test_a_malformed_or_oversized_genesis_is_refused(
         http = cluster.http
         await until(lambda: http.is_up(place), what="up")
         status_code, answer, _ = await http.call("PUT", f"{place.url}/dwcp/v1/genesis", body)
-        assert (status_code, msgspec.json.decode(answer)["error"]) == (code, reason)
+        assert status_code == code
+        assert msgspec.json.decode(answer)["error"] == reason
 
 
 @pytest.mark.thorough
@@ -199,7 +208,8 @@ async def test_a_replica_without_a_token_refuses_every_genesis(tmp_path: Path) -
         for token in (place.token, b"None"):
             code, body = await operator.offer(place, genesis, token)
             error = msgspec.json.decode(body)
-            assert (code, error["error"]) == (403, "token-mac")
+            assert code == 403
+            assert error["error"] == "token-mac"
             assert "--token-file" in error["message"]
         _, body, _ = await http.call("GET", f"{place.url}/dwcp/v1/identity")
         assert msgspec.json.decode(body, type=Identity).mac == bytes(32)
@@ -221,7 +231,8 @@ async def test_a_disk_error_while_storing_the_genesis_ends_the_process(
 
         monkeypatch.setattr(system, "sync_file", failing)
         code, body = await operator.offer(place, genesis)
-        assert (code, msgspec.json.decode(body)["error"]) == (500, "disk")
+        assert code == 500
+        assert msgspec.json.decode(body)["error"] == "disk"
         with pytest.raises(BaseExceptionGroup) as caught:
             await asyncio.wait_for(cluster.ended(place), 5)
         assert caught.group_contains(DiskFailure)

@@ -43,7 +43,8 @@ async def test_an_address_without_tls_does_not_turn_the_check_off() -> None:
         await asyncio.start_server(impostor, "127.0.0.1", 0) as server,
         open_session() as http,
     ):
-        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        _, port = server.sockets[0].getsockname()
+        url = f"http://127.0.0.1:{port}"
         with pytest.raises(MemberError, match="does not begin with https"):
             await MemberClient(http, "test-0", url, fingerprint(bytes(32))).request("GET", "/")
         with pytest.raises(ConnectionError):
@@ -122,9 +123,10 @@ async def test_a_new_authority_and_new_certificates_take_effect_without_a_restar
         cluster.client.save(tmp_path / "client.key")
         trust = trust_in(tmp_path)
         assert await answers(cluster, trust(genesis.record.members[0]))
+
         async with Client.from_directory(tmp_path) as client:
             await client.put("k", "1")
-        kept = Client.from_directory(tmp_path)
+        earlier_client = Client.from_directory(tmp_path)
         (tmp_path / "new").mkdir()
         new = Authority(tmp_path / "new")
         for place in cluster.places:
@@ -133,9 +135,10 @@ async def test_a_new_authority_and_new_certificates_take_effect_without_a_restar
             files.certificate.replace(place.client_tls_files.certificate)
             files.key.replace(place.client_tls_files.key)
         assert not await answers(cluster, trust(genesis.record.members[0]))
+
         (tmp_path / "new" / "ca.crt").replace(tmp_path / "ca.crt")
         assert await answers(cluster, trust(genesis.record.members[0]))
-        async with kept as client:
+        async with earlier_client as client:
             await client.put("k", "2")
 
 
@@ -163,7 +166,8 @@ async def test_a_certificate_for_another_address_is_refused(tmp_path: Path) -> N
         async with Client.connect(genesis, cluster.client, authority=trust) as client:
             await until(
                 lambda: all(
-                    "certificate" in str(c.problem) for c in driver_of(client)._connections
+                    "certificate" in str(connection.problem)
+                    for connection in driver_of(client)._connections
                 ),
                 what="refused",
             )
@@ -175,8 +179,8 @@ def test_a_certificate_without_its_key_is_refused_at_the_start(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     authority = Authority(tmp_path)
-    one = authority.issue("one")
-    other = authority.issue("other")
+    first = authority.issue("one")
+    second = authority.issue("other")
     start = [
         "--data",
         str(tmp_path),
@@ -191,10 +195,10 @@ def test_a_certificate_without_its_key_is_refused_at_the_start(
         "--peer-listen",
         "127.0.0.1:0",
     ]
-    certificate = ["--client-tls-certificate", str(one.certificate)]
+    certificate = ["--client-tls-certificate", str(first.certificate)]
     assert main([*start, *certificate]) == EXIT_REFUSED
     assert "belong together" in capsys.readouterr().err
-    assert main([*start, *certificate, "--client-tls-key", str(other.key)]) == EXIT_REFUSED
+    assert main([*start, *certificate, "--client-tls-key", str(second.key)]) == EXIT_REFUSED
     assert "cannot be used" in capsys.readouterr().err
 
 
@@ -206,7 +210,8 @@ async def test_a_member_without_a_certificate_answers_probes_over_tls() -> None:
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=temporary_context("a-0")).start()
     try:
-        url = f"https://127.0.0.1:{runner.addresses[0][1]}/healthz"
+        _, port = runner.addresses[0]
+        url = f"https://127.0.0.1:{port}/healthz"
         async with open_session() as http, http.get(url, ssl=False) as response:
             assert response.status == 200
         async with open_session() as http:

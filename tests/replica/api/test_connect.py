@@ -87,11 +87,12 @@ async def test_the_reply_to_an_opening_goes_only_to_the_connection_that_asked(
     client = await shared_cluster.open_session()
     place = shared_cluster.places[0]
     async with (
-        _connection(shared_cluster, place, client.signer) as one,
-        _connection(shared_cluster, place, client.signer) as other,
+        _connection(shared_cluster, place, client.signer) as first,
+        _connection(shared_cluster, place, client.signer) as second,
     ):
-        for asking, quiet in (one, other), (other, one), (one, other):
-            await _send(asking, opening := client.opening())
+        for asking, quiet in (first, second), (second, first), (first, second):
+            opening = client.opening()
+            await _send(asking, opening)
             assert (await _reply(asking)).request == opening.digest()
             await _assert_nothing_arrived(quiet)
 
@@ -115,6 +116,7 @@ async def test_a_reply_is_sent_over_all_connections_of_its_session(
         replies = [await _reply(near), await _reply(far)]
         assert await _reply(further) == replies[1]
         assert client.agreed(replies) == (PutResponse(),)
+
         elsewhere = client.put(b"k2")
         await shared_cluster.http.post(shared_cluster.places[0], elsewhere)
         replies = [await _reply(near), await _reply(far)]
@@ -131,7 +133,7 @@ async def test_one_connection_can_have_many_envelopes_in_flight(shared_cluster: 
         for envelope in envelopes:
             await _send(ws, envelope)
         replies = [await _reply(ws) for _ in envelopes]
-        assert {r.request for r in replies} == {e.digest() for e in envelopes}
+        assert {reply.request for reply in replies} == {envelope.digest() for envelope in envelopes}
     status = await shared_cluster.http.status(shared_cluster.places[0])
     assert status["revision"] == before["revision"] + 100
 
@@ -173,11 +175,11 @@ async def test_a_hello_cannot_be_replayed_on_another_connection(
         ):
             signed = client_hello_signing_bytes(_genesis(shared_cluster).hash(), wrong)
             answer = ClientHello(client.signer.public_key, client.signer.sign(signed))
-            async with _socket(shared_cluster, shared_cluster.places[0]) as other:
-                await other.receive_bytes(timeout=20)
-                await other.send_bytes(msgspec.msgpack.encode(answer))
-                await other.receive(timeout=20)
-                assert other.close_code == 1008
+            async with _socket(shared_cluster, shared_cluster.places[0]) as second_ws:
+                await second_ws.receive_bytes(timeout=20)
+                await second_ws.send_bytes(msgspec.msgpack.encode(answer))
+                await second_ws.receive(timeout=20)
+                assert second_ws.close_code == 1008
 
 
 async def test_invalid_frames_are_rejected_and_oversized_or_text_frames_close_the_connection(
@@ -190,17 +192,20 @@ async def test_invalid_frames_are_rejected_and_oversized_or_text_frames_close_th
         answer = await _receive(ws)
         assert isinstance(answer, Rejected)
         assert answer.reason == "malformed"
+
         forged = msgspec.structs.replace(client.put(b"k"), sig=bytes(64))
         await _send(ws, forged)
         answer = await _receive(ws)
         assert isinstance(answer, Rejected)
         assert (answer.request, answer.reason) == (forged.digest(), "signature")
         assert client.checker.refuse(0, answer, forged.sig) is None
+
         await ws.send_bytes(bytes(MAX_ENVELOPE_BYTES + 1))
         await ws.receive(timeout=20)
         assert ws.close_code in CLOSED_EARLY
     too_large = 'dwcp_refusals_total{limit="too-large",owner="client/client-0"}'
     assert await shared_cluster.http.metric(place, too_large) == 1
+
     async with _connection(shared_cluster, place, client.signer) as ws:
         await ws.send_str("text")
         await ws.receive(timeout=20)
@@ -255,7 +260,9 @@ async def test_a_full_queue_answers_busy_until_it_drains(tmp_path: Path) -> None
             for stopped in cluster.places[2:]:
                 cluster.start(stopped)
             await until(lambda: not engine.status.pending, what="the queue has drained")
-            assert {(await _reply(ws)).request for _ in fitting} == {e.digest() for e in fitting}
+            assert {(await _reply(ws)).request for _ in fitting} == {
+                envelope.digest() for envelope in fitting
+            }
             again = await cluster.http.post(place, surplus[0])
             assert isinstance(again, Reply)
 
@@ -312,10 +319,12 @@ async def test_a_notice_names_the_first_gateways_of_its_group(shared_cluster: Ta
     async def introduce(ws: aiohttp.ClientWebSocketResponse, group: int, url: str) -> list[str]:
         await ws.send_bytes(msgspec.msgpack.encode(GatewayNote(bytes([group]) * 32, url)))
         await ws.send_bytes(b"junk")
-        while (frame := msgspec.msgpack.decode(await ws.receive_bytes()))[0] != "rejected":
-            if frame[0] == "gateways":
-                urls = frame[2]
-        return sorted(urls)
+        while True:
+            kind, *fields = msgspec.msgpack.decode(await ws.receive_bytes())
+            if kind == "gateways":
+                urls = fields[1]
+            elif kind == "rejected":  # the answer to the junk
+                return sorted(urls)
 
     async with AsyncExitStack() as stack, asyncio.timeout(60):
         urls = [f"{number:02}" for number in range(GATEWAYS_LISTED_MAX + 1)]

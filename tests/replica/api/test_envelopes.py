@@ -104,7 +104,8 @@ async def test_an_unanswered_envelope_times_out_and_is_answered_later(tmp_path: 
         url = f"{first.url}/dwcp/v1/envelopes"
         body = msgspec.msgpack.encode(envelope)
         code, answer, _ = await cluster.http.call("POST", f"{url}?timeout_ms=50", body)
-        assert (code, msgspec.json.decode(answer)["error"]) == (504, "timeout")
+        assert code == 504
+        assert msgspec.json.decode(answer)["error"] == "timeout"
         for place in cluster.places[2:]:
             cluster.start(place)
         reply = await cluster.http.post(first, envelope, timeout_ms=30_000)
@@ -115,7 +116,8 @@ async def test_an_invalid_timeout_is_refused(shared_cluster: Tasks) -> None:
     url = f"{shared_cluster.places[0].url}/dwcp/v1/envelopes?timeout_ms="
     for text in ("0", "-1", "60001", "1e3", "soon", "", "9" * 400):
         code, answer, _ = await shared_cluster.http.call("POST", url + text, b"")
-        assert (code, msgspec.json.decode(answer)["error"]) == (400, "timeout")
+        assert code == 400
+        assert msgspec.json.decode(answer)["error"] == "timeout"
 
 
 async def test_etcd_paths_name_the_gateway_and_unknown_paths_get_a_json_error(
@@ -128,11 +130,15 @@ async def test_etcd_paths_name_the_gateway_and_unknown_paths_get_a_json_error(
         for path in ("/v3/kv/put", "/v3/kv/range", "/v3/", "/v3/auth/authenticate"):
             code, body, _ = await http.call("POST", place.url + path, b"{}")
             error = msgspec.json.decode(body)
-            assert (code, error["code"]) == (401, Code.UNAUTHENTICATED)
+            assert code == 401
+            assert error["code"] == Code.UNAUTHENTICATED
             assert "dwcp gateway" in error["message"] == error["error"]
         assert await http.metric(place, 'dwcp_rejected_total{reason="etcd-path"}') == 4
+
         code, body, _ = await http.call("GET", f"{place.url}/nowhere")
-        assert (code, msgspec.json.decode(body)["error"]) == (404, "not-found")
+        assert code == 404
+        assert msgspec.json.decode(body)["error"] == "not-found"
         code, body, headers = await http.call("DELETE", f"{place.url}/dwcp/v1/status")
-        assert (code, msgspec.json.decode(body)["error"]) == (405, "method-not-allowed")
+        assert code == 405
+        assert msgspec.json.decode(body)["error"] == "method-not-allowed"
         assert "GET" in headers["Allow"]

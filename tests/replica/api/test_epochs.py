@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -12,7 +13,7 @@ from dwcp.wire.epoch_chain import RecordChain, RecordsPage
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_sim.clients.admin import NEVER_MS
-from support.replica.harness import Tasks
+from support.replica.harness import Place, Tasks
 from support.wait import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -34,19 +35,23 @@ async def test_an_order_starts_a_new_epoch_that_survives_a_restart(tmp_path: Pat
         places = cluster.places
         admin = cluster.operator.admin
         genesis = client.records.genesis
+
+        async def is_in_epoch(place: Place, epoch: int) -> bool:
+            status = await http.status(place)
+            return bool(status["epoch"] == epoch)
+
         for epoch in (1, 2):
             client.agreed(await http.post_all(places, client.put(b"k", b"%d" % epoch)))
             body = order(genesis, client.records.current, admin)
             code, _, _ = await http.call("POST", f"{places[1].url}/dwcp/v1/orders", body)
             assert code == 202
             for place in places:
-
-                async def has_it(p=place, e=epoch) -> bool:  # type: ignore[no-untyped-def]
-                    return bool((await http.status(p))["epoch"] == e)
-
-                await until(has_it, what=f"{place.name} in epoch {epoch}")
+                await until(
+                    partial(is_in_epoch, place, epoch), what=f"{place.name} in epoch {epoch}"
+                )
             assert await client.follow(http, places[2]) == epoch
         client.agreed(await http.post_all(places, client.put(b"k", b"after")))
+
         for place in places:
             await cluster.stop(place)
         for place in places:

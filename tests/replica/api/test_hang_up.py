@@ -39,9 +39,9 @@ def hang_up(port: int, path: str) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-        used = context.wrap_socket(plain)
-        used.sendall(f"GET {path} HTTP/1.1\r\n{HEADERS}".encode())
-        used.close()
+        encrypted = context.wrap_socket(plain)
+        encrypted.sendall(f"GET {path} HTTP/1.1\r\n{HEADERS}".encode())
+        encrypted.close()
 
 
 @pytest.mark.thorough
@@ -73,9 +73,11 @@ async def test_a_disconnect_after_a_ping_logs_no_error(
         await cluster.bootstrap()
         place = cluster.places[0]
         session = cluster.http.session
-        me, peer = (cluster.running[f"test-{n}"].running for n in (0, 1))
-        assert me is not None
+        member = cluster.running["test-0"].running
+        peer = cluster.running["test-1"].running
+        assert member is not None
         assert peer is not None
+
         for path in ("/dwcp/v1/connect", "/dwcp/v1/docs/connect"):
             async with session.ws_connect(f"{place.url}{path}") as ws:
                 hello = msgspec.msgpack.decode(await ws.receive_bytes(), type=ServerHello)
@@ -87,7 +89,7 @@ async def test_a_disconnect_after_a_ping_logs_no_error(
             challenge = await ws.receive_bytes()
             certificate = cluster.genesis.record.members[0].certificate
             await ws.send_bytes(answer(peer.mesh.roster.local, certificate, challenge))
-            await until(lambda: 1 in me.mesh.server.inbound, what="the peer is accepted")
+            await until(lambda: 1 in member.mesh.server.inbound, what="the peer is accepted")
             await ping_and_hang_up(ws)
         assert await cluster.stop(place) == 0
     assert not [record.getMessage() for record in caplog.records if record.exc_info]

@@ -52,7 +52,9 @@ async def test_a_client_beyond_the_limit_of_connections_is_told_and_recovers(
         place = cluster.places[0]
 
         async def is_connected() -> bool:
-            return all([await http.metric(p, "dwcp_client_connections") for p in cluster.places])
+            return all(
+                [await http.metric(member, "dwcp_client_connections") for member in cluster.places]
+            )
 
         async def is_reported() -> bool:
             return (await http.status(place))["refusing"] == [f"too-many-connections ({OWNER})"]
@@ -122,12 +124,13 @@ async def test_all_members_list_the_lasting_refusals_of_a_gateway_under_its_clie
         async def is_reported() -> bool:
             with pytest.raises(errors.Busy):
                 await client.put("k", "v")
-            return all([name in (await http.status(one))["refusing"] for one in cluster.places])
+            statuses = [await http.status(place) for place in cluster.places]
+            return all(name in status["refusing"] for status in statuses)
 
         await until(is_reported, what="lasting refusals", timeout_s=60)
         assert not await http.metric(cluster.places[0], refusal_metric("gateway-queue", OWNER))
-        members = [one.running.metrics.refusals for one in cluster.running.values()]
-        await until(lambda: not any(one.lasting() for one in members), what="they have ended")
+        members = [replica.running.metrics.refusals for replica in cluster.running.values()]
+        await until(lambda: not any(member.lasting() for member in members), what="they have ended")
 
 
 @pytest.mark.parametrize("limit", ["watches", "leases", "watches (client/other)"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -42,12 +43,13 @@ async def test_a_status_is_signed_with_the_callers_nonce(shared_cluster: Tasks) 
             signature = base64.b64decode(headers["DWCP-Signature"])
             signed = scope.signing_bytes("status", nonce + body)
             assert verifier.verify(key, signed, signature)
-            other = scope.signing_bytes("status", b"other" + body)
-            assert not verifier.verify(key, other, signature)
+            with_other_nonce = scope.signing_bytes("status", b"other" + body)
+            assert not verifier.verify(key, with_other_nonce, signature)
     for bad in ("xyz", "00" * 65):
         url = f"{shared_cluster.places[0].url}/dwcp/v1/status?nonce={bad}"
         code, body, _ = await shared_cluster.http.call("GET", url)
-        assert (code, msgspec.json.decode(body)["error"]) == (400, "nonce")
+        assert code == 400
+        assert msgspec.json.decode(body)["error"] == "nonce"
 
 
 async def test_a_caller_that_polls_gets_only_the_changes(shared_cluster: Tasks) -> None:
@@ -63,6 +65,7 @@ async def test_a_caller_that_polls_gets_only_the_changes(shared_cluster: Tasks) 
         answer = await client.poll(path, BRIEF_BYTES_MAX)
         assert int(answer.headers["Content-Length"]) < len(answer.body) / 8
         assert set(answer.headers) == {"Content-Length", "DWCP-Signature"}
+
         status = await client.status(record, key, HistoryQuery(0, 0))
         assert status.record_hashes == {0: record.hash().hex()}
         recent.keep(place.url + path, b"an answer from before the member's restart")
@@ -126,7 +129,7 @@ async def test_the_status_reports_role_indexes_and_peers(tmp_path: Path) -> None
             assert {key: status[key] for key in expected} == expected
             assert len(bytes.fromhex(status["stableState"])) == 32
             peers = {peer["name"]: peer for peer in status["peers"]}
-            assert set(peers) == {p.name for p in cluster.places} - {place.name}
+            assert set(peers) == {member.name for member in cluster.places} - {place.name}
             for peer in peers.values():
                 assert peer["connected"]
                 assert peer["lastContactMs"] < 5000
@@ -176,6 +179,7 @@ async def test_the_metrics_report_view_indexes_and_executed_requests(tmp_path: P
         assert await cluster.http.metric(primary, "dwcp_is_leader") == 1
         assert await cluster.http.metric(backup, "dwcp_is_leader") == 0
         assert await cluster.http.metric(backup, "dwcp_wal_fsync_seconds_count") > 0
+
         code, body, headers = await cluster.http.call("GET", f"{primary.url}/metrics")
         assert code == 200
         assert headers["Content-Type"].startswith("text/plain; version=0.0.4")
@@ -202,14 +206,16 @@ async def test_a_replica_is_unhealthy_until_it_has_a_genesis(tmp_path: Path) -> 
         http = cluster.http
         places = cluster.places
         for place in places:
-            await until(lambda p=place: http.is_up(p), what=place.name)
+            await until(partial(http.is_up, place), what=place.name)
             status = await http.status(place)
             assert (status["healthy"], status["illness"]) == (False, "waiting for the genesis")
             assert await http.metric(place, "dwcp_healthy") == 0
         await cluster.bootstrap()
         for place in places:
             status = await http.status(place)
-            assert (status["healthy"], status["illness"]) == (True, None), "idle, and able to"
+            assert (status["healthy"], status["illness"]) == (True, None), (
+                "an idle member is healthy"
+            )
 
             async def trusts_all(place: Place = place) -> bool:
                 peers = (await http.status(place))["peers"]
@@ -223,7 +229,7 @@ async def test_a_stopped_member_is_suspected_as_silent(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
         http = cluster.http
-        (first, *_, last) = cluster.places
+        first, *_, last = cluster.places
         assert await cluster.stop(last) == 0
 
         async def suspects() -> bool:
@@ -233,7 +239,7 @@ async def test_a_stopped_member_is_suspected_as_silent(tmp_path: Path) -> None:
         await until(suspects, what="suspicion")
         status = await http.status(first)
         assert status["healthy"], "three of four commit"
-        assert [p["name"] for p in status["peers"] if p["suspicion"]] == [last.name]
+        assert [peer["name"] for peer in status["peers"] if peer["suspicion"]] == [last.name]
         assert await http.metric(first, f'dwcp_peer_suspected{{peer="{last.name}"}}') == 1
 
 
@@ -241,7 +247,8 @@ async def test_without_lies_there_is_no_evidence(shared_cluster: Tasks) -> None:
     code, body, _ = await shared_cluster.http.call(
         "GET", f"{shared_cluster.places[0].url}/dwcp/v1/evidence"
     )
-    assert (code, body) == (200, b"[]")
+    assert code == 200
+    assert body == b"[]"
 
 
 @pytest.mark.liars
@@ -266,6 +273,7 @@ async def test_evidence_of_an_equivocation_is_served_and_saved(tmp_path: Path) -
         _, body, _ = await cluster.http.call("GET", f"{honest[0].url}/dwcp/v1/evidence")
         (view,) = msgspec.json.decode(body)
         assert {key: view[key] for key in summary} == summary
+
         proof = msgspec.msgpack.decode(base64.b64decode(view["proof"]), type=Equivocation)
         scope = scope_of(genesis, genesis)
         key = genesis.members[0].identity
@@ -284,12 +292,12 @@ async def test_a_member_that_reaches_no_quorum_is_not_ready(tmp_path: Path) -> N
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
         http = cluster.http
-        (first, second, third, last) = cluster.places
+        first, second, third, last = cluster.places
         assert await cluster.stop(third) == 0
         await http.all_ready((first, second, last))
         assert await cluster.stop(last) == 0
 
-        async def says() -> bool:
+        async def reports_no_quorum() -> bool:
             status = await http.status(first)
             return (
                 status["reason"] == "connected to 1 other members; a quorum needs 2 others"
@@ -297,7 +305,7 @@ async def test_a_member_that_reaches_no_quorum_is_not_ready(tmp_path: Path) -> N
                 and await http.metric(first, "dwcp_ready") == 0
             )
 
-        await until(says, what="not ready")
+        await until(reports_no_quorum, what="not ready")
         cluster.start(last)
         await http.all_ready((first, second, last))
 
@@ -313,6 +321,7 @@ async def test_a_restarted_member_is_not_ready_until_the_others_find_it(tmp_path
         await until(lambda: replica.running, what="it runs")
         running = replica.running
         assert running is not None
+
         await until(lambda: len(running.mesh.dialer.outbound) == 3, what="it reaches the others")
         await until(
             lambda: running.store.applied_index >= running.readiness.replay_upto, what="the replay"

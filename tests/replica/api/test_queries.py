@@ -38,10 +38,12 @@ async def test_each_replica_answers_from_its_own_state_without_the_log(tmp_path:
         assert isinstance(reply, QueryReply)
         assert client.checker.refuse(0, reply, query.sig) is None
         assert (reply.request, reply.revision) == (query.digest(), before["revision"])
+
         present, none = decode_results(reply.results)
         assert isinstance(present, RangeResponse)
         assert [kv.value for kv in present.kvs] == [b"v"]
         assert none == RangeResponse()
+
         status = await cluster.http.status(cluster.places[0])
         assert status["lastIndex"] == before["lastIndex"]
         answered = 'dwcp_queries_total{got="answered"}'
@@ -114,6 +116,7 @@ async def test_fast_reads_return_the_right_values_despite_one_liar(tmp_path: Pat
                 assert kv.value == str(n).encode()
             await asyncio.gather(*(client.get("k") for _ in range(100)))
             assert driver_of(client).reads.keys() == {"fast"}, "the liar cannot force the log"
+
             old = await client.get("k", serializable=True)
             assert old is not None
             assert driver_of(client).reads["serializable"] == 1
@@ -142,6 +145,7 @@ async def test_a_restarted_replica_answers_no_query_until_it_has_executed_its_lo
         await until(lambda: _runs(process), what="running")
         running = process.running
         assert running is not None
+
         await until(
             lambda: running.store.applied_index >= running.readiness.replay_upto, what="the replay"
         )
@@ -149,6 +153,7 @@ async def test_a_restarted_replica_answers_no_query_until_it_has_executed_its_lo
         answer = await cluster.http.post(alone, query)
         behind = running.store.applied_index < running.engine.status.last
         assert isinstance(answer, BusyReply if behind else QueryReply)
+
         for place in cluster.places[:3]:
             cluster.start(place)
         await cluster.http.all_ready(cluster.places)
@@ -182,6 +187,7 @@ async def test_a_member_does_not_hide_a_write_that_it_has_voted_to_commit(
         await until(lambda: member.engine.status.prepared >= written.index, what="its vote")
         old = await cluster.http.post(place, client.query(RangeRequest(b"k", serializable=True)))
         assert old.revision < written.revision
+
         cluster.limits.read_wait_s_max = 0.05
         assert isinstance(await cluster.http.post(place, client.query(READ)), BusyReply)
         cluster.limits.read_wait_s_max = 60
@@ -200,11 +206,11 @@ async def test_a_lease_runs_down_while_nobody_writes(tmp_path: Path) -> None:
         await cluster.bootstrap(PATIENT)
         async with Client.connect(cluster.genesis, cluster.client) as client:
             lease = await client.lease_grant(600)
-            seen = defaultdict(set)
+            ttls_by_index = defaultdict(set)
 
             async def has_run_down() -> bool:
                 answer = await client.lease_time_to_live(lease.id)
-                seen[answer.header.index].add(answer.ttl_s)
-                return len(seen[answer.header.index]) > 1
+                ttls_by_index[answer.header.index].add(answer.ttl_s)
+                return len(ttls_by_index[answer.header.index]) > 1
 
             await until(has_run_down, what="two remaining times at one entry")

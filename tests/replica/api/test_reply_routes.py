@@ -1,3 +1,5 @@
+"""Which connections and waiting requests a reply is sent to."""
+
 from __future__ import annotations
 
 import pytest
@@ -27,14 +29,14 @@ class Outlet:
 async def test_a_reply_goes_only_to_its_clients_connections_and_to_waiting_requests() -> None:
     replies = ReplyRoutes()
     assert not replies.wants(b"a", REPLY.request)
-    first, second, other = (Outlet() for _ in range(3))
+    first, second, unrelated = (Outlet() for _ in range(3))
     with (
         replies.connected(b"a", first),
         replies.connected(b"a", second),
-        replies.connected(b"b", other),
+        replies.connected(b"b", unrelated),
     ):
         assert replies.connections == 3
-        for client, outlet in (b"a", first), (b"a", second), (b"b", other):
+        for client, outlet in (b"a", first), (b"a", second), (b"b", unrelated):
             replies.claim(client, 1, outlet)
         with replies.waiting(REPLY.request) as waiting:
             assert replies.wants(b"a", bytes(32))
@@ -44,8 +46,9 @@ async def test_a_reply_goes_only_to_its_clients_connections_and_to_waiting_reque
             assert waiting.result() == REPLY
         frames = [first.get(), second.get()]
         assert frames == [encode_answer(REPLY)] * 2
-        other.put(encode_answer(BUSY))
-        frame = other.get()
+
+        unrelated.put(encode_answer(BUSY))
+        frame = unrelated.get()
         assert decode_answer(frame) == BUSY
     assert replies.connections == 0
     assert not replies.wants(b"a", REPLY.request)

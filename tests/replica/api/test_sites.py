@@ -64,6 +64,7 @@ async def grow(cluster: Tasks, *prefixes: Prefix) -> RawClient:
     for place in places:
         await operator.offer(place, signed)
     await http.all_ready(places)
+
     policy = policy_of(NAMES[:3])
     genesis = record.hash()
     lists = []
@@ -76,6 +77,7 @@ async def grow(cluster: Tasks, *prefixes: Prefix) -> RawClient:
     approval = Approval(site="paris", policy=policy.hash(), current=ZERO_HASH, expires_ms=VALID_MS)
     order = SitesOrder(policy, (approval.signed(genesis, operator.admin),), tuple(lists), change)
     await operator.post(places[:1], msgspec.msgpack.encode(order))
+
     raw = RawClient(record, clients_of("paris")[0])
 
     async def has_sites() -> bool:
@@ -105,11 +107,13 @@ async def test_reads_skip_the_log_and_other_sites_get_no_replays_or_metrics(
             await until(reads_fast, what="a read beside the log")
             assert list(client.connected.values()) == [True] * 3
         assert isinstance(await http.post(place, raw.query(RangeRequest(b"k"))), Rejected)
-        assert (await http.call("GET", f"{place.url}/metrics"))[0] == 200
+        code, _, _ = await http.call("GET", f"{place.url}/metrics")
+        assert code == 200
+
         elsewhere = Connector(local_addr=("127.0.0.2", 0), ssl=False)
         async with (
-            aiohttp.ClientSession(connector=elsewhere) as other,
-            other.get(f"{place.url}/metrics") as response,
+            aiohttp.ClientSession(connector=elsewhere) as outsider,
+            outsider.get(f"{place.url}/metrics") as response,
         ):
             assert response.status == 403
 
@@ -186,6 +190,7 @@ async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
                 edit.increment("count")
             submit = partial(replica.documents().submit, name, list(document.operations()))
             await until(submit, what="a receipt")
+
         paris = chain.current.members[0]
         permit = make_permit(chain.genesis, signer("ohio"), 1)
         ask = partial(Downloader(cluster.http.session, permit, pinned).witnesses, [paris], tmp_path)
@@ -283,5 +288,6 @@ async def test_unfinished_requests_of_a_site_share_one_limit(tmp_path: Path) -> 
                 await send(path, key, frame[:-1])
             await until(partial(has_dropped, count), what="the drop")
             for key in clients_of("ohio")[:4]:  # finished requests hold nothing
-                assert await (await send(path, key, frame)).receive_bytes()
+                socket = await send(path, key, frame)
+                assert await socket.receive_bytes()
             assert await has_dropped(count)

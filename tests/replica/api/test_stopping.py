@@ -43,6 +43,7 @@ async def test_callers_of_a_removed_member_are_sent_away(tmp_path: Path) -> None
         assert (await socket.receive(timeout=20)).data == aiohttp.WSCloseCode.GOING_AWAY
         await until(lambda: process.phase == "Removed", what="its state is closed")
         assert not member.documents.allows(cluster.client.public_key, "n", write=False)
+
         writer.write(body[1:])
         assert b" 503 " in await reader.readline()
         writer.close()

@@ -76,7 +76,9 @@ async def test_one_client_cannot_take_all_connections(tmp_path: Path) -> None:
         Tasks(tmp_path, limits=limits) as cluster,
         aiohttp.ClientSession(connector=Connector(ssl=False)) as http,
     ):
-        greedy, other = cluster.operator.clients = [cluster.client, Ed25519Signer.generate()]
+        greedy = cluster.client
+        modest = Ed25519Signer.generate()
+        cluster.operator.clients = [greedy, modest]
         await cluster.bootstrap()
         url = f"{cluster.places[0].url}/dwcp/v1"
         genesis = cluster.genesis.record.hash()
@@ -97,7 +99,7 @@ async def test_one_client_cannot_take_all_connections(tmp_path: Path) -> None:
         for path in ("connect", "docs/connect", "docs/events/n"):
             async with held:
                 assert sum([await is_served(path, greedy) for _ in range(16)]) == 14
-                assert await is_served(path, other)
+                assert await is_served(path, modest)
 
 
 @pytest.mark.slow

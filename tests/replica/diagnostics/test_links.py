@@ -18,7 +18,7 @@ def reports_of(record: EpochRecord, rtt_us: int | None, *, silent: int | None = 
     names = [member.name for member in record.members]
     reports = {}
     for number, name in enumerate(names):
-        peers = tuple(PeerView(other, rtt_us=rtt_us) for other in names if other != name)
+        peers = tuple(PeerView(peer, rtt_us=rtt_us) for peer in names if peer != name)
         modes = ModesView(
             decided="Internet",
             network=NetworkView(rtt_us),
@@ -38,8 +38,10 @@ def test_every_leader_is_predicted_and_the_current_one_is_also_measured() -> Non
     assert len(rows) == 8, "four leaders, two protocols"
     assert rows["pbft", "demo-0"]["predicted_ms"] == pytest.approx(9.0, abs=0.01)
     assert rows["pbft", "demo-0"]["measured_ms"] == 9.0
-    other = rows["raft", "demo-0"]["predicted_ms"]
-    assert other == pytest.approx(4 + 6 * 10 / 12, abs=0.01), "a delay more, and a sixth less work"
+    raft_ms = rows["raft", "demo-0"]["predicted_ms"]
+    assert raft_ms == pytest.approx(4 + 6 * 10 / 12, abs=0.01), (
+        "a delay more, and a sixth less work"
+    )
     assert {row["measured_ms"] for key, row in rows.items() if key != ("pbft", "demo-0")} == {None}
     assert shown["links"]["demo-1"]["demo-2"]["rttUs"] == 2000
 

@@ -14,9 +14,8 @@ from support.crdt.people import document, rules
 
 
 def test_a_learner_catches_up_with_a_document_that_is_never_equal() -> None:
-    member, learner = (
-        Gossip(DocumentStore(rules()), lambda _: 0, lambda _: None) for _ in range(2)
-    )
+    member = Gossip(DocumentStore(rules()), lambda _: 0, lambda _: None)
+    learner = Gossip(DocumentStore(rules()), lambda _: 0, lambda _: None)
     catch_up = DocumentCatchUp(learner)
     notes = document("notes")
     member.deliver(write(notes, "a"))
@@ -33,13 +32,14 @@ def test_a_learner_catches_up_with_a_document_that_is_never_equal() -> None:
             member.deliver(write(notes, "b"))
             while (frame := member.next_frame(1, now_ms)) is not None:
                 message = decode_frame(frame)
-                if not isinstance(message, Digests) and (syncs or isinstance(message, Versions)):
-                    if isinstance(message, Versions):  # the member is always a step ahead
-                        ahead = tuple(Version(one.document, b"x" * 32) for one in message.versions)
-                        message = replace(message, versions=ahead)
-                    learner.receive(1, message, len(frame), now_ms)
-                    if isinstance(message, Versions | SyncMessage):
-                        catch_up.note(1, message)
+                if isinstance(message, Versions):  # the member is always a step ahead
+                    ahead = (Version(version.document, b"x" * 32) for version in message.versions)
+                    message = replace(message, versions=tuple(ahead))
+                elif isinstance(message, Digests) or not syncs:
+                    continue
+                learner.receive(1, message, len(frame), now_ms)
+                if isinstance(message, Versions | SyncMessage):
+                    catch_up.note(1, message)
 
     for second in range(3):
         run(second * ASK_MS, syncs=False)

@@ -61,7 +61,7 @@ def test_a_liars_frontier_may_be_neither_early_nor_tiny_nor_unknown() -> None:
     notes = edited(20)
     heads = [*notes.graph.hashes, bytes(32)]
     accepted = [
-        at + 1 for at, head in enumerate(heads) if is_acceptable(notes, Due(10, 10), [head])
+        edits for edits, head in enumerate(heads, 1) if is_acceptable(notes, Due(10, 10), [head])
     ]
     assert accepted == [5, 6, 7, 8, 9, 10]
     assert not is_acceptable(notes, Due(10, 10), ())
@@ -105,12 +105,14 @@ def test_a_member_forgets_no_session_while_it_has_an_older_edit(
     member = Document("notes", rules())
     member.receive(run_of(member, 1))
     for session in range(2, 10):
-        member.receive(operation := run_of(member, session))
+        operation = run_of(member, session)
+        member.receive(operation)
         compact(member, [operation.hash()])
     assert member.view() == {"runs": 9}
     compact(member, member.heads)
     compact(member, [])
-    assert (member.view(), len(member.graph.coverage.sessions)) == ({"runs": 9}, 2)
+    assert member.view() == {"runs": 9}
+    assert len(member.graph.coverage.sessions) == 2
 
 
 def test_a_replaced_key_leaves_no_sessions() -> None:
@@ -121,14 +123,16 @@ def test_a_replaced_key_leaves_no_sessions() -> None:
     compact(member, member.heads)
     compact(member, [])
     assert {member.receive(operation).outcome for operation in old} == {"known"}
-    assert (member.view(), len(member.graph.coverage.sessions)) == ({"runs": 6}, 1)
+    assert member.view() == {"runs": 6}
+    assert len(member.graph.coverage.sessions) == 1
 
 
 @pytest.mark.slow
 def test_twenty_thousand_runs_beside_an_idle_author_take_no_more_room_than_four_thousand() -> None:
     member = Document("notes", rules())
     sizes = []
-    member.receive(first := run_of(member, 0))
+    first = run_of(member, 0)
+    member.receive(first)
     for session in range(1, 20_001):
         member.rules = replace(member.rules, session=session)
         with member.edit(signers(8)[0], 0) as edit:

@@ -28,23 +28,23 @@ def typed(person: int, doc: Document, text: str) -> Operation:
 def test_a_new_operation_reaches_all_members_within_one_round_trip() -> None:
     world = World(4, seed=1, one_way_ms=50)
     world.join_all()
-    mine = document()
-    world.submit(0, typed(0, mine, "first"))
+    local = document()
+    world.submit(0, typed(0, local, "first"))
     world.run(world.converged)
-    world.submit(0, typed(0, mine, " second"))
-    took = world.run(world.converged)
-    assert took <= 60, took  # the exchange is open, so updates are pushed
+    world.submit(0, typed(0, local, " second"))
+    took_ms = world.run(world.converged)
+    assert took_ms <= 60, took_ms  # the exchange is open, so updates are pushed
     assert world.document(3).view() == {"body": "first second"}
 
 
 def test_a_round_is_one_short_message_unless_the_documents_differ() -> None:
     members = [Gossip(DocumentStore(rules()), lambda _: 0, lambda _: None) for _ in range(2)]
-    starter, other = members
+    starter, responder = members
 
     def round_bytes(now_ms: int) -> int:
         starter.tick(now_ms)
         sent_bytes = 0
-        for sender, receiver in [(starter, other), (other, starter)] * 6:
+        for sender, receiver in [(starter, responder), (responder, starter)] * 6:
             while frame := sender.next_frame(1, now_ms):
                 receiver.receive(1, decode_frame(frame), len(frame), now_ms)
                 sent_bytes += len(frame)
@@ -53,11 +53,13 @@ def test_a_round_is_one_short_message_unless_the_documents_differ() -> None:
     for member in members:
         member.connect(1)
     round_bytes(0)
-    other.exchanges.may_read = lambda _: False  # a removed member still hands its documents over
+    responder.exchanges.may_read = lambda _: (
+        False
+    )  # a removed member still hands its documents over
     starter.store.receive(typed(0, document("notes"), "never announced"))
     starter.parts.note(starter.store.document("notes"))
     round_bytes(ROUND_MS)
-    assert other.parts.state("notes") == starter.parts.state("notes")
+    assert responder.parts.state("notes") == starter.parts.state("notes")
     assert 0 < round_bytes(2 * ROUND_MS) < 50
 
 
@@ -68,8 +70,8 @@ def test_many_documents_converge_after_one_comparison() -> None:
         member = number % 2
         world.submit(member, typed(member, document(f"doc-{number}"), f"text {number}"))
     world.join_all()
-    took = world.run(world.converged)
-    assert took < 500, took
+    took_ms = world.run(world.converged)
+    assert took_ms < 500, took_ms
     assert len(world.members[3].store) == 300
 
 
@@ -78,8 +80,8 @@ def test_gossip_brings_an_operation_to_thirteen_members() -> None:
     world.join_all()
     world.pass_ms(100)
     world.submit(5, typed(0, document(), "hello"))
-    took = world.run(world.converged)
-    assert took <= 2 * ROUND_MS, took
+    took_ms = world.run(world.converged)
+    assert took_ms <= 2 * ROUND_MS, took_ms
 
 
 def test_a_periodic_round_recovers_a_lost_operation() -> None:
@@ -92,8 +94,8 @@ def test_a_periodic_round_recovers_a_lost_operation() -> None:
     world.pass_ms(300)
     assert not world.converged()
     del world.lies[0]
-    took = world.run(world.converged)
-    assert took <= 2 * ROUND_MS, took
+    took_ms = world.run(world.converged)
+    assert took_ms <= 2 * ROUND_MS, took_ms
 
 
 @pytest.mark.thorough
@@ -109,8 +111,8 @@ def test_both_sides_of_a_partition_write_and_become_equal_again(one_way_ms: int)
     world.run(lambda: world.converged(0, 1) and world.converged(2, 3))
     assert not world.converged()
     world.join_all()
-    took = world.run(world.converged)
-    assert took < LIMIT_MS, took
+    took_ms = world.run(world.converged)
+    assert took_ms < LIMIT_MS, took_ms
     body = str(world.document(0).get("body", "text"))
     assert body.count("L") == body.count("R") == 40
 
@@ -118,15 +120,15 @@ def test_both_sides_of_a_partition_write_and_become_equal_again(one_way_ms: int)
 @pytest.mark.slow
 def test_a_member_that_restarts_during_a_transfer_catches_up() -> None:
     world = World(4, seed=6, one_way_ms=20)
-    mine = document()
+    local = document()
     world.join_all([[0, 1, 2], [3]])
     for number in range(200):
-        world.submit(number % 3, typed(0, mine, f"{number} "))
+        world.submit(number % 3, typed(0, local, f"{number} "))
     world.join_all()
     world.pass_ms(25)
     world.restart(3)
     world.run(world.converged)
-    assert world.document(3).view() == mine.view()
+    assert world.document(3).view() == local.view()
 
 
 def lying(world: World, liars: tuple[int, ...]) -> None:
@@ -134,11 +136,15 @@ def lying(world: World, liars: tuple[int, ...]) -> None:
     half has."""
     draw = world.random
 
+    def is_forwarded(operation: Operation, receiver: int) -> bool:
+        """Even and odd members get opposite halves of the operations."""
+        return (operation.hash()[0] + receiver) % 2 == 1
+
     def lie(_me: int, to: int, frame: bytes) -> list[bytes]:
         message = decode_frame(frame)
         if not isinstance(message, SyncMessage):
             return [] if draw.random() < 0.5 else [frame]
-        chosen = tuple(one for one in message.operations if (one.hash()[0] + to) % 2)
+        chosen = tuple(operation for operation in message.operations if is_forwarded(operation, to))
         summary = message.summary
         if summary is not None and draw.random() < 0.3:
             summary = msgspec.structs.replace(summary, state=draw.randbytes(32), retry=True)
@@ -170,9 +176,9 @@ def test_honest_members_converge_despite_liars_and_equivocating_authors(
         author = number % 2  # one key on two devices that have never synced
         fork = forks[author]
         world.submit(liars[author], typed(7, fork, f"{author}{number} "))
-        near = honest[number % len(honest)]  # an honest author builds on its member's version
-        seen = Document.restore(world.document(near).dump(), rules())
-        world.submit(near, typed(number % 5, seen, "honest "))
+        member = honest[number % len(honest)]  # an honest author builds on its member's version
+        copy = Document.restore(world.document(member).dump(), rules())
+        world.submit(member, typed(number % 5, copy, "honest "))
         world.pass_ms(100)
     world.join_all()
     # The honest members can be equal before the liars have passed on any fork.
@@ -203,8 +209,8 @@ def heal(seed: int, missing: int, elsewhere: int) -> tuple[int, World]:
 
 @pytest.mark.thorough
 def test_a_small_partition_heals_in_time() -> None:
-    took, world = heal(8, 300, 100)
-    assert took < LIMIT_MS
+    took_ms, world = heal(8, 300, 100)
+    assert took_ms < LIMIT_MS
     assert len(world.document(0).graph) == 400
 
 
@@ -212,7 +218,9 @@ def test_a_small_partition_heals_in_time() -> None:
 @pytest.mark.timeout(600)
 def test_ten_thousand_missing_operations_arrive_within_five_seconds() -> None:
     """With 100 ms round trips, 1% packet loss and 100 Mbit/s, including rounds and windows."""
-    took, world = heal(9, 10_000, 500)
-    print(f"converged after {took} ms, {world.sent_bytes / 1e6:.1f} MB, {world.lost} packets lost")
-    assert took < LIMIT_MS
+    took_ms, world = heal(9, 10_000, 500)
+    print(
+        f"converged after {took_ms} ms, {world.sent_bytes / 1e6:.1f} MB, {world.lost} packets lost"
+    )
+    assert took_ms < LIMIT_MS
     assert world.lost

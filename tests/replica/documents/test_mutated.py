@@ -98,7 +98,8 @@ def test_mutated_messages_change_no_document(
             member.receive(1, message, len(changed), turn)
             member.next_frame(1, turn)
     assert decoded, "nothing decodes: the test shows nothing"
+
     messages = map(decode_sync_message, genuine_frames["SyncMessage"])
     genuine = {operation.hash() for message in messages for operation in message.operations}
-    for one in member.store:
-        assert set(one.graph.hashes) <= genuine
+    for stored in member.store:
+        assert set(stored.graph.hashes) <= genuine

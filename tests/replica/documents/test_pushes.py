@@ -92,6 +92,7 @@ def test_members_converge_and_fall_silent_after_faults_and_a_rise(seed: int) -> 
     world.join_all()
     world.run(world.converged, limit_ms=3 * ROUND_MS)
     assert sum(len(stored.graph) for stored in world.members[0].store) == 40
+
     for member in world.members:
         member.use_pushes()
     world.pass_ms(2 * ROUND_MS)

@@ -25,10 +25,11 @@ def test_deleted_edits_no_longer_count_towards_the_quota() -> None:
             edit.insert("body", 0, "x" * (100 + number))
     quotas = Quotas(store)
     author = signers(2)[0].public_key
-    assert quotas.used(author) == sum(len(one.body) for d in store for one in d.operations())
+    stored = [change for replica in store for change in replica.operations()]
+    assert quotas.used(author) == sum(len(change.body) for change in stored)
     notes.collect(notes.heads)
     quotas.renew(notes)
-    assert quotas.used(author) == sum(len(one.body) for one in plans.operations())
+    assert quotas.used(author) == sum(len(change.body) for change in plans.operations())
     quotas.bytes_max = quotas.used(author)
     quotas.share_bytes = 2 * quotas.used_bytes
     ratios = {use.limit: use.ratio for use in quotas.uses()}
@@ -45,7 +46,7 @@ def test_only_the_operations_that_fit_the_quota_are_accepted() -> None:
         assert edit.operation is not None
         operations.append(edit.operation)
     assert quotas.within(operations) == tuple(operations), "no limit is set"
-    keys = limited(max(len(one.body) for one in operations))
+    keys = limited(max(len(change.body) for change in operations))
     quotas.follow(keys)
     assert quotas.within(operations) == (operations[0], operations[2])
 
@@ -84,6 +85,7 @@ def test_a_full_share_still_takes_removals_and_some_edits_of_members() -> None:
         edit.remove("body")
     removal = edit.operation
     assert removal is not None
+
     quotas.measure(notes)
     quotas.share_bytes = 100_000
 

@@ -90,13 +90,14 @@ def test_filling_each_member_differently_blocks_no_edit_that_builds_on_it(
     for site, member in zip(SITES, members, strict=False):
         send(member, PERTH, fresh("perth", 100))
         assert 1 < shares(member, "perth") <= 1.25
-        seen = unchecked(GENESIS)
+        copy = unchecked(GENESIS)
         for operation in member.store.find("all/notes").operations():
-            seen.receive(operation)
-        honest += edits(seen, key(site), epoch=1)
+            copy.receive(operation)
+        honest += edits(copy, key(site), epoch=1)
         assert send(member, CLIENTS, honest[-1:])
     gossip(members)
     assert len({member.gossip.partitions.digests() for member in members}) == 1
+
     for member in members:
         assert all(map(member.store.find("all/notes").has, honest))
         assert 3 < shares(member, "perth") <= 3.75
@@ -130,12 +131,12 @@ async def test_neither_new_keys_nor_compaction_nor_a_restart_free_a_share(
 
 
 async def test_a_full_site_frees_its_share_by_removing_content(member: MemberDocuments) -> None:
-    mine = unchecked(GENESIS)
-    assert send(member, CLIENTS, edits(mine, key("ohio"), 14, epoch=1)) == 13
+    local = unchecked(GENESIS)
+    assert send(member, CLIENTS, edits(local, key("ohio"), 14, epoch=1)) == 13
     assert [use.owner for use in member.quotas.uses() if use.ratio > 0.9] == ["site/ohio"]
-    with mine.edit(key("ohio"), 1) as edit:
+    with local.edit(key("ohio"), 1) as edit:
         edit.remove("body")
-    assert send(member, CLIENTS, tuple(mine.operations())) == 15
+    assert send(member, CLIENTS, tuple(local.operations())) == 15
     notes = member.store.find("all/notes")
     for _ in range(2):
         await member.adopt({notes.name: notes.image_input(notes.heads).image()})
@@ -144,9 +145,9 @@ async def test_a_full_site_frees_its_share_by_removing_content(member: MemberDoc
 
 @pytest.mark.thorough
 def test_waiting_operations_pay_for_what_they_will_take(member: MemberDocuments) -> None:
-    mine = unchecked(GENESIS)
-    first = edits(mine, key("perth"), epoch=1, size=1)
-    for operation in edits(mine, key("perth"), 40, epoch=1):
+    local = unchecked(GENESIS)
+    first = edits(local, key("perth"), epoch=1, size=1)
+    for operation in edits(local, key("perth"), 40, epoch=1):
         send(member, PERTH, [operation])
     assert send(member, PERTH, first)
     assert 1 < shares(member, "perth") <= 1.25
@@ -158,7 +159,7 @@ def test_names_count_even_if_their_waiting_operations_are_dropped(member: Member
         orphan = edits(unchecked(GENESIS, f"all/{number}"), key("perth"), 2, 1, size=1)[1:]
         send(member, PERTH, orphan)
         member.make_room()
-    assert 100 < sum(member.quotas.fullness(one.name) > 0 for one in member.store) < 125
+    assert 100 < sum(member.quotas.fullness(document.name) > 0 for document in member.store) < 125
 
 
 @pytest.mark.thorough
@@ -175,7 +176,7 @@ def test_an_edit_without_the_right_is_invalid_whoever_sends_it(
 ) -> None:
     assert not send(member, link, fresh("perth", name="paris/plan"))
     assert not send(member, link, edits(unchecked(GENESIS), key("perth", "guest"), epoch=1))
-    assert not any(one.heads or len(one.held) for one in member.store)
+    assert not any(document.heads or len(document.held) for document in member.store)
     assert send(member, link, fresh("paris", name="paris/plan"))
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.status import EvidenceView
 from dwcp_replica.consensus.effects import EntryRecord
 from dwcp_replica.durable import proofs
@@ -16,15 +17,15 @@ from support.durable.logs import BINDING, read_archive
 from support.durable.logs import entry_record as entry
 
 
-def opened(path: Path) -> tuple[Wal, list[object]]:
+def open_wal(path: Path) -> tuple[Wal, list[object]]:
     wal, records, damage = Wal.open(path / "wal", binding=BINDING, segment_bytes=2000)
     assert damage is None
     return wal, list(records)
 
 
-def written(path: Path) -> tuple[Wal, int]:
+def write_log(path: Path) -> tuple[Wal, int]:
     """Three dozen entries, and a log that restarts with the last two."""
-    wal, _ = opened(path)
+    wal, _ = open_wal(path)
     for number in range(1, 37):
         wal.append([entry(number)])
         wal.sync()
@@ -36,43 +37,48 @@ def cut(wal: Wal, segment: int, path: Path, archive: Archive | None = None) -> N
     wal.remove_before(segment, path / "archive")
 
 
+def archived_headers(path: Path) -> list[EntryHeader]:
+    return [header for evidence in read_archive(path) for header in evidence.headers]
+
+
 @pytest.mark.thorough
 def test_a_compacted_log_starts_with_its_replacement_records(tmp_path: Path) -> None:
-    wal, segment = written(tmp_path)
+    wal, segment = write_log(tmp_path)
     before = wal.total_bytes
     cut(wal, segment, tmp_path)
     wal.append([entry(37)])
     wal.close()
     assert wal.total_bytes < before
-    again, records = opened(tmp_path)
+    reopened, records = open_wal(tmp_path)
     assert records == [entry(35), entry(36), entry(37)]
-    again.append([entry(38)])
-    again.close()
-    assert opened(tmp_path)[1] == [entry(35), entry(36), entry(37), entry(38)]
+    reopened.append([entry(38)])
+    reopened.close()
+    _, records = open_wal(tmp_path)
+    assert records == [entry(35), entry(36), entry(37), entry(38)]
 
 
 @pytest.mark.thorough
 def test_a_crash_before_old_segments_are_removed_loses_no_record(tmp_path: Path) -> None:
-    written(tmp_path)
-    records = opened(tmp_path)[1]
+    write_log(tmp_path)
+    _, records = open_wal(tmp_path)
     assert records == [*(entry(number) for number in range(1, 37)), entry(35), entry(36)]
 
 
 def test_an_interrupted_removal_of_segments_is_completed_at_the_next_start(tmp_path: Path) -> None:
     """state.json says where the log begins. Earlier files are obsolete."""
-    wal, segment = written(tmp_path)
+    wal, segment = write_log(tmp_path)
     first = tmp_path / "wal" / f"{1:016d}.seg"
-    kept = first.read_bytes()
+    content = first.read_bytes()
     cut(wal, segment, tmp_path)
-    first.write_bytes(kept)
-    again, records = opened(tmp_path)
+    first.write_bytes(content)
+    reopened, records = open_wal(tmp_path)
     assert records == [entry(35), entry(36)]
     assert not first.exists()
-    assert again.total_bytes == wal.total_bytes
+    assert reopened.total_bytes == wal.total_bytes
 
 
 def test_a_missing_first_segment_is_damage(tmp_path: Path) -> None:
-    wal, segment = written(tmp_path)
+    wal, segment = write_log(tmp_path)
     cut(wal, segment, tmp_path)
     wal.close()
     (tmp_path / "wal" / f"{segment:016d}.seg").unlink()
@@ -84,20 +90,19 @@ def test_a_missing_first_segment_is_damage(tmp_path: Path) -> None:
 
 @pytest.mark.thorough
 def test_the_headers_of_removed_entries_are_archived(tmp_path: Path) -> None:
-    wal, segment = written(tmp_path)
+    wal, segment = write_log(tmp_path)
     cut(wal, segment, tmp_path)
     for number in range(37, 60):
         wal.append([entry(number)])
     wal.close()
-    wal, _ = opened(tmp_path)  # also those that were written before a restart
+    wal, _ = open_wal(tmp_path)  # also those that were written before a restart
     cut(wal, wal.start_over([entry(59)]), tmp_path)
-    kept = [header for one in read_archive(tmp_path / "archive") for header in one.headers]
     wanted = {entry(number).entry.header for number in range(1, 60)}
-    assert set(kept) == wanted
+    assert set(archived_headers(tmp_path / "archive")) == wanted
 
 
 def test_a_damaged_segment_does_not_keep_the_log_from_being_cut(tmp_path: Path) -> None:
-    wal, segment = written(tmp_path)
+    wal, segment = write_log(tmp_path)
     path = tmp_path / "wal" / f"{2:016d}.seg"
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
@@ -106,14 +111,12 @@ def test_a_damaged_segment_does_not_keep_the_log_from_being_cut(tmp_path: Path) 
     wal.close()
     _, _, damage = Wal.open(tmp_path / "wal", binding=BINDING)
     assert damage is None
-    archived = {
-        header.index for kept in read_archive(tmp_path / "archive") for header in kept.headers
-    }
+    archived = {header.index for header in archived_headers(tmp_path / "archive")}
     assert archived == set(range(1, 37)), "the evidence comes from memory"
 
 
 def test_the_archive_keeps_only_epochs_that_are_needed_up_to_a_limit(tmp_path: Path) -> None:
-    wal, _ = opened(tmp_path)
+    wal, _ = open_wal(tmp_path)
     archive = Archive(tmp_path / "archive")
     first = entry(1).entry
 
@@ -121,7 +124,7 @@ def test_the_archive_keeps_only_epochs_that_are_needed_up_to_a_limit(tmp_path: P
         headers = (replace(first.header, epoch=epoch) for epoch in epochs)
         wal.append([EntryRecord(replace(first, header=header)) for header in headers])
         cut(wal, wal.start_over([]), tmp_path, archive)
-        return [header.epoch for one in read_archive(archive.path) for header in one.headers]
+        return [header.epoch for header in archived_headers(archive.path)]
 
     assert add(1, 2) == [1, 2]
     archive.first_epoch = 2
@@ -133,9 +136,9 @@ def test_the_archive_keeps_only_epochs_that_are_needed_up_to_a_limit(tmp_path: P
 
 def test_only_the_newest_proofs_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proofs, "PROOFS_MAX", 2)
-    kept = proofs.ProofArchive(tmp_path)
+    archive = proofs.ProofArchive(tmp_path)
     for number in range(4):
-        kept.add(bytes([number]), EvidenceView(f"m{number}", "fork", 1, 1, b"", b""))
+        archive.add(bytes([number]), EvidenceView(f"m{number}", "fork", 1, 1, b"", b""))
     Archive(tmp_path).prune()
-    assert list(kept.by_member) == ["m2", "m3"]
+    assert list(archive.by_member) == ["m2", "m3"]
     assert len(list(tmp_path.iterdir())) == 2

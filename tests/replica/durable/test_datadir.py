@@ -1,3 +1,5 @@
+"""A member's data directory: its keys, its lock, its genesis, and when it is refused."""
+
 from __future__ import annotations
 
 import hashlib
@@ -28,7 +30,7 @@ from support.durable.logs import flip_bit
 from support.store.driver import GENESIS, make_genesis
 
 SIGNATURE = b"s" * 64
-OTHER = b"t" * 64
+OTHER_SIGNATURE = b"t" * 64
 
 
 def open_directory(path: Path, name: str = "demo-0", cluster: str = "demo") -> DataDirectory:
@@ -45,7 +47,8 @@ def test_the_first_start_creates_private_keys_that_later_starts_reuse(tmp_path: 
     fingerprint = first.certificate_fingerprint
     first.close()
     second = open_directory(tmp_path)
-    assert (second.signer.public_key, second.certificate_fingerprint) == (key, fingerprint)
+    assert second.signer.public_key == key
+    assert second.certificate_fingerprint == fingerprint
     assert second.genesis is None
     second.close()
     for name in ("identity.key", "tls.key"):
@@ -80,20 +83,21 @@ def test_a_second_process_is_refused_and_counted(tmp_path: Path) -> None:
         "except DirectoryLocked as e: print(e.pid)"
     )
     for count in (1, 2):
-        shown = subprocess.check_output(
+        output = subprocess.check_output(
             [sys.executable, "-c", code, str(tmp_path)],
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(p for p in sys.path if p)},
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(path for path in sys.path if path)},
             text=True,
             timeout=60,
         )
-        assert shown.strip() == str(os.getpid())
+        assert output.strip() == str(os.getpid())
         assert directory.refusals() == count
     with pytest.raises(DirectoryLocked, match=f"process {os.getpid()}"):
         open_directory(tmp_path)
+
     directory.close()
-    again = open_directory(tmp_path)
-    assert again.refusals() == 0
-    again.close()
+    reopened = open_directory(tmp_path)
+    assert reopened.refusals() == 0
+    reopened.close()
 
 
 @pytest.mark.thorough
@@ -104,7 +108,7 @@ def test_a_killed_process_leaves_no_lock(tmp_path: Path) -> None:
         "d = DataDirectory.open(Path(sys.argv[1]), name='demo-0', cluster='demo')\n"
         "os.kill(os.getpid(), signal.SIGKILL)"
     )
-    env = os.environ | {"PYTHONPATH": os.pathsep.join(p for p in sys.path if p)}
+    env = os.environ | {"PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}
     subprocess.run([sys.executable, "-c", code, str(tmp_path)], env=env, check=False, timeout=60)
     assert (tmp_path / "member.json").exists()
     make(tmp_path)
@@ -209,18 +213,16 @@ def signed(*sigs: bytes) -> SignedGenesis:
 
 def test_signatures_are_added_to_a_stored_genesis_and_never_replaced(tmp_path: Path) -> None:
     directory = open_directory(tmp_path)
-    one = signed(SIGNATURE, b"", b"", b"")
-    assert directory.store_genesis(one) == one
-    assert directory.store_genesis(signed(b"", SIGNATURE, b"", b"")).member_sigs[:2] == (
-        SIGNATURE,
-        SIGNATURE,
-    )
-    both = directory.store_genesis(signed(OTHER, b"", b"", b""))
+    signed_by_first = signed(SIGNATURE, b"", b"", b"")
+    assert directory.store_genesis(signed_by_first) == signed_by_first
+    merged = directory.store_genesis(signed(b"", SIGNATURE, b"", b""))
+    assert merged.member_sigs[:2] == (SIGNATURE, SIGNATURE)
+    both = directory.store_genesis(signed(OTHER_SIGNATURE, b"", b"", b""))
     assert both == signed(SIGNATURE, SIGNATURE, b"", b"")
     directory.close()
-    again = open_directory(tmp_path)
-    assert again.genesis == both
-    again.close()
+    reopened = open_directory(tmp_path)
+    assert reopened.genesis == both
+    reopened.close()
 
 
 def test_another_genesis_is_refused(tmp_path: Path) -> None:

@@ -37,13 +37,13 @@ def test_it_behaves_like_a_sorted_dict(env: lmdb.Environment, seed: int) -> None
     model: dict[bytes, bytes] = {}
     with env.begin(write=True) as write:
         for _ in range(100):
-            new, gone, low, high = (near_boundaries(random, BYTES[seed]) for _ in range(4))
+            new, deleted, low, high = (near_boundaries(random, BYTES[seed]) for _ in range(4))
             model[new] = random.randbytes(random.randrange(3))
             table.put(write, [new], model)
-            gone = random.choice(list(model)) if random.random() < 0.3 else gone
-            model.pop(gone, None)
-            table.delete(write, gone)
-            assert all(table.get(write, key) == model.get(key) for key in (new, gone, low))
+            deleted = random.choice(list(model)) if random.random() < 0.3 else deleted
+            model.pop(deleted, None)
+            table.delete(write, deleted)
+            assert all(table.get(write, key) == model.get(key) for key in (new, deleted, low))
             for start, end in ((low, high), (b"", high), (low, None), (new, new + b"\0")):
                 within = (key for key in model if start <= key and (end is None or key < end))
                 expected = [(key, model[key]) for key in sorted(within)]

@@ -1,3 +1,5 @@
+"""An overlay of unwritten changes lists its keys as a sorted dictionary would."""
+
 from __future__ import annotations
 
 from hypothesis import given
@@ -14,21 +16,21 @@ def test_keys_are_listed_in_order_after_any_changes(
     steps: list[tuple[str, bytes, bytes]],
 ) -> None:
     overlay = Overlay()
-    held = dict[bytes, bytes | None]()
-    for what, one, other in steps:
-        if what == "set":
-            overlay.set(one, other or None)
-            held[one] = other or None
-        elif what == "drop":
-            gone = [key for key in held if key < one]
-            overlay.drop(gone)
-            for key in gone:
-                del held[key]
+    model = dict[bytes, bytes | None]()
+    for action, first, second in steps:
+        if action == "set":
+            overlay.set(first, second or None)
+            model[first] = second or None
+        elif action == "drop":
+            dropped = [key for key in model if key < first]
+            overlay.drop(dropped)
+            for key in dropped:
+                del model[key]
         else:
-            low, high = sorted((one, other))
-            within = sorted(key for key in held if low <= key < high and held[key])
+            low, high = sorted((first, second))
+            within = sorted(key for key in model if low <= key < high and model[key])
             assert list(overlay.keys(low, high, reverse=False)) == within
             assert list(overlay.keys(low, None, reverse=True)) == sorted(
-                (key for key in held if key >= low and held[key]), reverse=True
+                (key for key in model if key >= low and model[key]), reverse=True
             )
-    assert overlay.values == held
+    assert overlay.values == model

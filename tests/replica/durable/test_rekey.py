@@ -30,7 +30,9 @@ def create_member(path: Path) -> tuple[bytes, bytes]:
 
 def files_with(path: Path, seed: bytes) -> list[str]:
     text = seed.hex().encode()
-    return sorted(f.name for f in path.iterdir() if f.is_file() and text in f.read_bytes())
+    return sorted(
+        file.name for file in path.iterdir() if file.is_file() and text in file.read_bytes()
+    )
 
 
 def test_the_next_key_is_kept_until_it_is_adopted(tmp_path: Path) -> None:
@@ -38,23 +40,28 @@ def test_the_next_key_is_kept_until_it_is_adopted(tmp_path: Path) -> None:
     directory = opened(tmp_path)
     first = directory.signer.public_key
     assert directory.next_signer is not None
-    assert (directory.signer.seed, directory.next_signer.seed) == (old, new)
+    assert directory.signer.seed == old
+    assert directory.next_signer.seed == new
     assert (tmp_path / NEXT).stat().st_mode & 0o077 == 0
+
     inode = os.open(tmp_path / KEY, os.O_RDONLY)
     directory.adopt_next_key()
-    assert (directory.signer.seed, directory.next_signer) == (new, None)
+    assert directory.signer.seed == new
+    assert directory.next_signer is None
     assert (directory.former_keys, directory.first_key) == ((first,), first)
     assert files_with(tmp_path, old) == []
     assert set(os.read(inode, 100)) == {0}, "overwritten, not only unlinked"
+
     os.close(inode)
     directory.make_next_key()
     directory.adopt_next_key()
     directory.close()
-    again = opened(tmp_path)
-    assert len(again.former_keys) == 2
-    assert (again.first_key, files_with(tmp_path, new)) == (first, [])
+    reopened = opened(tmp_path)
+    assert len(reopened.former_keys) == 2
+    assert reopened.first_key == first
+    assert files_with(tmp_path, new) == []
     assert (tmp_path / KEY).stat().st_mode & 0o077 == 0
-    again.close()
+    reopened.close()
 
 
 def link(path: Path) -> None:
@@ -91,9 +98,11 @@ def test_an_interrupted_key_change_is_completed_or_undone(tmp_path: Path, done: 
         assert directory.signer.seed == old
         assert directory.next_signer is not None
         directory.adopt_next_key()
-    assert (directory.signer.seed, directory.next_signer) == (new, None)
-    assert {f.name for f in tmp_path.glob("identity.*")} == {KEY}
-    assert (files_with(tmp_path, old), files_with(tmp_path, new)) == ([], [KEY])
+    assert directory.signer.seed == new
+    assert directory.next_signer is None
+    assert {file.name for file in tmp_path.glob("identity.*")} == {KEY}
+    assert files_with(tmp_path, old) == []
+    assert files_with(tmp_path, new) == [KEY]
     directory.close()
 
 
@@ -102,6 +111,7 @@ def test_a_removed_member_erases_both_keys(tmp_path: Path) -> None:
     directory = opened(tmp_path)
     directory.retire(3)
     directory.close()
-    assert (files_with(tmp_path, old), files_with(tmp_path, new)) == ([], [])
+    assert files_with(tmp_path, old) == []
+    assert files_with(tmp_path, new) == []
     with pytest.raises(RemovedMember):
         opened(tmp_path)

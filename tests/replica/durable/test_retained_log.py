@@ -19,10 +19,8 @@ def test_final_entries_are_read_as_long_as_they_are_retained(tmp_path: Path) -> 
     final = []
     previous = bytes(32)
     for index in range(1, 31):
-        lost, kept = (
-            Entry(EntryHeader(0, term, index, bytes(32), previous, bytes(64)), b"")
-            for term in (1, 2)
-        )
+        lost = Entry(EntryHeader(0, 1, index, bytes(32), previous, bytes(64)), b"")
+        kept = Entry(EntryHeader(0, 2, index, bytes(32), previous, bytes(64)), b"")
         wal.append([EntryRecord(lost), EntryRecord(kept)])
         final.append(kept)
         previous = kept.header.hash()
@@ -56,6 +54,10 @@ def test_entries_come_with_the_records_of_their_epochs(tmp_path: Path) -> None:
         previous = entry.header.hash()
     wal.remove_before(wal.start_over([]), log.archive, 10**6)
     records: dict[int, CertifiedRecord] = {}
-    assert [one.header.epoch for one in log.entries(2, entry.header, records)] == [3, 4, 5]
+    assert [retained.header.epoch for retained in log.entries(2, entry.header, records)] == [
+        3,
+        4,
+        5,
+    ]
     assert records.keys() >= {3, 4, 5}
     wal.close()

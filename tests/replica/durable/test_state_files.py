@@ -38,11 +38,11 @@ def test_a_killed_process_loses_nothing_that_it_synced(tmp_path: Path) -> None:
     directory = StateDirectory.open(tmp_path / "state")
     digest = written(directory, 0, 500)
     directory.records.set(b"uncommitted", b"")
-    again = StateDirectory.open(killed(directory))
-    assert again.records.get(b"uncommitted") is None
-    assert again.records.digest() == digest
-    assert sum(1 for _ in again.records.scan(b"")) == 500
-    again.close()
+    reopened = StateDirectory.open(killed(directory))
+    assert reopened.records.get(b"uncommitted") is None
+    assert reopened.records.digest() == digest
+    assert sum(1 for _ in reopened.records.scan(b"")) == 500
+    reopened.close()
 
 
 @pytest.mark.thorough
@@ -62,12 +62,13 @@ def test_a_machine_crash_may_leave_any_pages_of_a_commit(tmp_path: Path) -> None
         records.commit()
         records.close()
         mixed = bytearray(data_file(directory).read_bytes())
-        for at in range(0, len(mixed), size):
+        for offset in range(0, len(mixed), size):
             if draw.random() < 0.5:
-                mixed[at : at + size] = synced[at : at + size].ljust(size, b"\0")
+                mixed[offset : offset + size] = synced[offset : offset + size].ljust(size, b"\0")
         data_file(directory).write_bytes(mixed)
         directory = StateDirectory.open(directory.path)
-        assert (directory.records.digest(), directory.records.target) == (digest, None)
+        assert directory.records.digest() == digest
+        assert directory.records.target is None
         assert dict(directory.records.scan(b"")) == before
     directory.close()
 
@@ -75,11 +76,13 @@ def test_a_machine_crash_may_leave_any_pages_of_a_commit(tmp_path: Path) -> None
 def test_a_commit_waits_until_the_one_before_is_synced(tmp_path: Path) -> None:
     """It could overwrite the pages of the last state that is durable."""
     directory = StateDirectory.open(tmp_path / "state")
-    directory.on_commit, records = lambda: None, directory.records
+    directory.on_commit = lambda: None
+    records = directory.records
     for index in (10, 20):
         records.set(b"k", b"%d" % index)
         records.seal(index)
-    assert (records.write(10), records.write(20)) == (10, None)
+    assert records.write(10) == 10
+    assert records.write(20) is None
     directory.sync()
     assert records.write(20) == 20
     directory.close()
@@ -99,7 +102,8 @@ def test_history_that_would_take_the_room_of_the_log_waits_for_its_compaction(
     assert records.used_bytes < 100_000
     records.remove(event)
     records.seal(20)
-    assert (records.write(20), records.failure) == (20, None)
+    assert records.write(20) == 20
+    assert records.failure is None
     directory.close()
 
 
@@ -108,9 +112,9 @@ def test_a_torn_header_leaves_the_synced_state(tmp_path: Path) -> None:
     digest = written(directory, 0, 50)
     header = killed(directory) / "header"
     header.write_bytes(header.read_bytes()[:512].ljust(header.stat().st_size, b"x"))
-    again = StateDirectory.open(directory.path)
-    assert again.records.digest() == digest
-    again.close()
+    reopened = StateDirectory.open(directory.path)
+    assert reopened.records.digest() == digest
+    reopened.close()
 
 
 @pytest.mark.parametrize("harm", ["zeros", "cut", "gone"])
@@ -126,9 +130,9 @@ def test_an_unreadable_state_is_replaced_by_an_empty_one(tmp_path: Path, harm: s
             os.truncate(data, data.stat().st_size // 2)
         case _:
             data.unlink()
-    again = StateDirectory.open(directory.path)
-    assert list(again.records.scan(b"")) == []
-    again.close()
+    reopened = StateDirectory.open(directory.path)
+    assert list(reopened.records.scan(b"")) == []
+    reopened.close()
 
 
 def test_a_state_that_the_process_cannot_map_is_not_taken_for_damaged(tmp_path: Path) -> None:
@@ -138,9 +142,9 @@ def test_a_state_that_the_process_cannot_map_is_not_taken_for_damaged(tmp_path: 
     directory.close()
     with pytest.raises(DiskFailure, match="cannot open the state"):
         StateDirectory.open(directory.path, map_bytes=2**60)
-    again = StateDirectory.open(directory.path)
-    assert again.records.digest() == digest
-    again.close()
+    reopened = StateDirectory.open(directory.path)
+    assert reopened.records.digest() == digest
+    reopened.close()
 
 
 def test_a_full_check_reports_its_progress(tmp_path: Path) -> None:
@@ -177,15 +181,15 @@ def test_a_changed_value_marks_the_state_as_incomplete_until_it_is_fetched(
         with pytest.raises(DiskFailure, match="a restart repairs it"):
             directory.check(60.0)
         directory.close()
-    records = (
-        again := StateDirectory.open(directory.path, check_s=0 if is_running else 60)
-    ).records
+    reopened = StateDirectory.open(directory.path, check_s=0 if is_running else 60)
+    records = reopened.records
     assert records.target is not None
     assert records.digest() != digest, "a transfer finds the difference"
     assert records.get(b"k000499") == b"v499"
+
     records.set(b"account", b"balance=1")
     assert records.digest() == digest
-    again.close()
+    reopened.close()
 
 
 def damaged(
@@ -220,19 +224,19 @@ def test_damage_that_a_checkpoint_meets_does_not_reach_the_digest(
     change(directory.records)
     with pytest.raises(DiskFailure, match="a restart repairs it"):
         directory.records.seal(2)
-    again = StateDirectory.open(killed(directory), check_s=0)
-    assert again.records.target is not None
-    again.records.set(b"k000700", b"value 000700")
-    assert again.records.digest() == digest
-    again.close()
+    reopened = StateDirectory.open(killed(directory), check_s=0)
+    assert reopened.records.target is not None
+    reopened.records.set(b"k000700", b"value 000700")
+    assert reopened.records.digest() == digest
+    reopened.close()
 
 
 def test_a_state_with_a_key_out_of_order_is_replaced(tmp_path: Path) -> None:
     with pytest.raises(DiskFailure, match="out of order"):
         damaged(tmp_path / "state", b"k000700value", b"z000700value", check_s=60.0)
-    again = StateDirectory.open(tmp_path / "state")
-    assert list(again.records.scan(b"")) == []
-    again.close()
+    reopened = StateDirectory.open(tmp_path / "state")
+    assert list(reopened.records.scan(b"")) == []
+    reopened.close()
 
 
 def test_a_state_with_a_damaged_range_is_replaced(tmp_path: Path) -> None:
@@ -260,21 +264,23 @@ def test_a_copy_gives_space_back_and_survives_a_crash(tmp_path: Path, crash: str
     records.set(b"meanwhile", b"v")
     records.seal(10)
     assert records.write(10) is None
+
     directory.copy()
     directory.sync()  # a cut of the log may do this at any time
     if crash != "copied":
         assert directory.end_copy()
         assert data_file(directory).stat().st_size < 100_000
-        assert (records.get(b"meanwhile"), records.get(b"k000049")) == (b"v", b"v49")
+        assert records.get(b"meanwhile") == b"v"
+        assert records.get(b"k000049") == b"v49"
     if crash == "synced":
         assert records.write(10) == 10
         digest = records.digest()
         directory.sync()
     records.close()
-    again = StateDirectory.open(directory.path)
-    assert again.records.digest() == digest
-    assert sorted(path.name for path in again.path.iterdir()) == ["header", "live"]
-    again.close()
+    reopened = StateDirectory.open(directory.path)
+    assert reopened.records.digest() == digest
+    assert sorted(path.name for path in reopened.path.iterdir()) == ["header", "live"]
+    reopened.close()
 
 
 def test_a_copy_is_not_used_after_a_commit_that_could_not_wait(tmp_path: Path) -> None:
@@ -283,9 +289,9 @@ def test_a_copy_is_not_used_after_a_commit_that_could_not_wait(tmp_path: Path) -
     directory.copy()
     digest = written(directory, 50, 60)
     assert not directory.end_copy()
-    again = StateDirectory.open(killed(directory))
-    assert again.records.digest() == digest
-    again.close()
+    reopened = StateDirectory.open(killed(directory))
+    assert reopened.records.digest() == digest
+    reopened.close()
 
 
 def test_a_view_cannot_make_the_file_grow_without_a_limit(tmp_path: Path) -> None:
@@ -317,26 +323,26 @@ def test_a_full_map_grows_and_closes_open_views(tmp_path: Path) -> None:
 def test_the_target_of_a_state_transfer_survives_a_restart(tmp_path: Path) -> None:
     directory = StateDirectory.open(tmp_path / "state")
     directory.records.set_target((200, b"\x01" * 32))
-    again = StateDirectory.open(killed(directory))
-    assert again.records.target == (200, b"\x01" * 32)
-    again.records.set_target(None)
-    third = StateDirectory.open(killed(again))
+    reopened = StateDirectory.open(killed(directory))
+    assert reopened.records.target == (200, b"\x01" * 32)
+    reopened.records.set_target(None)
+    third = StateDirectory.open(killed(reopened))
     assert third.records.target is None
     third.close()
 
 
 @pytest.mark.slow
 def test_changes_wait_on_a_full_disk_and_are_committed_later(tmp_path: Path) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "support.durable.states"],
         cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)},
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(path for path in sys.path if path)},
         capture_output=True,
         text=True,
         timeout=60,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
 
 
 def test_only_changes_up_to_the_stable_checkpoint_are_committed(tmp_path: Path) -> None:
@@ -355,12 +361,21 @@ def test_only_changes_up_to_the_stable_checkpoint_are_committed(tmp_path: Path) 
     assert records.get(b"k12") == b"at 10"
     assert records.get(b"k85") == b"at 30"
     assert records.get(b"k31") is None
+
     view = read(records.view())
-    assert (view.get(b"k40"), view.get(b"k79"), view.get(b"k85")) == (b"at 20", b"at 20", None)
-    again = StateDirectory.open(killed(directory))
-    assert again.records.digest() == digests[20]
-    assert again.records.held_bytes == 0
-    again.close()
+    assert view.get(b"k40") == b"at 20"
+    assert view.get(b"k79") == b"at 20"
+    assert view.get(b"k85") is None
+    reopened = StateDirectory.open(killed(directory))
+    assert reopened.records.digest() == digests[20]
+    assert reopened.records.held_bytes == 0
+    reopened.close()
+
+
+def finished_writes(records: LmdbRecords, upto: int) -> list[int]:
+    """Run 50 steps of writing. Return the checkpoints that they have completed."""
+    steps = [records.write(upto) for _ in range(50)]
+    return [index for index in steps if index is not None]
 
 
 @pytest.mark.thorough
@@ -377,15 +392,15 @@ def test_a_large_state_is_written_part_by_part(tmp_path: Path) -> None:
     records.set(b"k00001", b"later")
     view = records.view()
     assert not read(view)
+
     view.close()
-    assert [index_written for _ in range(50) if (index_written := records.write(20)) is not None][
-        :2
-    ] == [10, 20]
+    assert finished_writes(records, 20)[:2] == [10, 20]
     assert not records.is_writing
     assert records.get(b"k00001") == b"later"
-    again = StateDirectory.open(killed(directory))
-    assert again.records.digest() == digests[20]
-    again.close()
+
+    reopened = StateDirectory.open(killed(directory))
+    assert reopened.records.digest() == digests[20]
+    reopened.close()
 
 
 def test_a_crash_between_two_parts_leaves_the_previous_state(tmp_path: Path) -> None:
@@ -394,9 +409,9 @@ def test_a_crash_between_two_parts_leaves_the_previous_state(tmp_path: Path) -> 
     directory.records.update({b"k%06d" % number: b"new" for number in range(5000)})
     directory.records.seal(10)
     assert directory.records.write(10) is None
-    again = StateDirectory.open(killed(directory))
-    assert again.records.digest() == before
-    again.close()
+    reopened = StateDirectory.open(killed(directory))
+    assert reopened.records.digest() == before
+    reopened.close()
 
 
 @pytest.mark.thorough
@@ -416,9 +431,10 @@ def test_the_transactions_of_an_unfinished_write_leave_the_previous_state(
     if is_undone:
         records._undo_write()
         assert read(records.view()) == expected
-    again = StateDirectory.open(killed(directory))
-    assert (again.records.digest(), dict(again.records.scan(b""))) == (before, expected)
-    again.close()
+    reopened = StateDirectory.open(killed(directory))
+    assert reopened.records.digest() == before
+    assert dict(reopened.records.scan(b"")) == expected
+    reopened.close()
 
 
 def test_a_full_commit_replaces_a_write_in_progress(tmp_path: Path) -> None:
@@ -430,10 +446,10 @@ def test_a_full_commit_replaces_a_write_in_progress(tmp_path: Path) -> None:
     records.set(b"k00001", b"new")
     assert records.commit()
     assert not records.is_writing
-    again = StateDirectory.open(killed(directory))
-    assert again.records.get(b"k00001") == b"new"
-    assert again.records.get(b"k04999") == b"old"
-    again.close()
+    reopened = StateDirectory.open(killed(directory))
+    assert reopened.records.get(b"k00001") == b"new"
+    assert reopened.records.get(b"k04999") == b"old"
+    reopened.close()
 
 
 def test_committed_changes_are_dropped_from_memory(tmp_path: Path) -> None:
@@ -464,11 +480,12 @@ def test_checkpoints_that_wait_for_a_write_keep_only_their_newest_values(tmp_pat
     held_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert held_bytes < 9 * 2**20, "the eleven values alone would need more"
-    indexes = [index for _ in range(50) if (index := records.write(100)) is not None]
-    assert indexes[:2] == [10, 100]
-    again = StateDirectory.open(killed(directory))
-    assert (again.records.digest(), again.records.get(b"large")) == (digests[100], b"d" * 2**20)
-    again.close()
+
+    assert finished_writes(records, 100)[:2] == [10, 100]
+    reopened = StateDirectory.open(killed(directory))
+    assert reopened.records.digest() == digests[100]
+    assert reopened.records.get(b"large") == b"d" * 2**20
+    reopened.close()
 
 
 @pytest.mark.thorough
@@ -481,10 +498,10 @@ def test_a_put_does_not_digest_the_changes_of_a_large_delete(tmp_path: Path) -> 
         records.remove(key)
     with cProfile.Profile() as profile:
         records.update({b"\x10put": b"v"})
-    assert (
-        sum(e.callcount for e in profile.getstats() if e.code is records.get.__code__)
-        <= 1 + HASH_EVERY
+    reads = sum(
+        entry.callcount for entry in profile.getstats() if entry.code is records.get.__code__
     )
+    assert reads <= 1 + HASH_EVERY
     records.close()
 
 

@@ -1,3 +1,5 @@
+"""The write-ahead log reads back what was synced, and tells a crash from damage."""
+
 from __future__ import annotations
 
 import errno
@@ -44,6 +46,19 @@ from support.factor import scaled
 def never_synced(directory: Path) -> None:
     """As if the records were not synced yet, or a power failure had lost the sync mark."""
     (directory / SYNC_MARK).unlink()
+
+
+def record_syncs(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return a list that collects the inode of each file that is synced from now on."""
+    inodes: list[int] = []
+    sync_data = system.sync_data
+
+    def record_and_sync(fd: int) -> None:
+        inodes.append(os.fstat(fd).st_ino)
+        sync_data(fd)
+
+    monkeypatch.setattr(system, "sync_data", record_and_sync)
+    return inodes
 
 
 def flip(path: Path, position: int, bit: int = 1) -> None:
@@ -101,16 +116,15 @@ def test_a_full_segment_is_followed_by_a_new_one(tmp_path: Path) -> None:
     assert segment(tmp_path, 3).exists()
     assert read(tmp_path) == (items, None)
     write(tmp_path, [entry_record(99)], segment_bytes=2000)
-    assert read(tmp_path)[0] == [*items, entry_record(99)]
+    recovered, _ = read(tmp_path)
+    assert recovered == [*items, entry_record(99)]
 
 
 def test_a_sync_calls_fdatasync_once_for_all_new_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wal, _, _ = open_wal(tmp_path)
-    calls: list[int] = []
-    real = system.sync_data
-    monkeypatch.setattr(system, "sync_data", lambda fd: (calls.append(fd), real(fd)))
+    calls = record_syncs(monkeypatch)
     wal.append(records(5))
     wal.append([entry_record(6)])
     assert not calls
@@ -144,6 +158,7 @@ def test_losing_a_synced_record_is_never_harmless(
     assert recovered == records(3)
     assert damage is not None
     assert (damage.kind, damage.harmless) == (DamageKind.TAIL, False)
+
     healing, _, remembered = open_wal(copy)
     assert remembered == damage
     healing.clear_damage()
@@ -194,12 +209,16 @@ def two_groups(directory: Path) -> tuple[SegmentHeader, bytes, int]:
 def test_any_part_of_an_unsynced_write_is_harmless(tmp_path: Path) -> None:
     header, data, synced_bytes = two_groups(tmp_path)
     whole = scan_segment(header, data).payloads
-    bounds = [at for at in range(0, len(data), SECTOR_BYTES) if at > synced_bytes]
-    sectors = [data[a:b] for a, b in itertools.pairwise([synced_bytes, *bounds, len(data)])]
-    left = [data[:size] for size in range(synced_bytes, len(data))]
-    for parts in itertools.product(*((one, bytes(len(one))) for one in sectors)):
-        left += [(data[:synced_bytes] + b"".join(parts))[:size] for size in (*bounds, None)]
-    for torn in left:
+    bounds = [offset for offset in range(0, len(data), SECTOR_BYTES) if offset > synced_bytes]
+    sectors = [
+        data[start:end] for start, end in itertools.pairwise([synced_bytes, *bounds, len(data)])
+    ]
+    torn_writes = [data[:size] for size in range(synced_bytes, len(data))]
+    # Each sector either reached the disk, or still holds zeros.
+    fates = [(sector, bytes(len(sector))) for sector in sectors]
+    for parts in itertools.product(*fates):
+        torn_writes += [(data[:synced_bytes] + b"".join(parts))[:size] for size in (*bounds, None)]
+    for torn in torn_writes:
         scan = scan_segment(header, torn, synced=3)
         assert scan.damage in (None, DamageKind.UNFINISHED)
         assert scan.payloads == whole[: max(3, len(scan.payloads))]
@@ -217,8 +236,8 @@ def test_a_later_record_shows_that_a_lost_sector_was_synced(tmp_path: Path) -> N
 @pytest.mark.thorough
 def test_a_flipped_bit_in_the_last_write_is_noticed_without_the_sync_mark(tmp_path: Path) -> None:
     header, data, synced_bytes = two_groups(tmp_path)
-    for at in range(synced_bytes, len(data)):
-        flipped = data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
+    for offset in range(synced_bytes, len(data)):
+        flipped = data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]
         assert scan_segment(header, flipped).damage in ("tail", "middle")
 
 
@@ -242,6 +261,7 @@ def test_any_flipped_bit_is_found(
     assert not damage.harmless
     assert recovered == items[: len(recovered)], "never a wrong record"
     assert len(recovered) < len(items)
+
     if damage.kind is DamageKind.TAIL:
         assert number == max(numbers)
         kept = next(directory.glob("*.dropped")).read_bytes()
@@ -279,7 +299,8 @@ def test_damage_before_good_records_is_never_truncated(tmp_path: Path) -> None:
         wal.append([entry_record(1)])
     wal.close()
     assert segment(tmp_path).read_bytes() == before
-    assert read(tmp_path)[1] == damage
+    _, remembered = read(tmp_path)
+    assert remembered == damage
 
 
 def test_a_crash_explains_zeros_at_the_end_but_not_garbage(tmp_path: Path) -> None:
@@ -302,8 +323,8 @@ def test_a_damaged_tail_is_remembered_across_restarts(tmp_path: Path) -> None:
     wal.sync()
     wal.close()
     os.truncate(segment(tmp_path), segment(tmp_path).stat().st_size - 1)
-    again, remembered = read(tmp_path)
-    assert again == recovered
+    reread, remembered = read(tmp_path)
+    assert reread == recovered
     assert remembered == damage
 
 
@@ -314,25 +335,27 @@ def test_missing_swapped_or_foreign_segments_are_damage_in_the_middle(
     directory = tmp_path / "log"
     write(directory, records(40, bytes(100)), segment_bytes=2000)
     last = max(int(path.stem) for path in directory.glob("*.seg"))
-    one = segment(directory, 1)
-    two = segment(directory, 2)
+    first = segment(directory, 1)
+    second = segment(directory, 2)
     match kind:
         case "missing":
-            two.unlink()
+            second.unlink()
         case "last missing":
             segment(directory, last).unlink()
         case "swapped":
-            data = one.read_bytes()
-            one.write_bytes(two.read_bytes())
-            two.write_bytes(data)
+            data = first.read_bytes()
+            first.write_bytes(second.read_bytes())
+            second.write_bytes(data)
         case "cut":
-            os.truncate(one, one.stat().st_size - last_record_bytes([entry_record(1, bytes(100))]))
+            os.truncate(
+                first, first.stat().st_size - last_record_bytes([entry_record(1, bytes(100))])
+            )
         case "state":
             (directory / STATE).unlink()
         case "foreign":
-            other, _, _ = Wal.open(tmp_path / "other", binding=b"x" * 32)
-            other.close()
-            shutil.copy(segment(tmp_path / "other"), one)
+            foreign, _, _ = Wal.open(tmp_path / "other", binding=b"x" * 32)
+            foreign.close()
+            shutil.copy(segment(tmp_path / "other"), first)
     _, recovered, damage = open_wal(directory)
     assert damage is not None
     assert damage.kind is DamageKind.MIDDLE
@@ -387,6 +410,7 @@ def test_a_failed_sync_is_never_retried_and_the_next_start_rewrites_the_segment(
         wal.append(records(1))
     assert calls == 1, "never retried"
     assert (tmp_path / SYNC_FAILED).exists()
+
     wal.close()
     with pytest.raises(DiskFailure):
         open_wal(tmp_path)
@@ -401,20 +425,17 @@ def test_opening_a_log_syncs_its_records(tmp_path: Path, monkeypatch: pytest.Mon
     """A killed process may have left whole records that were never synced."""
     wal, _, _ = open_wal(tmp_path)
     wal.append(records(3))
-    synced: list[int] = []
-    real = system.sync_data
-    monkeypatch.setattr(
-        system, "sync_data", lambda fd: (synced.append(os.fstat(fd).st_ino), real(fd))
-    )
-    again, recovered, _ = open_wal(tmp_path)
+    synced = record_syncs(monkeypatch)
+    reopened, recovered, _ = open_wal(tmp_path)
     assert recovered == records(3)
     assert segment(tmp_path).stat().st_ino in synced
-    again.close()
+    reopened.close()
     wal.close()
 
 
 def limit_file_size(size: int) -> None:
-    resource.setrlimit(resource.RLIMIT_FSIZE, (size, resource.getrlimit(resource.RLIMIT_FSIZE)[1]))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard_limit))
 
 
 @pytest.mark.parametrize("spare", [0, 1, 30, 150])
@@ -423,7 +444,7 @@ def test_a_full_disk_refuses_and_leaves_the_log_as_it_was(tmp_path: Path, spare:
     wal, _, _ = open_wal(tmp_path)
     wal.append(records(3))
     size = wal.size_bytes
-    unlimited = resource.getrlimit(resource.RLIMIT_FSIZE)[1]
+    _, unlimited = resource.getrlimit(resource.RLIMIT_FSIZE)
     limit_file_size(size + spare)
     try:
         with pytest.raises(DiskFull, match="nothing was lost"):
@@ -458,7 +479,7 @@ def test_a_full_disk_at_a_new_segment_loses_no_record(
 ) -> None:
     wal, _, _ = open_wal(tmp_path, segment_bytes=100)
     wal.append(records(2))
-    unlimited = resource.getrlimit(resource.RLIMIT_FSIZE)[1]
+    _, unlimited = resource.getrlimit(resource.RLIMIT_FSIZE)
     limit_file_size(HEADER_BYTES // 2)
     try:
         with pytest.raises(DiskFull, match="segment"):

@@ -47,7 +47,8 @@ def test_votes_overtake_proposals_and_documents_come_last() -> None:
     ends.channel.put(b"vote", 0)
     was_busy = ends.channel.is_busy
     assert ends.carry() == [b"vote", LARGE, b"proposal", b"document"]
-    assert (was_busy, ends.channel.is_busy) == (True, False)
+    assert was_busy is True
+    assert ends.channel.is_busy is False
     assert not ends.channel.confirm(0)
 
 

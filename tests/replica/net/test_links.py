@@ -59,7 +59,7 @@ class Wire:
         return [message for message in messages if isinstance(message, Ping | Pong)]
 
 
-class Two:
+class MemberPair:
     """Members 0 and 1, connected manually."""
 
     def __init__(self, settings: ModePolicy | None = None) -> None:
@@ -101,7 +101,7 @@ class Two:
 
 
 def test_a_round_measures_round_trip_and_bandwidth() -> None:
-    links_seen = [Two().measure() for _ in range(20)]
+    links_seen = [MemberPair().measure() for _ in range(20)]
     for link in links_seen:
         assert link.rtt_us is not None
         assert link.rtt_us < 1_000_000
@@ -111,26 +111,26 @@ def test_a_round_measures_round_trip_and_bandwidth() -> None:
 
 
 def test_members_report_their_round_trips_to_each_other() -> None:
-    two = Two()
-    keys = [key.public_key for key in two.keys]
-    assert two.watches[1].rows_us(keys) == [[None, None], [None, None]]
-    two.measure()  # member 0 reports the results of its first round in the second
-    rtt_us = two.measure().rtt_us
-    rows_us = two.watches[1].rows_us(keys)
+    pair = MemberPair()
+    keys = [key.public_key for key in pair.keys]
+    assert pair.watches[1].rows_us(keys) == [[None, None], [None, None]]
+    pair.measure()  # member 0 reports the results of its first round in the second
+    rtt_us = pair.measure().rtt_us
+    rows_us = pair.watches[1].rows_us(keys)
     assert rows_us[0][1] is not None
     assert rtt_us is not None
     assert rows_us[0][1] >= rtt_us, "the shortest of what was measured counts"
-    assert rows_us[1] == [None, None], "1 has asked nobody itself"
-    two.wires[1].up = False
-    two.watches[1].end_round()
-    assert two.watches[1].rows_us(keys)[0] == [None, None], "who is gone tells nothing any more"
+    assert rows_us[1] == [None, None], "member 1 has sent no ping"
+    pair.wires[1].up = False
+    pair.watches[1].end_round()
+    assert pair.watches[1].rows_us(keys)[0] == [None, None], "a lost peer's row expires"
 
 
 @pytest.mark.parametrize(
     "settings", [replace(PROBING, probe_bytes=0), replace(PROBING, rtt_low_us=0)]
 )
 def test_no_probe_is_sent_on_a_long_link_or_without_a_budget(settings: ModePolicy) -> None:
-    assert Two(settings).measure().rate_bps is None
+    assert MemberPair(settings).measure().rate_bps is None
 
 
 @pytest.mark.parametrize("is_quick", [False, True])
@@ -138,53 +138,57 @@ def test_only_a_quick_link_gets_the_whole_probe(
     is_quick: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(links, "TRIAL_US_MAX", 10**9 if is_quick else -(10**9))
-    two = Two(replace(PROBING, probe_bytes=1_000_000, rtt_low_us=10**9))
-    two.measure()
-    rest = [len(ping.probe) for ping in two.wires[0].taken() if isinstance(ping, Ping)]
-    assert rest == [1_000_000 - links.TRIAL_BYTES] * is_quick
+    pair = MemberPair(replace(PROBING, probe_bytes=1_000_000, rtt_low_us=10**9))
+    pair.measure()
+    rest = [len(ping.probe) for ping in pair.wires[0].taken() if isinstance(ping, Ping)]
+    assert rest == ([1_000_000 - links.TRIAL_BYTES] if is_quick else [])
 
 
 def test_probes_stay_within_their_budget() -> None:
-    two = Two(replace(PROBING, probe_bytes=1000))
+    pair = MemberPair(replace(PROBING, probe_bytes=1000))
     sizes = []
     for _ in range(2 * links.PROBE_ROUNDS):
-        two.watches[0].ping_all()
-        two.carry()
-        two.watches[0].end_round()
-        sizes += [len(frame) for _, frame in two.wires[0].sent if len(frame) > 500]
-        two.carry()
+        pair.watches[0].ping_all()
+        pair.carry()
+        pair.watches[0].end_round()
+        sizes += [len(frame) for _, frame in pair.wires[0].sent if len(frame) > 500]
+        pair.carry()
     assert len(sizes) == 2
     assert max(sizes) < 1100
 
 
 def test_an_unrequested_or_forged_pong_is_refused() -> None:
-    two = Two()
-    two.watches[0].take(1, Pong(bytes(NONCE_BYTES), bytes(64)))
-    assert two.seen[0].refused == {"pong-not-asked": 1}
-    two.watches[0].ping_all()
-    (ping,) = two.wires[0].taken()
-    forged = pong_signing_bytes(GENESIS, ping.nonce, two.keys[0].public_key, two.keys[1].public_key)
-    two.watches[0].take(1, Pong(ping.nonce, two.keys[0].sign(forged)))
-    assert two.seen[0].refused["pong-signature"] == 1
-    assert two.watches[0].link(1) == Link()
-    right = Pong(ping.nonce, two.keys[1].sign(forged))
-    two.watches[0].take(1, right)
-    assert two.watches[0].link(1).rtt_us is not None
-    two.watches[0].take(1, right)
-    assert two.seen[0].refused["pong-not-asked"] == 2, "one ping has one pong"
+    pair = MemberPair()
+    pair.watches[0].take(1, Pong(bytes(NONCE_BYTES), bytes(64)))
+    assert pair.seen[0].refused == {"pong-not-asked": 1}
+
+    pair.watches[0].ping_all()
+    (ping,) = pair.wires[0].taken()
+    signing_bytes = pong_signing_bytes(
+        GENESIS, ping.nonce, pair.keys[0].public_key, pair.keys[1].public_key
+    )
+    pair.watches[0].take(1, Pong(ping.nonce, pair.keys[0].sign(signing_bytes)))
+    assert pair.seen[0].refused["pong-signature"] == 1
+    assert pair.watches[0].link(1) == Link()
+
+    genuine = Pong(ping.nonce, pair.keys[1].sign(signing_bytes))
+    pair.watches[0].take(1, genuine)
+    assert pair.watches[0].link(1).rtt_us is not None
+    pair.watches[0].take(1, genuine)
+    assert pair.seen[0].refused["pong-not-asked"] == 2, "one ping has one pong"
 
 
 def test_measurements_of_a_silent_or_disconnected_member_expire() -> None:
-    two = Two(replace(PROBING, probe_bytes=0))
-    assert two.measure().rtt_us is not None
+    pair = MemberPair(replace(PROBING, probe_bytes=0))
+    assert pair.measure().rtt_us is not None
     for _ in range(links.SILENT_ROUNDS_MAX):
-        assert two.watches[0].link(1).rtt_us is not None
-        two.watches[0].end_round()
-    assert two.watches[0].link(1) == Link()
-    two.measure()
-    two.wires[0].up = False
-    two.watches[0].end_round()
-    assert two.watches[0].link(1) == Link()
+        assert pair.watches[0].link(1).rtt_us is not None
+        pair.watches[0].end_round()
+    assert pair.watches[0].link(1) == Link()
+    pair.measure()
+    pair.wires[0].up = False
+    pair.watches[0].end_round()
+    assert pair.watches[0].link(1) == Link()
 
 
 def test_a_probe_larger_than_the_bound_is_malformed() -> None:
@@ -213,10 +217,12 @@ async def test_status_and_metrics_report_the_measured_links(tmp_path: Path) -> N
 
 
 async def test_round_trips_are_reported_once_a_round() -> None:
-    two = Two(ModePolicy(measure_ms=50))
-    two.measure()
+    pair = MemberPair(ModePolicy(measure_ms=50))
+    pair.measure()
     rounds: asyncio.Queue[list[Ping | Pong]] = asyncio.Queue()
-    task = asyncio.create_task(two.watches[0].run(lambda: rounds.put_nowait(two.wires[0].taken())))
+    task = asyncio.create_task(
+        pair.watches[0].run(lambda: rounds.put_nowait(pair.wires[0].taken()))
+    )
     sent = await rounds.get()
     task.cancel()
     assert len(sent) >= links.PINGS_PER_ROUND

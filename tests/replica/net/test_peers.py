@@ -102,10 +102,12 @@ async def test_a_member_that_connects_to_us_is_redialed_at_once(
     monkeypatch.setattr(dialing, "HELLO_TIMEOUT_S", 600.0)  # it hangs for the whole test
 
     hanging: list[asyncio.StreamWriter] = []
-    nobody = await asyncio.start_server(lambda _, w: hanging.append(w), "127.0.0.1", pair.port)
+    silent_server = await asyncio.start_server(
+        lambda _, writer: hanging.append(writer), "127.0.0.1", pair.port
+    )
     async with Dialing(pair.client) as dialer:
         await until(lambda: hanging, what="a dial that hangs")
-        nobody.close()
+        silent_server.close()
         async with pair.listener() as listener:
             dialer.dialer.peer_is_up(0)
             await until(lambda: dialer.dialer.connected(0), what="connected")
@@ -273,6 +275,7 @@ async def test_malformed_frames_are_dropped_and_oversized_ones_close_the_connect
         await ws.send_bytes(encode_message(STATUS))
         await until(lambda: listener.received, what="the good frame after the bad one")
         assert listener.seen.refused == {"malformed": 2}
+
         await ws.send_bytes(bytes(MAX_FRAME_BYTES + 1))
         await until(lambda: listener.seen.refused["oversize"], what="the large frame refused")
         await ws.receive(timeout=20)
@@ -282,15 +285,16 @@ async def test_malformed_frames_are_dropped_and_oversized_ones_close_the_connect
 @pytest.mark.thorough
 async def test_a_frame_at_the_limit_passes_and_one_above_is_not_sent(pair: Pair) -> None:
     async with pair.listener() as listener, Dialing(pair.client) as dialer:
-        overhead = len(encode_message(Bodies((bytes(MAX_FRAME_BYTES // 2),)))) - (
-            MAX_FRAME_BYTES // 2
-        )
+        body_bytes = MAX_FRAME_BYTES // 2
+        overhead = len(encode_message(Bodies((bytes(body_bytes),)))) - body_bytes
         largest = Bodies((bytes(MAX_FRAME_BYTES - overhead),))
         assert len(encode_message(largest)) == MAX_FRAME_BYTES
         dialer.dialer.send_all([(0, Bodies((bytes(MAX_FRAME_BYTES),)))])
         assert dialer.seen.dropped == 1
         # A new connection drops a large queue.
-        await until(lambda: any(one.connected for one in dialer.dialer._links.values()), what="up")
+        await until(
+            lambda: any(link.connected for link in dialer.dialer._links.values()), what="up"
+        )
         dialer.dialer.send_all([(0, largest)])
         await until(lambda: listener.received, what="the largest frame")
         assert listener.received == [(1, largest)]
@@ -345,9 +349,9 @@ async def test_the_peer_port_refuses_tls_1_2(pair: Pair) -> None:
 async def test_a_hello_made_for_another_member_is_refused(pair: Pair) -> None:
     """A member that relays my challenge to another gains nothing: the hello names the server."""
 
-    other = pair.local(2)
+    third_member = pair.local(2)
     async with (
-        Listener(other, pair.keys[2], pair.port) as listener,
+        Listener(third_member, pair.keys[2], pair.port) as listener,
         open_session() as session,
         session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as ws,
     ):

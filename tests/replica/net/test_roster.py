@@ -29,7 +29,9 @@ def test_a_member_whose_key_changes_is_dialed_once() -> None:
     assert roster.number_of(REKEYED.identity) == 4, "it may connect with either"
     roster.enter(LOCAL, NEXT)
     assert roster.dialed(()) == [2, 3, 4]
-    assert (roster.is_alias(1), roster.is_alias(4), roster.is_member(4)) == (True, False, True)
+    assert roster.is_alias(1) is True
+    assert roster.is_alias(4) is False
+    assert roster.is_member(4) is True
     roster.settle()
     assert roster.dialed((1,)) == [2, 3, 4]
 

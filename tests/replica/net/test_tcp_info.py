@@ -19,13 +19,13 @@ def test_a_loopback_connection_has_a_round_trip_and_counts_what_it_sends() -> No
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as client,
-        server.accept()[0] as there,
+        server.accept()[0] as accepted,
     ):
         before = sample(client)
         client.sendall(bytes(200_000))
         received_bytes = 0
         while received_bytes < 200_000:
-            received_bytes += len(there.recv(65_536))
+            received_bytes += len(accepted.recv(65_536))
         after = sample(client)
     assert before is not None
     assert after is not None
